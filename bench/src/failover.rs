@@ -12,9 +12,9 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use meridian_tests::{
+    installation::{Installation, REGIONS},
     leased::LeasedKeys,
-    sites::{REGIONS, Sites, SitesPlan},
-    wan::{Conditions, Gate},
+    wan::{Gate, Port},
 };
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ use crate::{
     load::{Schedule, Throughput},
     measure::{CpuTimer, median},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, endpoints},
+    servers::{Cluster, Launcher, endpoints, three_sites},
     workload::{Dataset, Operation, Workload},
 };
 
@@ -81,7 +81,7 @@ struct Benchmark<'a> {
 
 /// Three sites in synchronous mode, and their arbiter.
 struct Deployment {
-    sites: Sites,
+    sites: Installation,
     arbiter: Cluster,
     _wan: Vec<DelayProxy>,
 }
@@ -97,10 +97,7 @@ pub(crate) async fn run(
     launcher: &Launcher,
     report: &Report,
 ) -> Result<()> {
-    ensure!(
-        launcher.meridian == meridian_tests::gateway::binary(),
-        "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
-    );
+    launcher.check_installation_binary()?;
     let (round_ms, kills) = if quick {
         (500, 1)
     } else {
@@ -131,14 +128,14 @@ pub(crate) async fn run(
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
         // Use `on_standby_loss = "wait"`. With "continue", an overloaded standby would make the writes asynchronous.
-        let deployment = self.deployment("wait").await?;
+        let mut deployment = self.deployment("wait").await?;
         let (sites, remote) = (&deployment.sites, in_sync(&deployment.sites).await?);
         let synchronous = self.measure_sites("synchronous", sites, remote).await?;
         let local_read =
-            round_trips::enable_local_reads(sites, &sites.nodes[remote], "flags/").await?;
+            round_trips::enable_local_reads(&mut deployment.sites, remote, "flags/").await?;
         drop(deployment);
         let asynchronous = self
-            .measure_sites(ASYNCHRONOUS, &self.sites(String::new()).await?, 1)
+            .measure_sites(ASYNCHRONOUS, &self.asynchronous_sites().await?, 1)
             .await?;
         let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
@@ -210,24 +207,27 @@ impl Benchmark<'_> {
     async fn measure_sites(
         &self,
         system: &str,
-        sites: &Sites,
+        sites: &Installation,
         remote: usize,
     ) -> Result<Vec<Sample>> {
-        // Clients in the home region use the hub's own gateway. A separate gateway would reach the hub through
-        // the WAN emulator, even in the same region.
-        let (hub, gateway) = (sites.site("us"), &sites.nodes[remote]);
+        // Clients in the home region use the hub's own gateway.
+        let (hub, gateway) = (sites.site("us"), &sites.gateways[remote]);
         let servers = [
-            (address(&hub.endpoint())?, hub.process.id()?),
-            (address(&gateway.endpoint())?, gateway.process.id()?),
+            (hub.client_address(), hub.process.id()?),
+            (gateway.client_address(), gateway.process.id()?),
         ];
         let catch_up = async || {
             sites
-                .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
+                .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
                 .await
         };
         let (names, mut processes) = (SITE_PROCESSES.into_iter(), Vec::new());
-        for ((site, node), names) in sites.sites.iter().zip(&sites.nodes).zip(names) {
-            let pids = [site.cluster.pid(0)?, site.process.id()?, node.process.id()?];
+        for ((site, node), names) in sites.hubs.iter().zip(&sites.gateways).zip(names) {
+            let pids = [
+                sites.cluster(&site.region).pid(0)?,
+                site.process.id()?,
+                node.process.id()?,
+            ];
             processes.extend(names.into_iter().zip(pids));
         }
         self.measure(system, servers, &processes, catch_up).await
@@ -321,29 +321,29 @@ impl Benchmark<'_> {
             mut arbiter,
             _wan,
         } = self.deployment("continue").await?;
-        let client = Client::connect(address(&sites.nodes[2].endpoint())?).await?;
-        let remote = [sites.nodes[1].connect()?];
+        let client = Client::connect(sites.gateways[2].client_address()).await?;
+        let remote = [sites.gateways[1].connect()?];
         let leased = LeasedKeys::start(&remote, self.leased_keys, self.leased_keys / 20).await?;
         sites
-            .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
+            .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
             .await?;
         in_sync(&sites).await?;
-        Client::connect(address(&sites.site("us").endpoint())?)
+        Client::connect(sites.site("us").client_address())
             .await?
             .put("bench/last", "x")
             .await?;
         let killed = Instant::now();
-        sites.site("us").gate(Gate::Blackhole);
+        sites.site("us").wan().gate(Port::Hub, Gate::Blackhole);
         sites.site_mut("us").process.kill();
-        sites.site_mut("us").cluster.kill(0);
-        sites.nodes[0].process.kill();
+        sites.cluster_mut("us").kill(0);
+        sites.gateways[0].process.kill();
         // The worst case: the arbiter's leader was in the home region.
         arbiter.members[0].process.kill();
 
         let takeover = async {
             loop {
-                for site in &sites.sites[1..] {
-                    let status = site.status().await?;
+                for site in &sites.hubs[1..] {
+                    let status = site.site_status().await?;
                     if status["stage"] == "leading" {
                         return anyhow::Ok((milliseconds(killed.elapsed()), status));
                     }
@@ -384,11 +384,14 @@ impl Benchmark<'_> {
         let proxies = proxies.collect::<Result<Vec<_>, _>>()?;
         let urls = endpoints(proxies.iter().map(DelayProxy::address));
         wan.extend(proxies);
-        let sites = self
-            .sites(format!(
+        let sites = three_sites(
+            self.rtt,
+            self.peer_ports,
+            &format!(
                 "durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}"
-            ))
-            .await?;
+            ),
+        )
+        .await?;
         in_sync(&sites).await?;
         Ok(Deployment {
             sites,
@@ -397,22 +400,15 @@ impl Benchmark<'_> {
         })
     }
 
-    async fn sites(&self, move_lines: String) -> Result<Sites> {
-        let conditions = Conditions::half_of(self.rtt);
-        Sites::start(&SitesPlan {
-            conditions,
-            move_lines,
-            peer_ports: self.peer_ports,
-            ..SitesPlan::new(1)
-        })
-        .await
+    async fn asynchronous_sites(&self) -> Result<Installation> {
+        three_sites(self.rtt, self.peer_ports, "durability = 'home'").await
     }
 }
 
 /// Waits until a standby is in sync, and returns the index of its region.
-async fn in_sync(sites: &Sites) -> Result<usize> {
+async fn in_sync(sites: &Installation) -> Result<usize> {
     eventually(TIMEOUT, "a standby is in sync", || async {
-        let status = sites.site("us").status().await?;
+        let status = sites.site("us").site_status().await?;
         let is_in_sync = |region: &&str| status["failover"]["in_sync"] == *region;
         REGIONS
             .iter()
@@ -454,10 +450,6 @@ pub(crate) async fn first_write(client: &Client, since: Instant) -> Result<f64> 
             }
         }
     }
-}
-
-pub(crate) fn address(url: &str) -> Result<SocketAddr> {
-    Ok(url.trim_start_matches("http://").parse()?)
 }
 
 fn milliseconds(time: Duration) -> f64 {

@@ -3,22 +3,20 @@
 
 use std::{
     cell::{Cell, RefCell},
-    net::SocketAddr,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use meridian_testkit::{
     ports,
-    process::Process,
     wait::{TIMEOUT, eventually},
 };
 use meridian_tests::{
     client::{Client, PASSWORD},
     consul::Consul,
     hostile::{self, Attack, Protocol, Target},
-    pki::NodeCertificate,
-    plain_http, users,
+    installation::{ASYNCHRONOUS, Group, Installation},
+    users,
 };
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -27,7 +25,7 @@ use crate::{
     load::Schedule,
     measure::{Latencies, Latency, peak_mib},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, endpoints},
+    servers::{Cluster, Launcher, endpoints, restart_without_tls},
 };
 
 /// The well-behaved client's requests per second, and its timeout, which is etcdctl's.
@@ -50,11 +48,10 @@ pub(crate) struct Options {
 }
 
 /// Two sites with automatic failover. `us` is the home.
-struct Installation {
+struct Deployment {
     target: Target,
-    admin: SocketAddr,
     /// The home's hub, the standby's hub, and possibly a gateway.
-    nodes: Vec<Process>,
+    installation: Installation,
     /// The home, the standby and the arbiter.
     clusters: Vec<Cluster>,
 }
@@ -79,16 +76,17 @@ pub(crate) async fn run(
     for attack in &hostile::attacks() {
         let row = async {
             let sites =
-                Installation::start(launcher, options.behind_hub, attack.protocol, keys).await?;
+                Deployment::start(launcher, options.behind_hub, attack.protocol, keys).await?;
             let mut samples = vec![(
                 "meridian",
                 measure(attack, &sites.target, &sites.clusters[0], duration).await?,
             )];
-            let epoch = plain_http::admin_json(sites.admin, "/move.json").await?["epoch"].as_u64();
+            let epoch = sites.installation.site("eu").site_status().await?["epoch"].as_u64();
             let memory = sites
-                .nodes
+                .installation
+                .machines()
                 .iter()
-                .map(|node| peak_mib(node.id()))
+                .map(|machine| peak_mib(machine.process.id()?))
                 .collect::<Result<Vec<_>>>()?;
             drop(sites);
             if matches!(attack.protocol, Protocol::Etcd | Protocol::EtcdLogin)
@@ -230,7 +228,7 @@ async fn prepare_cluster(target: &Target, protocol: Protocol, keys: usize) -> Re
     Ok(())
 }
 
-impl Installation {
+impl Deployment {
     async fn start(
         launcher: &Launcher,
         behind_hub: bool,
@@ -241,57 +239,33 @@ impl Installation {
         for _ in 0..3 {
             clusters.push(launcher.cluster(1, true).await?);
         }
-        let [us, eu, us_uplink, eu_uplink, etcd, http, dns, zookeeper] = ports::free()?;
-        let mut frontends = format!("[gateway.etcd]\nlisten = '{etcd}'\n");
-        frontends += &match protocol {
+        let [http, dns, zookeeper] = ports::free()?;
+        let frontends = match protocol {
             Protocol::Etcd | Protocol::EtcdLogin => String::new(),
             Protocol::Consul | Protocol::Dns => {
                 format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n")
             }
             Protocol::ZooKeeper => format!("[gateway.zookeeper]\nlisten = '{zookeeper}'\n"),
         };
-        let login = match protocol {
-            Protocol::EtcdLogin => {
-                users::login_config(&launcher.new_dir("login")?, "root", PASSWORD)?
-            }
-            _ => String::new(),
-        };
-        let mut files = Vec::new();
-        for (region, hub, uplink, cluster) in [
-            ("us", us, us_uplink, &clusters[0]),
-            ("eu", eu, eu_uplink, &clusters[1]),
-        ] {
-            let tables = format!(
-                "[home]\n{login}\n{}[hub]\nlisten = '{hub}'\n{}\
-                 [move]\nfirst = 'us'\nstate_dir = {:?}\nlisten = '{uplink}'\n\
-                 [move.sites]\nus = ['{us}']\neu = ['{eu}']\n[move.arbiter]\n{}{}",
-                endpoints(cluster.addresses()),
-                launcher.link_table(&NodeCertificate {
-                    is_hub: true,
-                    ..NodeCertificate::node(region, "hub")
-                })?,
-                launcher.new_dir("state")?,
-                endpoints(clusters[2].addresses()),
-                if region == "us" && !behind_hub {
-                    &frontends
-                } else {
-                    ""
-                },
-            );
-            files.push(launcher.configure(region, "hub", &tables)?);
-        }
+        let mut plan = launcher
+            .plan(&[&clusters[0], &clusters[1]])?
+            .set(ASYNCHRONOUS);
         if behind_hub {
-            let link = launcher.link_table(&NodeCertificate::node("us", "gateway"))?;
-            files.push(launcher.configure(
-                "us",
-                "gateway",
-                &format!("{link}hubs = ['{us}']\nlisten = '127.0.0.1:0'\n{frontends}"),
-            )?);
+            plan = plan.with(Group::gateways("us", 1));
         }
-        let nodes = files
-            .iter()
-            .map(|file| launcher.spawn_node(file))
-            .collect::<Result<_>>()?;
+        if protocol == Protocol::EtcdLogin {
+            let login = users::login_config(&launcher.new_dir("login")?, "root", PASSWORD)?;
+            plan = plan.set(&format!("[home]\n{login}"));
+        }
+        let mut installation = Installation::start(&plan).await?;
+        let attacked = installation
+            .gateways
+            .first()
+            .unwrap_or(&installation.hubs[0]);
+        attacked.set(&frontends)?;
+        let etcd = attacked.client_address();
+        let arbiter = format!("arbiter.{}", endpoints(clusters[2].addresses()));
+        restart_without_tls(&mut installation, &arbiter).await?;
         let target = Target {
             etcd,
             logs_in: false,
@@ -299,18 +273,12 @@ impl Installation {
             dns: Some(dns),
             zookeeper: Some(zookeeper),
         };
-        let (admin, client) = (files[1].admin, target.connect()?);
+        let client = target.connect()?;
         let is_in_sync = || async {
-            let status = plain_http::admin_json(admin, "/move.json").await?;
+            let status = installation.site("eu").site_status().await?;
             ensure!(status["failover"]["in_sync"] == "eu", "{status}");
             anyhow::Ok(())
         };
-        for file in &files {
-            eventually(TIMEOUT, "a node is ready", || {
-                plain_http::check_ready(file.admin)
-            })
-            .await?;
-        }
         eventually(TIMEOUT, "the first write", || client.write("good", "x")).await?;
         if protocol == Protocol::EtcdLogin {
             users::enable_through(&etcd_alone(&clusters[1]).connect()?).await?;
@@ -321,8 +289,7 @@ impl Installation {
         eventually(TIMEOUT, "the standby is in sync", is_in_sync).await?;
         Ok(Self {
             target,
-            admin,
-            nodes,
+            installation,
             clusters,
         })
     }

@@ -14,10 +14,14 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{Method, etcdserverpb::RangeResponse};
 use meridian_testkit::{
-    MemberLayout, ports,
+    MemberLayout,
     process::{Process, clean_command, stdout_of},
 };
-use meridian_tests::{pki::NodeCertificate, plain_http::admin_json, wan::UdpWan};
+use meridian_tests::{
+    installation::{Installation, Machine},
+    plain_http::admin_json,
+    wan::Conditions,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -27,7 +31,7 @@ use crate::{
     load::{Schedule, Throughput},
     measure::{Arrivals, CpuTimer, Delivery, POLL_INTERVAL, peak_mib},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, NodeFile, Server, endpoints, layout, udp_wan},
+    servers::{Cluster, HubWan, Launcher, NodeFile, endpoints, layout},
     workload::{Dataset, Operation, PREFIX, Workload},
 };
 
@@ -153,8 +157,7 @@ impl Progress {
 #[derive(Default)]
 struct Network {
     proxies: Vec<DelayProxy>,
-    hub: Option<Server>,
-    wan: Option<UdpWan>,
+    hub_pid: Option<u32>,
 }
 
 impl Network {
@@ -186,6 +189,8 @@ struct Benchmark<'a> {
     report: &'a Report,
     duration: Duration,
     revisions: u64,
+    /// With `--hub`: the home's installation, the WAN, and the machine whose link the mirrors use.
+    linked: Option<(Installation, HubWan, Machine)>,
     home: Cluster,
     standby_layout: Vec<MemberLayout>,
     /// Number of puts so far. Each put writes its sequence number at the start of its value.
@@ -203,6 +208,13 @@ pub(crate) async fn run(
     } else {
         (3, 10, 20_000, 1 << 30)
     };
+    let (home, mut linked) = (launcher.cluster(3, !options.no_fsync).await?, None);
+    if options.hub {
+        let mut installation = Installation::start(&launcher.plan(&[&home])?).await?;
+        let machine = installation.new_gateway("ap", Some("mirror"), &[]).await?;
+        let wan = HubWan::start(&mut installation, Duration::ZERO).await?;
+        linked = Some((installation, wan, machine));
+    }
     let benchmark = Benchmark {
         options,
         launcher,
@@ -211,7 +223,8 @@ pub(crate) async fn run(
             .duration
             .map_or(Duration::from_secs(seconds), Into::into),
         revisions: options.revisions.unwrap_or(revisions),
-        home: launcher.cluster(3, !options.no_fsync).await?,
+        linked,
+        home,
         standby_layout: layout(3, &launcher.new_dir("standby")?)?,
         puts: Cell::new(0),
     };
@@ -374,11 +387,7 @@ impl Benchmark<'_> {
             progress.reach(standby, mirror, from + 1).await?,
             Instant::now(),
         );
-        let home_cpu = CpuTimer::start(
-            self.home
-                .pids()
-                .chain(network.hub.iter().map(|hub| hub.process.id())),
-        )?;
+        let home_cpu = CpuTimer::start(self.home.pids().chain(network.hub_pid))?;
         let (mirror_cpu, standby_cpu) = (
             CpuTimer::start([mirror.id()])?,
             CpuTimer::start(standby.pids())?,
@@ -517,31 +526,6 @@ impl Benchmark<'_> {
 
     async fn configure(&self, mode: Mode, rtt_ms: u64) -> Result<(NodeFile, Network)> {
         let mut network = Network::default();
-        let upstream = if self.options.hub {
-            let mut hub = network
-                .hub
-                .insert(self.launcher.hub(&self.home, "").await?)
-                .address;
-            if rtt_ms > 0 {
-                hub = network
-                    .wan
-                    .insert(udp_wan(hub, Duration::from_millis(rtt_ms))?)
-                    .address();
-            }
-            let ([listen], link) = (
-                ports::free()?,
-                self.launcher
-                    .link_table(&NodeCertificate::node("ap", "mirror"))?,
-            );
-            format!("{link}hubs = ['{hub}']\nlisten = '{listen}'\n")
-        } else {
-            let addresses: Result<Vec<_>> = self
-                .home
-                .addresses()
-                .map(|address| network.delay(address, rtt_ms))
-                .collect();
-            format!("[home]\n{}", endpoints(addresses?))
-        };
         let peers: Vec<_> = self
             .standby_layout
             .iter()
@@ -560,9 +544,30 @@ impl Benchmark<'_> {
         };
         let standby = endpoints(self.standby_layout.iter().map(|member| member.client));
         let tables = format!(
-            "{upstream}[mirror]\nname = '{mode}'\nmode = '{mode}'\n[mirror.standby]\n{standby}{extra}"
+            "[mirror]\nname = '{mode}'\nmode = '{mode}'\n[mirror.standby]\n{standby}{extra}"
         );
-        Ok((self.launcher.configure("ap", "mirror", &tables)?, network))
+        let Some((installation, wan, machine)) = &self.linked else {
+            let addresses: Result<Vec<_>> = self
+                .home
+                .addresses()
+                .map(|address| network.delay(address, rtt_ms))
+                .collect();
+            let tables = format!("[home]\n{}{tables}", endpoints(addresses?));
+            return Ok((self.launcher.configure("ap", "mirror", &tables)?, network));
+        };
+        network.hub_pid = Some(installation.hubs[0].process.id()?);
+        wan.links
+            .set(Conditions::half_of(Duration::from_millis(rtt_ms)));
+        let mut config = machine.detached_config()?;
+        // A replica would count towards the mirror's CPU time and memory.
+        config.remove("gateway");
+        config.extend(tables.parse::<toml::Table>()?);
+        let file = NodeFile {
+            path: self.launcher.new_dir("mirror")?.join("meridian.toml"),
+            admin: machine.admin(),
+        };
+        fs::write(&file.path, toml::to_string(&config)?)?;
+        Ok((file, network))
     }
 
     async fn write(&self, schedule: Schedule) -> Result<Throughput> {

@@ -6,21 +6,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use futures_util::future::try_join_all;
 use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use meridian_tests::{
-    sites::{REGIONS, Sites, SitesPlan},
-    wan::{Conditions, Gate},
+    installation::{Installation, Machine, REGIONS},
+    wan::{Gate, Port},
 };
 
 use crate::{
-    failover::address,
     grpc::Client,
     load::Schedule,
     measure::median,
     report::{Goal, Report},
-    servers::Launcher,
+    servers::{Launcher, three_sites},
     workload::{Dataset, FanOut},
 };
 
@@ -39,10 +38,7 @@ pub(crate) async fn run(
     launcher: &Launcher,
     report: &Report,
 ) -> Result<()> {
-    ensure!(
-        launcher.meridian == meridian_tests::gateway::binary(),
-        "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
-    );
+    launcher.check_installation_binary()?;
     let (moves, watchers) = if quick { (4, 500) } else { (20, 10_000) };
     report
         .section("switchover", switchovers(options, moves, watchers, report))
@@ -126,11 +122,11 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
     for _ in 0..count {
         let (mut sites, gateways) = start_sites(options).await?;
         sites
-            .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
+            .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
             .await?;
-        sites.site("us").gate(Gate::Blackhole);
+        sites.site("us").wan().gate(Port::Hub, Gate::Blackhole);
         sites.site_mut("us").process.kill();
-        sites.site_mut("us").cluster.kill(0);
+        sites.cluster_mut("us").kill(0);
         let (client, started) = (Client::connect(gateways[2]).await?, Instant::now());
         let failover =
             sites
@@ -160,17 +156,13 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
 }
 
 /// Returns the sites and the address of each region's gateway.
-async fn start_sites(options: &Options) -> Result<(Sites, Vec<SocketAddr>)> {
-    let conditions = Conditions::half_of(Duration::from_millis(options.rtt));
-    let sites = Sites::start(&SitesPlan {
-        conditions,
-        ..SitesPlan::new(1)
-    })
+async fn start_sites(options: &Options) -> Result<(Installation, Vec<SocketAddr>)> {
+    let sites = three_sites(
+        Duration::from_millis(options.rtt),
+        false,
+        "durability = 'home'",
+    )
     .await?;
-    let gateways: Result<_> = sites
-        .nodes
-        .iter()
-        .map(|node| address(&node.endpoint()))
-        .collect();
-    Ok((sites, gateways?))
+    let gateways = sites.gateways.iter().map(Machine::client_address).collect();
+    Ok((sites, gateways))
 }

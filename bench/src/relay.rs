@@ -9,6 +9,7 @@ pub(crate) mod objects;
 
 use std::{
     cell::RefCell,
+    fs,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -26,13 +27,9 @@ use meridian_delegate::{
 use meridian_keyspace::Revision;
 use meridian_revlog::BatchReader;
 use meridian_runtime::TaskGroup;
-use meridian_testkit::{
-    Identity, ports,
-    wait::{TIMEOUT, eventually},
-};
+use meridian_testkit::wait::{TIMEOUT, eventually};
 use meridian_tests::{
-    pki::NodeCertificate,
-    plain_http::admin_json,
+    installation::{HUB_PORT, Installation, Machine, RELAY_PORT},
     wan::{Conditions, TcpWan},
 };
 use serde::Serialize;
@@ -44,7 +41,7 @@ use crate::{
     load::Schedule,
     measure::{Arrivals, CpuTimer, Delivery, Times, median},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, Server, udp_wan},
+    servers::{Cluster, HubWan, Launcher, Server},
 };
 
 const RTT: Duration = Duration::from_millis(80);
@@ -79,7 +76,8 @@ pub(crate) struct Options {
 /// The consumers in one region, and the processes and tasks behind them.
 struct Region {
     arrivals: Vec<Arrivals>,
-    servers: Vec<Server>,
+    gateways: Vec<Machine>,
+    proxies: Vec<Server>,
     readers: Vec<Task>,
     tasks: TaskGroup,
 }
@@ -88,7 +86,8 @@ impl Region {
     fn new() -> Self {
         Self {
             arrivals: Vec::new(),
-            servers: Vec::new(),
+            gateways: Vec::new(),
+            proxies: Vec::new(),
             readers: Vec::new(),
             tasks: TaskGroup::root("region"),
         }
@@ -131,8 +130,18 @@ struct Benchmark<'a> {
     launcher: &'a Launcher,
     report: &'a Report,
     duration: Duration,
-    home: Cluster,
+}
+
+/// An etcd cluster and the objects in it.
+struct Home {
+    cluster: Cluster,
     objects: RefCell<Objects>,
+}
+
+/// An installation with one hub. Each needs a cluster of its own.
+struct Hub {
+    installation: Installation,
+    home: Home,
 }
 
 pub(crate) async fn run(
@@ -154,13 +163,7 @@ pub(crate) async fn run(
         duration: options
             .duration
             .map_or(Duration::from_secs(seconds), Into::into),
-        // Without fsync, the disk does not add to the latencies.
-        home: launcher.cluster(1, false).await?,
-        objects: RefCell::new(Objects::new(options.objects, 11_357)),
     };
-    benchmark
-        .write(Schedule::Count(3 * options.objects as u64), &[])
-        .await?;
     report
         .section("consumers", benchmark.consumers(counts))
         .await;
@@ -217,51 +220,56 @@ impl Benchmark<'_> {
     }
 
     async fn through_delegate(&self, count: usize) -> Result<Sample> {
-        let hub = self.hub().await?;
-        let wan = udp_wan(hub.address, RTT)?;
-        let region = self
-            .region("eu", wan.address(), count.min(2), count)
-            .await?;
-        self.sample(&region.arrivals, || {
-            wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes
+        let mut hub = self.hub().await?;
+        let machines = hub.join("eu", count).await?;
+        let wan = HubWan::start(&mut hub.installation, RTT).await?;
+        let region = hub.region(machines, 2).await?;
+        self.sample(&hub.home, &region.arrivals, || {
+            wan.links.forward().sent.wire_bytes + wan.links.reverse().sent.wire_bytes
         })
         .await
     }
 
     async fn through_grpc(&self, count: usize, use_proxies: bool) -> Result<Sample> {
-        let (wan, mut region) = (TcpWan::start(self.home.leader()).await?, Region::new());
+        let home = self.home().await?;
+        let (wan, mut region) = (TcpWan::start(home.cluster.leader()).await?, Region::new());
         wan.set(Conditions::half_of(RTT));
         for _ in 0..count {
             if use_proxies {
                 region
-                    .servers
+                    .proxies
                     .push(self.launcher.grpc_proxy(wan.address()).await?);
             }
             region
                 .watch(
                     region
-                        .servers
+                        .proxies
                         .last()
                         .map_or(wan.address(), |proxy| proxy.address),
                 )
                 .await?;
         }
-        self.sample(&region.arrivals, || {
+        self.sample(&home, &region.arrivals, || {
             wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes
         })
         .await
     }
 
     /// Measures steady writes, then a burst, then an idle period.
-    async fn sample(&self, consumers: &[Arrivals], wan_bytes: impl Fn() -> u64) -> Result<Sample> {
-        self.warm_up(consumers).await?;
+    async fn sample(
+        &self,
+        home: &Home,
+        consumers: &[Arrivals],
+        wan_bytes: impl Fn() -> u64,
+    ) -> Result<Sample> {
+        self.warm_up(home, consumers).await?;
         let before = wan_bytes();
-        let written = self.write(self.steady(), consumers).await?;
+        let written = home.write(self.steady(), consumers).await?;
         let bytes_per_revision = (wan_bytes() - before) as f64 / written.len() as f64;
         let steady = Delivery::take(&written, consumers);
 
         let period = self.duration / 3;
-        let written = self.write(Schedule::For(period), consumers).await?;
+        let written = home.write(Schedule::For(period), consumers).await?;
         let burst = Delivery::take(&written, consumers);
         let burst_per_second = written.len() as f64 / period.as_secs_f64();
 
@@ -281,26 +289,31 @@ impl Benchmark<'_> {
     /// Runs a hub with many consumers and a hub with one at the same time, so that noise affects both.
     async fn hub_cpu(&self, counts: &[usize]) -> Result<()> {
         for &count in counts.iter().filter(|count| **count > 1) {
-            let hubs = [self.hub().await?, self.hub().await?];
-            let wans = [
-                udp_wan(hubs[0].address, RTT)?,
-                udp_wan(hubs[1].address, RTT)?,
+            let (mut hub, mut baseline) = (self.hub().await?, self.hub().await?);
+            let _wans = [
+                HubWan::start(&mut hub.installation, RTT).await?,
+                HubWan::start(&mut baseline.installation, RTT).await?,
             ];
-            let region = self.region("eu", wans[0].address(), 1, count).await?;
-            let _baseline = self.region("ap", wans[1].address(), 1, 1).await?;
+            let (many, one) = (hub.join("eu", count).await?, baseline.join("eu", 1).await?);
+            let region = hub.region(many, 1).await?;
+            let single = baseline.region(one, 1).await?;
             let mut ratios = Vec::new();
-            self.warm_up(&region.arrivals).await?;
+            self.warm_up(&hub.home, &region.arrivals).await?;
+            self.warm_up(&baseline.home, &single.arrivals).await?;
             for _ in 0..3 {
-                let [many, one] = hubs
-                    .each_ref()
-                    .map(|hub| CpuTimer::start([hub.process.id()]));
-                let written = self.write(self.steady(), &region.arrivals).await?;
+                let [many, one] = [&hub, &baseline]
+                    .map(|hub| CpuTimer::start([hub.installation.hubs[0].process.id()?]));
+                let (written, baseline_written) = tokio::try_join!(
+                    hub.home.write(self.steady(), &region.arrivals),
+                    baseline.home.write(self.steady(), &single.arrivals),
+                )?;
                 let (many, one) = (
                     many?.micros_per(written.len() as u64)?,
-                    one?.micros_per(written.len() as u64)?,
+                    one?.micros_per(baseline_written.len() as u64)?,
                 );
                 ensure!(
-                    Delivery::take(&written, &region.arrivals).missing == 0,
+                    Delivery::take(&written, &region.arrivals).missing == 0
+                        && Delivery::take(&baseline_written, &single.arrivals).missing == 0,
                     "revisions are missing"
                 );
                 self.report.detail(
@@ -321,15 +334,15 @@ impl Benchmark<'_> {
 
     /// Compares a node behind a delegate with a node that reads from the hub, revision by revision.
     async fn hop(&self) -> Result<()> {
-        let hub = self.hub().await?;
-        let (direct, relayed) = (
-            self.region("ap", hub.address, 0, 1).await?,
-            self.region("eu", hub.address, 1, 2).await?,
-        );
+        let mut hub = self.hub().await?;
+        let (ap, eu) = (hub.join("ap", 1).await?, hub.join("eu", 2).await?);
+        let direct = hub.region(ap, 0).await?;
+        let relayed = hub.region(eu, 1).await?;
         let both = [direct.arrivals[0].clone(), relayed.arrivals[1].clone()];
-        self.warm_up(&both).await?;
+        self.warm_up(&hub.home, &both).await?;
         for rate in [self.options.rate, 100.0] {
-            let written = self
+            let written = hub
+                .home
                 .write(Schedule::Rate(rate, self.duration), &both)
                 .await?;
             let added = Delivery::take(&both[0].times(), &both[1..]);
@@ -351,22 +364,24 @@ impl Benchmark<'_> {
     async fn fan_out(&self) -> Result<()> {
         // A node accepts only 16 links with the same name.
         const LINKS_PER_NAME: usize = 10;
-        let (hub, count) = (self.hub().await?, self.options.subscribers);
-        let mut region = self.region("eu", hub.address, 1, 1).await?;
-        let (address, from) = (
-            region.servers[0].address.to_string(),
-            self.home.client.revision().await? + 1,
+        let (mut hub, count) = (self.hub().await?, self.options.subscribers);
+        let mut machines = hub.join("eu", 1 + count.div_ceil(LINKS_PER_NAME)).await?;
+        let subscribers = machines.split_off(1);
+        let (delegate, address) = (
+            node_name(&machines[0]),
+            format!("{}:{RELAY_PORT}", machines[0].address),
         );
-        for first in (0..count).step_by(LINKS_PER_NAME) {
-            let name = node_name("eu", first + 1);
+        let mut region = hub.region(machines, 1).await?;
+        let from = hub.home.cluster.client.revision().await? + 1;
+        for (first, machine) in (0..count).step_by(LINKS_PER_NAME).zip(&subscribers) {
             let endpoint = Arc::new(Endpoint::open(
                 None,
-                &self.link_config(&name)?,
-                &name,
+                &link_config(machine),
+                &node_name(machine),
                 &region.tasks,
             )?);
             for _ in (first..count).take(LINKS_PER_NAME) {
-                let link = endpoint.connect_node(&address, &node_name("eu", 0)).await?;
+                let link = endpoint.connect_node(&address, &delegate).await?;
                 let (mut send, mut receive) = link.open(StreamKind::Log).await?;
                 send.message(&SubscribeRequest {
                     from,
@@ -391,9 +406,9 @@ impl Benchmark<'_> {
                 }));
             }
         }
-        self.warm_up(&region.arrivals).await?;
-        let cpu = CpuTimer::start([region.servers[0].process.id()])?;
-        let written = self.write(self.steady(), &region.arrivals).await?;
+        self.warm_up(&hub.home, &region.arrivals).await?;
+        let cpu = CpuTimer::start([region.gateways[0].process.id()?])?;
+        let written = hub.home.write(self.steady(), &region.arrivals).await?;
         let row = |metric, unit, value, goal| {
             self.report
                 .value(format!("{count} subscribers, {metric}"), unit, value, goal)
@@ -415,58 +430,88 @@ impl Benchmark<'_> {
         Ok(())
     }
 
-    async fn hub(&self) -> Result<Server> {
-        self.launcher
-            .hub(
-                &self.home,
-                &format!("congestion = '{}'", self.options.congestion),
-            )
-            .await
+    async fn home(&self) -> Result<Home> {
+        let home = Home {
+            // Without fsync, the disk does not add to the latencies.
+            cluster: self.launcher.cluster(1, false).await?,
+            objects: RefCell::new(Objects::new(self.options.objects, 11_357)),
+        };
+        home.write(Schedule::Count(3 * self.options.objects as u64), &[])
+            .await?;
+        Ok(home)
     }
 
-    /// Starts `count` consumers: `processes` gateway processes, then in-process nodes for the rest.
-    /// Consumer 0 is the delegate.
-    async fn region(
-        &self,
-        name: &str,
-        hub: SocketAddr,
-        processes: usize,
-        count: usize,
-    ) -> Result<Region> {
-        let (mut region, from) = (
-            Region::new(),
-            Revision::new(self.home.client.revision().await? + 1),
+    async fn hub(&self) -> Result<Hub> {
+        let home = self.home().await?;
+        let congestion = format!("link.congestion = '{}'", self.options.congestion);
+        let plan = self.launcher.plan(&[&home.cluster])?.set(&congestion);
+        let installation = Installation::start(&plan).await?;
+        Ok(Hub { installation, home })
+    }
+
+    fn steady(&self) -> Schedule {
+        Schedule::Rate(self.options.rate, self.duration)
+    }
+
+    async fn warm_up(&self, home: &Home, consumers: &[Arrivals]) -> Result<()> {
+        let written = home
+            .write(
+                Schedule::Rate(self.options.rate, self.duration / 3),
+                consumers,
+            )
+            .await?;
+        ensure!(
+            Delivery::take(&written, consumers).missing == 0,
+            "the warm-up writes did not arrive"
         );
-        let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
-        for n in 0..processes {
-            let ([address, client], node) = (ports::free()?, node_name(name, n).name);
-            let link = self
-                .launcher
-                .link_table(&NodeCertificate::node(name, &node))?;
-            let congestion = &self.options.congestion;
-            let tables = format!(
-                "{link}hubs = ['{hub}']\nlisten = '{address}'\ncongestion = '{congestion}'\n[gateway.etcd]\nlisten = '{client}'"
+        Ok(())
+    }
+}
+
+impl Hub {
+    /// Adds machines without starting them. A join writes to the home, so call this before any consumer counts revisions.
+    async fn join(&mut self, region: &str, count: usize) -> Result<Vec<Machine>> {
+        let mut machines = Vec::new();
+        for n in 0..count {
+            let name = format!("{region}-{n}");
+            machines.push(
+                self.installation
+                    .new_gateway(region, Some(&name), &[])
+                    .await?,
             );
-            let file = self.launcher.configure(name, &node, &tables)?;
-            region.servers.push(Server {
-                process: self.launcher.node(&file).await?,
-                address,
-            });
-            region.watch(client).await?;
+        }
+        // Only the last machine has the complete list.
+        if let Some((last, earlier)) = machines.split_last() {
+            for machine in earlier {
+                fs::copy(last.dir.join("members"), machine.dir.join("members"))?;
+            }
+        }
+        Ok(machines)
+    }
+
+    /// Starts a consumer for each machine: up to `processes` gateway processes, then in-process nodes for the rest.
+    /// Consumer 0 is the delegate.
+    async fn region(&self, machines: Vec<Machine>, processes: usize) -> Result<Region> {
+        let from = Revision::new(self.home.cluster.client.revision().await? + 1);
+        let (mut region, mut machines) = (Region::new(), machines.into_iter().enumerate());
+        let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
+        for (n, mut gateway) in machines.by_ref().take(processes) {
+            gateway.detach_without_tls(|_| ()).await?;
+            gateway.process.ready().await?;
+            region.watch(gateway.client_address()).await?;
             eventually(TIMEOUT, "the gateway follows the log", || async {
-                ensure!(
-                    admin_json(file.admin, "/status.json").await?["link"]["source"]
-                        == expected_source(n)
-                );
+                let link = gateway.process.link().await?;
+                ensure!(link.source()? == expected_source(n), "{link}");
                 Ok(())
             })
             .await?;
+            region.gateways.push(gateway);
         }
-        for n in processes..count {
+        for (n, machine) in machines {
             let config = NodeConfig {
-                link: self.link_config(&node_name(name, n))?,
-                me: node_name(name, n),
-                hubs: vec![hub.to_string()],
+                link: link_config(&machine),
+                me: node_name(&machine),
+                hubs: vec![format!("{}:{HUB_PORT}", self.installation.hubs[0].address)],
                 listen: Some(([127, 0, 0, 1], 0).into()),
                 advertise: None,
                 window_bytes: 16 << 20,
@@ -492,47 +537,15 @@ impl Benchmark<'_> {
         }
         Ok(region)
     }
+}
 
-    fn link_config(&self, node: &NodeName) -> Result<LinkConfig> {
-        let authority = &self.launcher.authority;
-        let Identity { cert, key } =
-            authority.issue_node(&NodeCertificate::node(&node.region, &node.name))?;
-        Ok(LinkConfig {
-            crl: None,
-            members: None,
-            ca: authority.file(),
-            cert,
-            key,
-            window_bytes: WINDOW_BYTES,
-            congestion: Congestion::Cubic,
-            failure_grace: std::time::Duration::ZERO,
-        })
-    }
-
-    fn steady(&self) -> Schedule {
-        Schedule::Rate(self.options.rate, self.duration)
-    }
-
-    async fn warm_up(&self, consumers: &[Arrivals]) -> Result<()> {
-        let written = self
-            .write(
-                Schedule::Rate(self.options.rate, self.duration / 3),
-                consumers,
-            )
-            .await?;
-        ensure!(
-            Delivery::take(&written, consumers).missing == 0,
-            "the warm-up writes did not arrive"
-        );
-        Ok(())
-    }
-
+impl Home {
     /// Updates objects, waits for `consumers` to receive them, and returns when each revision was acknowledged.
     async fn write(&self, schedule: Schedule, consumers: &[Arrivals]) -> Result<Times> {
         let written = RefCell::new(Times::new());
         let put = async |_| {
             let (key, value) = self.objects.borrow_mut().write();
-            let revision = self.home.client.put(key, value).await?;
+            let revision = self.cluster.client.put(key, value).await?;
             written.borrow_mut().insert(revision, Instant::now());
             Ok(())
         };
@@ -541,9 +554,22 @@ impl Benchmark<'_> {
     }
 }
 
-fn node_name(region: &str, n: usize) -> NodeName {
+fn node_name(machine: &Machine) -> NodeName {
     NodeName {
-        region: region.to_owned(),
-        name: format!("node-{n}"),
+        region: machine.region.clone(),
+        name: machine.name.clone(),
+    }
+}
+
+fn link_config(machine: &Machine) -> LinkConfig {
+    LinkConfig {
+        crl: None,
+        members: None,
+        ca: machine.dir.join("ca.crt"),
+        cert: machine.dir.join("node.crt"),
+        key: machine.dir.join("node.key"),
+        window_bytes: WINDOW_BYTES,
+        congestion: Congestion::Cubic,
+        failure_grace: Duration::ZERO,
     }
 }

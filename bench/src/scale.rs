@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    fs,
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -11,20 +12,19 @@ use meridian_etcd_api::{Method, etcdserverpb as pb};
 use meridian_testkit::{Release, wait::eventually};
 use meridian_tests::{
     cluster::{Cluster, EtcdConfig},
-    link::{PreparedSite, Site, SitePlan},
-    pki::NodeCertificate,
-    plain_http, ports, standby,
-    wan::{Conditions, Gate},
+    installation::{ASYNCHRONOUS, Installation, Machine, Plan},
+    plain_http, standby,
+    wan::{Conditions, Gate, Port},
 };
 
 use crate::{
-    failover::{address, first_write},
+    failover::first_write,
     grpc::Client,
     load::Schedule,
     measure::{Arrivals, CpuTimer, Delivery, Times, resident_mib},
     moves::write_forever,
     report::{Goal, Report},
-    servers::{LOAD_TIMEOUT, Launcher, Server, endpoints},
+    servers::{LOAD_TIMEOUT, Launcher, endpoints},
     workload::{Dataset, PREFIX},
 };
 
@@ -82,9 +82,13 @@ pub(crate) async fn run(
 
 impl Benchmark<'_> {
     /// Starts a gateway, and reports how long that takes and what it costs the home's etcd.
-    async fn start(&self, source: &str, name: &str, tables: &str) -> Result<Server> {
+    async fn start<T>(
+        &self,
+        source: &str,
+        start: impl Future<Output = Result<(SocketAddr, T)>>,
+    ) -> Result<T> {
         let (started, cpu) = (Instant::now(), CpuTimer::start([self.etcd_pid])?);
-        let gateway = self.launcher.named_gateway("ap", name, tables).await?;
+        let (address, gateway) = start.await?;
         let row = |metric, seconds| {
             self.report.value(
                 format!("start from {source}{metric}"),
@@ -95,7 +99,7 @@ impl Benchmark<'_> {
         };
         row("", started.elapsed().as_secs_f64());
         row(", CPU of etcd", cpu.micros_per(1)? / 1e6);
-        let count = self.list(gateway.address, 1).await?.1;
+        let count = self.list(address, 1).await?.1;
         ensure!(count == self.data.keys, "the replica has {count} keys");
         self.report.progress(format_args!("started from {source}"));
         Ok(gateway)
@@ -107,7 +111,11 @@ impl Benchmark<'_> {
         let limits =
             format!("[gateway.limits]\nwatches = {{ per_client = {limit}, total = {limit} }}");
         let tables = format!("{limits}\n[home]\n{}", endpoints([etcd]));
-        let gateway = self.start("etcd", "direct", &tables).await?;
+        let start = async {
+            let server = self.launcher.gateway("ap", &tables).await?;
+            Ok((server.address, server))
+        };
+        let gateway = self.start("etcd", start).await?;
         let pid = gateway.process.id();
         let memory = [("meridian", resident_mib(pid)?), ("etcd", etcd_mib)];
         self.report.compare(
@@ -220,40 +228,45 @@ impl Benchmark<'_> {
             Goal::None,
         );
 
-        let site =
-            |region, cluster| PreparedSite::new(region, cluster, Conditions::half_of(RTT), 1);
-        let plan = SitePlan {
-            first: "us".to_owned(),
-            home: String::new(),
-            link: "",
-            move_lines: String::new(),
-            hub_lines: "",
-            peer_ports: true,
-        };
-        let (prepared, dir) = (
-            vec![site("us", home)?, site("eu", copy)?],
-            self.launcher.new_dir("sites")?,
-        );
-        let mut sites = Site::launch(prepared, &plan, &self.launcher.authority, &dir)?;
+        let mut plan = Plan::two_sites()?
+            .without_gateways()
+            .with_defaults()
+            .set(ASYNCHRONOUS)
+            .with_wan(Conditions::half_of(RTT));
+        plan.peer_ports = true;
+        let mut installation = Installation::launch(&plan, vec![home, copy]).await?;
+        let mut gateways = Vec::new();
+        for name in ["a", "b"] {
+            gateways.push(installation.new_gateway("ap", Some(name), &[]).await?);
+        }
+        // The first gateway has not run, so it does not know the second.
+        fs::copy(
+            gateways[1].dir.join("members"),
+            gateways[0].dir.join("members"),
+        )?;
+        let sites = &mut installation.hubs;
+        for hub in sites.iter_mut() {
+            hub.detach_without_tls(|_| ()).await?;
+        }
         settle(&sites[0], &sites[1]).await?;
         self.report.progress("the sites are ready");
 
-        // The second gateway of a region copies the replica of the first, its delegate. Neither uses the WAN emulator.
-        let mut gateways = Vec::new();
-        for (source, name) in [("a hub", "a"), ("a neighbour", "b")] {
-            let link = self
-                .launcher
-                .link_table(&NodeCertificate::node("ap", name))?;
-            let [listen] = ports::free()?;
-            let tables = format!(
-                "{link}listen = '{listen}'\nhubs = ['{}']\n",
-                sites[0].listen
-            );
-            gateways.push(self.start(source, name, &tables).await?);
+        // The second gateway of a region copies the replica of the first, its delegate. Neither has a delay.
+        for (source, gateway) in ["a hub", "a neighbour"].iter().zip(&mut gateways) {
+            gateway.wan().set_uplink(Conditions::default());
+            let start = async {
+                gateway.detach_without_tls(|_| ()).await?;
+                eventually(LOAD_TIMEOUT, "the gateway is ready", || {
+                    plain_http::check_ready(gateway.admin())
+                })
+                .await?;
+                Ok((gateway.client_address(), ()))
+            };
+            self.start(source, start).await?;
         }
         drop(gateways);
 
-        let (us, longest_ms) = (address(&sites[0].endpoint())?, Cell::new(0.0));
+        let (us, longest_ms) = (sites[0].client_address(), Cell::new(0.0));
         let switchover = async {
             sites[0]
                 .run_move(&["switchover", "--to", "eu"])
@@ -273,9 +286,9 @@ impl Benchmark<'_> {
             goal,
         );
 
-        sites[1].gate(Gate::Blackhole);
+        sites[1].wan().gate(Port::Hub, Gate::Blackhole);
         sites[1].process.kill();
-        sites[1].cluster.kill(0);
+        installation.clusters[1].kill(0);
         let (client, started) = (Client::connect(us).await?, Instant::now());
         let failover =
             sites[0].run_move(&["failover", "--to", "us", "--accept-loss", "1000revs,10m"]);
@@ -290,14 +303,14 @@ impl Benchmark<'_> {
 }
 
 /// Waits until both hubs are ready, and `standby` mirrors `home`.
-async fn settle(home: &Site, standby: &Site) -> Result<()> {
-    home.wait_for_stage("leading", LOAD_TIMEOUT).await?;
+async fn settle(home: &Machine, standby: &Machine) -> Result<()> {
     let follows = eventually(LOAD_TIMEOUT, "the standby follows", || async {
         // Frequent requests would take CPU time from the hubs.
         tokio::time::sleep(Duration::from_millis(200)).await;
         plain_http::check_ready(home.process.admin).await?;
         plain_http::check_ready(standby.process.admin).await?;
-        let status = standby.status().await?;
+        ensure!(home.site_status().await?["stage"] == "leading");
+        let status = standby.site_status().await?;
         ensure!(status["mirror"]["state"] == "following", "{status}");
         anyhow::Ok(())
     });

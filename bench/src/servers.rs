@@ -11,13 +11,13 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
 use meridian_testkit::{
-    Identity, MemberLayout, Release, ports,
+    MemberLayout, Release, ports,
     process::{Process, clean_command},
 };
 use meridian_tests::{
-    pki::{Authority, NodeCertificate},
+    installation::{Group, HUB_PORT, Installation, PRIVATE_PORT, Plan, REGIONS},
     plain_http,
-    wan::{Conditions, UdpWan},
+    wan::{Conditions, TcpWan, UdpWan},
 };
 use tempfile::TempDir;
 
@@ -49,7 +49,6 @@ pub(crate) struct Options {
 pub(crate) struct Launcher {
     pub(crate) etcd: PathBuf,
     pub(crate) meridian: PathBuf,
-    pub(crate) authority: Authority,
     /// The arguments of `env` that go before the command of each node and echo server.
     pub(crate) wrapper: Vec<String>,
     dir: TempDir,
@@ -118,11 +117,9 @@ impl Launcher {
         );
         let mut dir = TempDir::with_prefix_in("meridian-bench-", &options.dir)?;
         dir.disable_cleanup(options.keep);
-        let authority = Authority::new(dir.path(), "ca")?;
         Ok(Self {
             etcd,
             meridian,
-            authority,
             wrapper: Vec::new(),
             dir,
         })
@@ -282,20 +279,10 @@ impl Launcher {
 
     /// Starts a gateway for etcd clients. `tables` connects it to the home.
     pub(crate) async fn gateway(&self, region: &str, tables: &str) -> Result<Server> {
-        self.named_gateway(region, &format!("bench-{region}"), tables)
-            .await
-    }
-
-    pub(crate) async fn named_gateway(
-        &self,
-        region: &str,
-        name: &str,
-        tables: &str,
-    ) -> Result<Server> {
         let [address] = ports::free()?;
         let file = self.configure(
             region,
-            name,
+            &format!("bench-{region}"),
             &format!("[gateway.etcd]\nlisten = '{address}'\n{tables}"),
         )?;
         Ok(Server {
@@ -310,34 +297,62 @@ impl Launcher {
             .await
     }
 
-    /// Starts a hub in region `us`. `link_keys` is added to its `[link]` table.
-    pub(crate) async fn hub(&self, home: &Cluster, link_keys: &str) -> Result<Server> {
-        let [address] = ports::free()?;
-        let name = format!("hub-{}", address.port());
-        let link = self.link_table(&NodeCertificate {
-            is_hub: true,
-            ..NodeCertificate::node("us", &name)
-        })?;
-        let tables = format!(
-            "[home]\n{}[hub]\nlisten = '{address}'\n{link}{link_keys}",
-            endpoints(home.addresses())
+    /// Fails unless installations would run this launcher's binary.
+    pub(crate) fn check_installation_binary(&self) -> Result<()> {
+        ensure!(
+            env::var_os("MERIDIAN_BIN").is_some_and(|path| path == self.meridian),
+            "this benchmark needs MERIDIAN_BIN instead of --meridian-bin"
         );
-        Ok(Server {
-            process: self.node(&self.configure("us", &name, &tables)?).await?,
-            address,
-        })
+        Ok(())
     }
 
-    /// Issues `certificate` and returns the start of a `[link]` table that uses it.
-    pub(crate) fn link_table(&self, certificate: &NodeCertificate) -> Result<String> {
-        let (ca, Identity { cert, key }) = (
-            self.authority.file(),
-            self.authority.issue_node(certificate)?,
-        );
-        Ok(format!(
-            "[link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n"
-        ))
+    /// Returns a plan with default settings and one hub for each cluster, in the order of [`REGIONS`].
+    pub(crate) fn plan(&self, clusters: &[&Cluster]) -> Result<Plan> {
+        self.check_installation_binary()?;
+        let mut plan = Plan::default();
+        for (region, cluster) in REGIONS.into_iter().zip(clusters) {
+            plan.groups.push(Group::site(region, 1));
+            plan.endpoints.push(cluster.addresses().collect());
+        }
+        Ok(plan)
     }
+}
+
+/// Starts three sites with default timeouts, whose client ports have no TLS, like those of the systems that they are compared
+/// with. The WAN emulator cannot delay their own arbiter, so they have none unless `moving`, which goes into `[move]`, names one.
+pub(crate) async fn three_sites(
+    rtt: Duration,
+    peer_ports: bool,
+    moving: &str,
+) -> Result<Installation> {
+    let plan = Plan {
+        peer_ports,
+        ..Plan::three_sites()?
+            .with_defaults()
+            .with_wan(Conditions::half_of(rtt))
+    };
+    let mut sites = Installation::start(&plan.set("move.home_lease = '1m'")).await?;
+    restart_without_tls(&mut sites, moving).await?;
+    Ok(sites)
+}
+
+/// Restarts all machines without TLS for clients and without their own arbiter. `moving` goes into `[move]`.
+pub(crate) async fn restart_without_tls(sites: &mut Installation, moving: &str) -> Result<()> {
+    let keys: toml::Table = moving.parse()?;
+    sites.kill_all().await?;
+    for machine in sites.machines_mut() {
+        let edit = |all: &mut toml::Table| {
+            all.remove("etcd");
+            if let Some(toml::Value::Table(table)) = all.get_mut("move") {
+                table.remove("arbiter");
+                table.remove("home_lease");
+                table.extend(keys.clone());
+            }
+        };
+        machine.detach_without_tls(edit).await?;
+    }
+    sites.ready().await?;
+    sites.wait_settled("us").await
 }
 
 pub(crate) fn layout(size: usize, dir: &Path) -> Result<Vec<MemberLayout>> {
@@ -355,11 +370,28 @@ pub(crate) fn endpoints(addresses: impl IntoIterator<Item = SocketAddr>) -> Stri
     format!("endpoints = {urls:?}\n")
 }
 
-/// Starts an emulated WAN in front of a hub.
-pub(crate) fn udp_wan(hub: SocketAddr, rtt: Duration) -> Result<UdpWan> {
-    let wan = UdpWan::start(hub, 1)?;
-    wan.set(Conditions::half_of(rtt));
-    Ok(wan)
+/// An emulated WAN in front of the first hub. Unlike that of a [`Plan`], it also delays nodes inside the benchmark's
+/// process, and adds nothing to the links within a region.
+pub(crate) struct HubWan {
+    pub(crate) links: UdpWan,
+    _tcp: TcpWan,
+}
+
+impl HubWan {
+    /// Moves the hub to another port and takes its place, because nodes dial the address in the topology record.
+    pub(crate) async fn start(installation: &mut Installation, rtt: Duration) -> Result<Self> {
+        let hub = &mut installation.hubs[0];
+        let [public, private] =
+            [HUB_PORT, PRIVATE_PORT].map(|port| SocketAddr::from((hub.address, port)));
+        hub.restart_with(&format!("hub.listen = '{private}'"))
+            .await?;
+        let links = UdpWan::start_at(public, private, 1)?;
+        links.set(Conditions::half_of(rtt));
+        Ok(Self {
+            links,
+            _tcp: TcpWan::start_at(public, private, 0).await?,
+        })
+    }
 }
 
 /// Fails until the cluster has a leader.

@@ -18,7 +18,7 @@ use meridian_testkit::{
     ports,
     wait::{eventually, within},
 };
-use meridian_tests::pki::NodeCertificate;
+use meridian_tests::installation::Installation;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpStream;
 
@@ -27,7 +27,7 @@ use crate::{
     load::{Schedule, Throughput},
     measure::{CpuTimer, resident_mib},
     report::{Goal, Report},
-    servers::{Launcher, Server, endpoints, udp_wan},
+    servers::{Cluster, HubWan, Launcher, Server, endpoints},
 };
 
 const RTT: Duration = Duration::from_millis(80);
@@ -111,9 +111,7 @@ impl Benchmark<'_> {
     async fn local(&self) -> Result<()> {
         let ours = {
             let home = self.launcher.cluster(1, true).await?;
-            let gateway = self
-                .gateway("us", &format!("[home]\n{}", endpoints(home.addresses())))
-                .await?;
+            let gateway = self.direct_gateway(&home).await?;
             self.measure_local(&gateway, home.pids().collect()).await?
         };
         let theirs = self
@@ -126,22 +124,14 @@ impl Benchmark<'_> {
     async fn wan(&self) -> Result<()> {
         let ours = {
             let home = self.launcher.cluster(1, true).await?;
-            let hub = self.launcher.hub(&home, "").await?;
-            let (wan, [listen]) = (udp_wan(hub.address, RTT)?, ports::free()?);
-            let link = self
-                .launcher
-                .link_table(&NodeCertificate::node("eu", "gateway"))?;
-            let near = self
-                .gateway("us", &format!("[home]\n{}", endpoints(home.addresses())))
-                .await?;
-            let far = self
-                .gateway(
-                    "eu",
-                    &format!("{link}hubs = ['{}']\nlisten = '{listen}'", wan.address()),
-                )
-                .await?;
-            let pids = Vec::from_iter(home.pids().chain([hub.process.id(), near.process.id()]));
-            self.measure_wan(near.address, far.address, &pids).await?
+            let mut installation = Installation::start(&self.launcher.plan(&[&home])?).await?;
+            let _wan = HubWan::start(&mut installation, RTT).await?;
+            let [far] = ports::free()?;
+            installation.add_gateway("eu", &frontend(far)).await?;
+            installation.ready().await?;
+            let (hub, near) = (&installation.hubs[0], self.direct_gateway(&home).await?);
+            let pids = Vec::from_iter(home.pids().chain([hub.process.id()?, near.process.id()]));
+            self.measure_wan(near.address, far, &pids).await?
         };
         let [quorum, election, observer_quorum, observer_election] = ports::free()?;
         let ensemble = |leader: SocketAddr| {
@@ -315,16 +305,17 @@ impl Benchmark<'_> {
             .context("no rounds")
     }
 
-    async fn gateway(&self, region: &str, upstream: &str) -> Result<Server> {
+    async fn direct_gateway(&self, home: &Cluster) -> Result<Server> {
         self.report.progress("starting a gateway");
         let [address] = ports::free()?;
         let tables = format!(
-            "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{SESSION_TIMEOUT_MS}ms'\n\
-             [gateway.etcd]\nlisten = '127.0.0.1:0'\n[gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\n{upstream}"
+            "{}[gateway.etcd]\nlisten = '127.0.0.1:0'\n[home]\n{}",
+            frontend(address),
+            endpoints(home.addresses())
         );
         let process = self
             .launcher
-            .node(&self.launcher.configure(region, "gateway", &tables)?)
+            .node(&self.launcher.configure("us", "gateway", &tables)?)
             .await?;
         Ok(Server { process, address })
     }
@@ -511,4 +502,12 @@ fn set(path: String) -> Request {
         data: Some(VALUE.into()),
         version: ANY_VERSION,
     }
+}
+
+/// Returns the settings of a gateway that serves ZooKeeper clients at `address`.
+fn frontend(address: SocketAddr) -> String {
+    format!(
+        "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{SESSION_TIMEOUT_MS}ms'\n\
+         [gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\n"
+    )
 }

@@ -16,6 +16,8 @@ tables! {
         url: String = required(string_if(URLS, is_archive_url)),
         /// File with a secret of at least 32 bytes, with which the node encrypts the archive. A restore needs it too.
         key_file: Option<PathBuf> = optional(file()),
+        /// CA certificates (PEM) of the bucket's server, if it has a private CA.
+        ca: Option<PathBuf> = optional(file()),
         /// Allows a bucket without `key_file`.
         allow_unencrypted: bool = or(false, boolean()),
         /// How far back a restore can go.

@@ -1,13 +1,15 @@
 //! `[gateway]`: the frontends, the replica and the limits on clients.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use crate::{
     address::Endpoint,
     consul::Consul,
     listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
     section::{Read, Section, tables},
-    values::{address, boolean, check_name, duration, endpoint, list, number, string, timeout},
+    values::{
+        address, boolean, check_name, duration, endpoint, file, list, number, string, timeout,
+    },
     zookeeper::ZooKeeper,
 };
 
@@ -29,6 +31,8 @@ tables! {
         auth: GatewayAuth = table(GatewayAuth::read),
         /// Limits on clients, shared by all frontends.
         limits: Box<Limits> = table(Limits::read),
+        /// The password of the installation's built-in etcd user for Consul and ZooKeeper.
+        frontend_password_file: Option<PathBuf> = optional(file()),
     }
 
     /// The etcd frontend.
@@ -178,6 +182,14 @@ impl Gateway {
                 "differs from gateway.consul.user; set the same user and password_file in both",
             );
         }
+    }
+
+    /// Returns the TCP addresses of the frontends, each with its key.
+    pub fn ports(&self) -> Vec<(&'static str, SocketAddr)> {
+        self.listeners()
+            .into_iter()
+            .filter_map(|(key, address, _)| Some((key, address?)))
+            .collect()
     }
 
     pub(crate) fn listeners(&self) -> Vec<Listener> {

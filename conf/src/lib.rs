@@ -14,10 +14,13 @@ mod etcd;
 mod gateway;
 mod link;
 mod listener;
+mod local_reads;
 mod mirror;
 mod node;
 mod quota;
+mod scope;
 mod section;
+mod setting;
 mod values;
 mod zookeeper;
 
@@ -29,13 +32,16 @@ pub use etcd::*;
 pub use gateway::*;
 pub use link::*;
 pub use listener::*;
+pub use local_reads::LocalReads;
 use meridian_runtime::address;
 pub use meridian_runtime::address::{AddressError, Endpoint, HostPort, Scheme};
 pub use mirror::*;
 pub use node::*;
 pub use quota::Quota;
+pub use scope::{Scope, is_within};
 pub use section::Environment;
-pub use values::{Secret, check_name};
+pub use setting::{Setting, flatten, insert, overrides};
+pub use values::{HIDDEN, Kind, Secret, check_name};
 pub use zookeeper::{PREFIX as ZOOKEEPER_PREFIX, ZooKeeper, ZooKeeperSasl};
 
 #[cfg(test)]

@@ -16,13 +16,13 @@ tables! {
         /// UDP address for the nodes of all regions.
         listen: SocketAddr = or("127.0.0.1:7379", address()),
         /// Lets a gateway act for an etcd user that its clients' certificates name. `NAME`, `REGION/NAME` and `USER` can
-        /// be `*`. Give all hubs the same list.
+        /// be `*`.
         certificate_users: Vec<(String, String)> = or_empty(list(string("REGION/NAME=USER", certificate_user))),
     }
 
     /// The keys of `[link]` that all nodes have.
     pub struct Link {
-        /// CA certificates (PEM) that all nodes trust. `meridian pki init` creates a CA.
+        /// CA certificates (PEM) that all nodes trust.
         ca: PathBuf = required(file()),
         /// This node's certificate, which contains its region and name.
         identity: FilePair = flatten(FilePair::read),
@@ -32,7 +32,7 @@ tables! {
         members: Option<PathBuf> = optional(file()),
         /// Congestion control algorithm. Use "bbr" on paths that lose packets.
         congestion: Congestion = or("cubic", one_of(CONGESTION)),
-        /// Added to the second or less after which a silent hub or delegate is replaced. Raise it on all nodes if the
+        /// Added to the second or less after which a silent hub or delegate is replaced. Raise it if the
         /// WAN or the machines stall. With an arbiter, raise `move.home_lease` by as much.
         // The maximum is below QUIC's idle timeout.
         failure_grace: Duration = or("0s", duration("0s", "8s")),
@@ -58,7 +58,7 @@ tables! {
         /// Address announced to the region's other nodes. Defaults to `listen`. Not allowed on a hub.
         advertise: Option<HostPort> = optional(host_port()),
         /// Addresses of other nodes of the region, or a DNS name for them. Needed only so that a node with a new
-        /// address can start while no hub is reachable. Not allowed on a hub.
+        /// address can start while no hub is reachable. Only gateways use it.
         neighbours: Vec<HostPort> = or_empty(list(host_port())),
     }
 }

@@ -22,8 +22,6 @@ tables! {
         name: String = required(name()),
         /// Extra TTL of leases on the standby, so that they survive an outage of the mirror.
         lease_hold: Duration = or("1h", lease_hold()),
-        /// File for the result of the last `meridian move drill`, which this node exports as metrics.
-        drill_record: Option<PathBuf> = optional(path()),
         /// Also copies users, passwords, roles and whether authentication is enabled. The standby's other users are
         /// deleted. Each change downloads a snapshot of the home.
         users: bool = or(false, boolean()),
@@ -58,22 +56,21 @@ tables! {
         /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
         /// Lets the elected hub compact and defragment this site's etcd and clear its NOSPACE alarm, so that history
-        /// never fills the quota. With `[etcd.site]` it always does.
+        /// never fills the quota. With managed etcd it always does.
         maintenance: bool = or(false, boolean()),
         /// How long a switchover may pause writes before it is rolled back.
         max_pause: Duration = or("5s", duration("500ms", "1m")),
         /// How long the home's hub waits at start for the other sites to report whether the home has moved.
         peer_wait: Duration = or("5s", duration("1s", "5m")),
         /// Where a write is stored before any client sees it. With "standby" (synchronous mode) a failover
-        /// loses nothing, and each write takes one more round trip. Use the same value at every site.
+        /// loses nothing, and each write takes one more round trip.
         durability: Durability = or("home", one_of(&[("home", Durability::Home), ("standby", Durability::Standby)])),
-        /// Whether synchronous writes continue or wait while no standby is in sync. Defaults to "continue"
-        /// with an arbiter, and to "wait" without one.
+        /// Whether synchronous writes continue or wait while no standby is in sync.
         on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
-        /// An automatic failover starts after this time plus 10 %, and 4 s later if a hub of the home is still running. Only used with an arbiter.
+        /// An automatic failover starts after this time plus 10 %, 4 s later if a hub of the home is still running, and 10 s later if most of three or more are. Only used with an arbiter.
         home_lease: Duration = or("2s", duration("2s", "1m")),
         /// A program and its arguments that replace the data of an external etcd cluster with the snapshot in
         /// `$MERIDIAN_SNAPSHOT`. It enables automatic repair, which managed etcd has without it.

@@ -15,9 +15,11 @@ use crate::{
     gateway::Gateway,
     link::{Hub, Link, Uplink, read_link},
     listener::{Admin, check_listeners},
+    local_reads::LocalReads,
     mirror::{Mirror, Move},
     quota::{Quota, read_quotas},
-    section::{Environment, Fallback, Reader, Section, TableInfo, tables},
+    scope::Scope,
+    section::{Environment, Fallback, KeyInfo, Reader, Section, TableInfo, tables},
     values::{Parser, endpoint, name, number, one_of, path, string_if, timeout},
 };
 
@@ -25,6 +27,16 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The file in `node.installation` that the configuration file overrides.
 pub const GENERATED_FILE: &str = "generated.toml";
+
+/// Marks a file that a program has written. It may have the tables that `meridian init` and `join` generate.
+const GENERATED_KEY: &str = "generated";
+const GENERATED_TABLES: [&str; 4] = ["hub", "link", "move", "etcd"];
+
+/// The defaults of an installation, where they differ from those of the parser.
+pub const INSTALLATION_DEFAULTS: [(&str, &str); 2] = [
+    ("move.durability", "standby"),
+    ("move.on_standby_loss", "continue"),
+];
 
 /// The validated configuration of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +51,8 @@ pub struct Conf {
     pub archive: Option<Archive>,
     /// The quotas, by name.
     pub quotas: std::collections::BTreeMap<String, Quota>,
+    /// The prefixes whose linearizable reads need no round trip.
+    pub local_reads: Option<LocalReads>,
     /// The admin port.
     pub admin: Admin,
     /// The audit log.
@@ -208,6 +222,40 @@ pub enum LoadError {
 
 /// Loads the file at `path`, with overrides from this process's environment.
 pub fn load(path: &Path) -> Result<Conf, LoadError> {
+    let (text, environment) = read_file(path)?;
+    let table = parse_toml(&text, path)?;
+    let is_by_hand = installation_in(&table).is_none() && !table.contains_key(GENERATED_KEY);
+    let removed = GENERATED_TABLES
+        .into_iter()
+        .filter(|name| is_by_hand && table.contains_key(*name));
+    let problems = Vec::from_iter(removed.map(|name| format!(
+        "{name}: is no longer written by hand; set the machine up with `meridian init` or `meridian join`, and \
+         change settings with `meridian config set`"
+    )));
+    match problems.is_empty() {
+        true => parse(&text, path, environment),
+        false => Err(LoadError::Invalid(path.to_owned(), problems)),
+    }
+}
+
+/// Like [`load`], as if [`GENERATED_FILE`] had the text `generated`.
+pub fn load_over(generated: &str, path: &Path) -> Result<Conf, LoadError> {
+    let (text, environment) = read_file(path)?;
+    parse_toml(&text, path)?;
+    parse_over(generated, &text, path, environment)
+}
+
+/// Returns `node.installation` in the file at `path`, even if other keys are invalid.
+pub fn installation_of(path: &Path) -> Option<PathBuf> {
+    let (text, environment) = read_file(path).ok()?;
+    Some(environment.dir.join(installation_in(&text.parse().ok()?)?))
+}
+
+fn installation_in(table: &toml::Table) -> Option<&str> {
+    table.get("node")?.get("installation")?.as_str()
+}
+
+pub(crate) fn read_file(path: &Path) -> Result<(String, Environment), LoadError> {
     let unreadable = |error| LoadError::Unreadable(path.to_owned(), error);
     if fs::metadata(path).map_err(unreadable)?.len() > FILE_BYTES_MAX {
         return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
@@ -224,29 +272,44 @@ pub fn load(path: &Path) -> Result<Conf, LoadError> {
         host_name: host_name.map(|name| name.trim().to_owned()),
         dir,
     };
-    parse(&text, path, environment)
+    Ok((text, environment))
 }
 
-/// Parses a configuration. `path` is used only in errors.
-pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, LoadError> {
-    // The parser's own Display quotes the line, which may contain a secret.
-    let table = text.parse::<toml::Table>().map_err(|error| {
+/// Parses any TOML. `path` is used only in errors, which never quote the text: it may contain a secret.
+pub fn parse_toml(text: &str, path: &Path) -> Result<toml::Table, LoadError> {
+    text.parse::<toml::Table>().map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let before = text.get(..offset).unwrap_or(text);
         let line = before.matches('\n').count() + 1;
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         LoadError::Syntax(path.into(), line, column, error.message().trim().into())
-    })?;
-    let installation = table
-        .get("node")
-        .and_then(|node| node.get("installation")?.as_str());
-    let generated = installation.map(|dir| {
+    })
+}
+
+/// Parses a configuration. `path` is used only in errors.
+pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, LoadError> {
+    let generated = installation_in(&parse_toml(text, path)?).map(|dir| {
         let file = environment.dir.join(dir).join(GENERATED_FILE);
         fs::read_to_string(&file).map_err(|error| LoadError::Unreadable(file, error))
     });
-    let file = environment
-        .merge_with(&generated.transpose()?.unwrap_or_default(), text)
+    parse_over(
+        &generated.transpose()?.unwrap_or_default(),
+        text,
+        path,
+        environment,
+    )
+}
+
+fn parse_over(
+    generated: &str,
+    text: &str,
+    path: &Path,
+    environment: Environment,
+) -> Result<Conf, LoadError> {
+    let mut file = environment
+        .merge_with(generated, text)
         .map_err(|error| LoadError::Invalid(path.to_owned(), vec![error.to_string()]))?;
+    file.remove(GENERATED_KEY);
     let mut reader = Reader::new(environment);
     match reader.read(String::new(), "", file, read_root) {
         Some(conf) if reader.problems.is_empty() => Ok(Conf {
@@ -257,30 +320,70 @@ pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, 
     }
 }
 
+/// Returns the tables and keys that an operator can set, with their defaults.
+pub(crate) fn documented() -> Vec<TableInfo> {
+    let mut tables = Reader::describe(read_root).split_off(1);
+    for TableInfo { path, keys, .. } in &mut tables {
+        keys.retain(|key| Scope::of(&format!("{path}.{}", key.name)) != Scope::Internal);
+        for key in keys {
+            let name = format!("{path}.{}", key.name);
+            if let Some((_, value)) = INSTALLATION_DEFAULTS.iter().find(|(of, _)| *of == name) {
+                key.value = Some((*value).into());
+            }
+        }
+    }
+    tables.retain(|table| !table.keys.is_empty() || Scope::of(&table.path) != Scope::Internal);
+    tables
+}
+
 /// Returns the reference of all tables and keys as Markdown.
 pub fn reference() -> String {
     let mut text = String::new();
-    for table in &Reader::describe(read_root)[1..] {
-        let level = if table.path.contains('.') {
-            "###"
-        } else {
-            "##"
-        };
-        text += &format!("\n{level} `[{}]`\n\n{}\n", table.path, table.doc.trim());
-        if !table.keys.is_empty() {
-            text += "\n| key | default | description | value |\n|---|---|---|---|\n";
+    // The first table with each list of keys.
+    let mut described = std::collections::BTreeMap::new();
+    for TableInfo { path, doc, keys } in documented() {
+        let level = if path.contains('.') { "###" } else { "##" };
+        text += &format!("\n{level} `[{path}]`\n\n{}\n", doc.trim());
+        let is_own = |key: &KeyInfo| Scope::of(&format!("{path}.{}", key.name)) == Scope::Machine;
+        let is_own_table = !keys.is_empty() && keys.iter().all(is_own);
+        if is_own_table {
+            text += "It belongs in the machine's own file.\n";
         }
-        for key in &table.keys {
-            let default = match (&key.fallback, &key.value) {
-                (Fallback::Error, _) => "required".to_owned(),
-                (_, Some(value)) => format!("`{value}`"),
-                (_, None) => String::new(),
-            };
-            let (name, doc, value) = (&key.name, key.doc.trim(), key.expected.replace('*', "\\*"));
-            text += &format!("| `{name}` | {default} | {doc} | {value} |\n");
+        let rows = String::from_iter(
+            keys.iter()
+                .map(|key| row(key, is_own(key) && !is_own_table)),
+        );
+        match described.get(&rows) {
+            _ if rows.is_empty() => {}
+            Some(first) => text += &format!("It has the same keys as `[{first}]`.\n"),
+            None => {
+                text += &format!(
+                    "\n| key | default | description | value |\n|---|---|---|---|\n{rows}"
+                );
+                described.insert(rows, path);
+            }
         }
     }
     text
+}
+
+fn row(key: &KeyInfo, is_own: bool) -> String {
+    let default = match (&key.fallback, &key.value) {
+        (Fallback::Error, _) => "required".to_owned(),
+        (_, Some(value)) => format!("`{value}`"),
+        (_, None) => String::new(),
+    };
+    let place = if is_own {
+        " It belongs in the machine's own file."
+    } else {
+        ""
+    };
+    let value = key.expected.replace('*', "\\*");
+    format!(
+        "| `{}` | {default} | {}{place} | {value} |\n",
+        key.name,
+        key.doc.trim()
+    )
 }
 
 fn to_toml(tables: &[TableInfo]) -> String {
@@ -297,33 +400,34 @@ fn to_toml(tables: &[TableInfo]) -> String {
     text
 }
 
-fn read_root(root: &mut Section<'_>) -> Option<Conf> {
+pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     check_combination(root);
     let is_hub = root.peek("hub").is_some();
     let node = root.key("node", "The node's identity.").table(Node::read);
     let doc = "The etcd cluster that accepts writes. On a site, it is the site's own cluster, even while \
                that is a standby. Nodes behind a hub omit it.";
     let home = root.key("home", doc).optional_table(Cluster::read);
-    let doc = "Makes this node a hub, which serves other regions. Requires `[home]` and `[link]`.";
+    let doc = "The hubs of an installation.";
     let hub = root.key("hub", doc).optional_table(Hub::read);
-    let link = root.key("link", "QUIC connections between nodes, with mutual TLS.");
+    let link = root.key("link", "The links between an installation's machines.");
     let link = link.optional_table(|link| read_link(link, is_hub));
     let doc = "Makes this node a gateway, which serves clients.";
     let gateway = root.key("gateway", doc).optional_table(Gateway::read);
     let doc = "Copies the home into another cluster, in one direction. Use it for a migration, a partial \
-               copy or a spare that you promote by hand. For switchover and failover, use `[move]` instead.";
+               copy or a spare that you promote by hand. For switchover and failover, use an installation.";
     let mirror = root.key("mirror", doc).optional_table(Mirror::read);
-    let doc = "Makes this hub's region a site, which can become the home by switchover or failover. A site \
-               runs its own mirror and needs no `[mirror]`. If it has several hubs, they elect one.";
+    let doc = "Switchover and failover in an installation.";
     let moving = root.key("move", doc).optional_table(Move::read);
-    let doc = "Runs stock etcd as child processes of this node, and repairs them. A node that has only \
-               `[etcd.arbiter]` is a witness.";
+    let doc = "The etcd members that an installation runs.";
     let etcd = root.key("etcd", doc).optional_table(EtcdMembers::read);
-    let doc = "Stores snapshots and the log continuously, for a restore to any revision. Use the same table \
-               on all hubs: one node writes at a time.";
+    let doc = "Stores snapshots and the log continuously, for a restore to any revision.";
     let archive = root.key("archive", doc).optional_table(Archive::read);
-    let doc = "Limits on what tenants store and write. Use the same ones on all hubs and gateways.";
+    let doc = "Limits on what tenants store and write.";
     let quotas = root.key("quotas", doc).table(read_quotas);
+    let doc = "Answers linearizable reads of some prefixes in every region, without a round trip. Only for an installation.";
+    let local_reads = root
+        .key("local_reads", doc)
+        .optional_table(LocalReads::read);
     let doc = "The port for health probes, metrics, status and operator commands.";
     let admin = root.key("admin", doc).table(Admin::read);
     let doc = "Records writes, changes of users, denied requests and operator actions. Off without this table.";
@@ -404,6 +508,7 @@ fn read_root(root: &mut Section<'_>) -> Option<Conf> {
         etcd: etcd?,
         archive: archive?,
         quotas: quotas?,
+        local_reads: local_reads?,
         admin: admin?,
         audit: audit?,
         log: log?,
@@ -437,17 +542,23 @@ fn check_combination(root: &mut Section<'_>) {
     if hub && !link {
         root.report(
             "link",
-            "is missing; a hub needs [link] with ca, cert and key (see `meridian pki init`)",
+            "is missing; a hub needs [link] with ca, cert and key",
         );
     }
     if !hub && !gateway && !mirror && !is_witness {
         root.report(
             "gateway",
-            "is missing, so this node has no role; add [gateway.etcd], [mirror] or [hub]",
+            "is missing, so this node has no role; add [gateway.etcd] or [mirror]",
+        );
+    }
+    if !site && root.peek("local_reads").is_some() {
+        root.report(
+            "local_reads",
+            "needs an installation; remove it, or run `meridian init`",
         );
     }
     if site && !hub {
-        root.report("move", "requires a hub; add [hub], or remove [move]");
+        root.report("move", "applies only to a machine of a site; remove it");
     }
     if peers && !site {
         root.report(
@@ -458,7 +569,7 @@ fn check_combination(root: &mut Section<'_>) {
     if hub && mirror {
         root.report(
             "mirror",
-            "is not allowed on a hub; run it on a node next to the standby, or use [move]",
+            "is not allowed on a hub; run it on a node next to the standby",
         );
     }
 }

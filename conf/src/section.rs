@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use toml::{Table, Value};
 
-use crate::values::{Parser, RawValue, wrong_type};
+use crate::values::{Kind, Parser, RawValue, wrong_type};
 
 /// Declares structs and a `read` function for each.
 ///
@@ -39,7 +39,11 @@ macro_rules! tables {
 pub(crate) use tables;
 
 /// The keys that earlier releases had, and what applies instead.
-pub(crate) const REMOVED: [(&str, &str); 7] = [
+pub(crate) const REMOVED: [(&str, &str); 8] = [
+    (
+        "mirror.drill_record",
+        "`meridian mirror verify` checks a standby",
+    ),
     ("move.lease_hold", "Leases never expire on a site's standby"),
     ("home.call_timeout", CALL_TIMEOUT),
     ("mirror.standby.call_timeout", CALL_TIMEOUT),
@@ -104,6 +108,8 @@ pub(crate) struct KeyInfo {
     pub(crate) name: String,
     pub(crate) doc: &'static str,
     pub(crate) expected: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_list: bool,
     pub(crate) fallback: Fallback,
     /// The effective value.
     pub(crate) value: Option<Value>,
@@ -177,8 +183,8 @@ impl Reader {
 }
 
 /// Returns the closest known key, allowing one typo per three letters.
-fn suggest<'a>(key: &str, known: &'a [String]) -> Option<&'a String> {
-    let distance = |known: &&String| strsim::levenshtein(&key.to_lowercase(), known);
+pub(crate) fn suggest<'a>(key: &str, known: &'a [String]) -> Option<&'a String> {
+    let distance = |known: &&String| strsim::osa_distance(&key.to_lowercase(), known);
     let closest = known.iter().min_by_key(distance)?;
     (distance(&closest) <= (key.len() / 3).max(1)).then_some(closest)
 }
@@ -369,6 +375,8 @@ impl Key<'_, '_> {
             name,
             doc,
             expected,
+            kind: parser.kind,
+            is_list: parser.is_list,
             fallback,
             value,
         });

@@ -348,24 +348,9 @@ fn packaged_configuration_is_valid() {
 
 #[test]
 fn examples_are_valid() {
-    let root = tempfile::tempdir().unwrap();
-    let (dir, pki) = (
-        root.path().join("conf/examples"),
-        root.path().join(".meridian/pki"),
-    );
-    for dir in [&dir, &pki.join("us"), &pki.join("eu")] {
-        fs::create_dir_all(dir).unwrap();
-    }
-    for name in ["ca", "us/hub-1", "eu/hub-1", "eu/gateway-1"] {
-        for extension in ["crt", "key"] {
-            fs::write(pki.join(name).with_extension(extension), "").unwrap();
-        }
-    }
     let examples = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples")).unwrap();
-    for example in examples.flatten().filter(|entry| entry.path().is_file()) {
-        let copy = dir.join(example.file_name());
-        fs::copy(example.path(), &copy).unwrap();
-        assert_round_trip(&load(&copy).unwrap());
+    for example in examples {
+        assert_round_trip(&load(&example.unwrap().path()).unwrap());
     }
 }
 
@@ -380,5 +365,18 @@ fn removed_keys_are_reported_as_such() {
         let problems = read(base, &format!("{path} = 1"), &[]).unwrap_err();
         let expected = format!("{path}: no longer exists; remove it. {instead}");
         assert!(problems.contains(&expected), "{problems:?}");
+    }
+}
+
+#[test]
+fn hand_written_links_name_their_replacement() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for table in ["hub", "link", "move", "etcd"] {
+        fs::write(&file, format!("[{table}]")).unwrap();
+        let error = load(file.path()).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("{table}: is no longer written by hand")),
+            "{error}"
+        );
     }
 }

@@ -15,7 +15,26 @@ use crate::address::{Endpoint, HostPort, is_word};
 
 const NAME: &str =
     "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
-const HIDDEN: &str = "<hidden>";
+
+/// What is shown in place of a secret.
+pub const HIDDEN: &str = "<hidden>";
+
+/// What a value is, as far as `meridian config` has to know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Any other string.
+    Text,
+    /// A number or a boolean.
+    Literal,
+    /// `IP:PORT`.
+    Address,
+    /// A path on each machine.
+    Path,
+    /// A file that the node reads.
+    File,
+    /// A string that is never shown.
+    Secret,
+}
 
 /// The input of a parser.
 pub(crate) struct RawValue<'a> {
@@ -38,6 +57,8 @@ type ParseResult<T> = Result<T, Vec<(Option<usize>, String)>>;
 pub(crate) struct Parser<T> {
     /// Describes the valid values, for error messages and the reference.
     pub(crate) expected: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_list: bool,
     pub(crate) parse: Box<dyn Fn(RawValue<'_>) -> ParseResult<T>>,
 }
 
@@ -48,8 +69,14 @@ impl<T> Parser<T> {
     ) -> Self {
         Self {
             expected: expected.into(),
+            kind: Kind::Text,
+            is_list: false,
             parse: Box::new(move |raw| parse(raw).map_err(|problem| vec![(None, problem)])),
         }
+    }
+
+    fn of_kind(self, kind: Kind) -> Self {
+        Self { kind, ..self }
     }
 }
 
@@ -117,8 +144,12 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
         *raw.value = Value::Array(values);
         errors.is_empty().then_some(list).ok_or(errors)
     };
-    let parse = Box::new(parse);
-    Parser { expected, parse }
+    Parser {
+        expected,
+        kind: entry.kind,
+        is_list: true,
+        parse: Box::new(parse),
+    }
 }
 
 pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
@@ -142,7 +173,7 @@ pub(crate) fn name() -> Parser<String> {
 }
 
 pub(crate) fn address() -> Parser<SocketAddr> {
-    string("IP:PORT", |text| text.parse().ok())
+    string("IP:PORT", |text| text.parse().ok()).of_kind(Kind::Address)
 }
 
 pub(crate) fn endpoint() -> Parser<Endpoint> {
@@ -170,6 +201,7 @@ pub(crate) fn boolean() -> Parser<bool> {
         }
         raw.value.as_bool().ok_or_else(|| wrong_type(raw.value))
     })
+    .of_kind(Kind::Literal)
 }
 
 pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
@@ -186,6 +218,7 @@ pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
         let valid = u64::try_from(number).ok().filter(|n| range.contains(n));
         valid.ok_or_else(|| format!("{number} is out of range"))
     })
+    .of_kind(Kind::Literal)
 }
 
 pub(crate) fn duration(min: &'static str, max: &'static str) -> Parser<Duration> {
@@ -201,7 +234,7 @@ pub(crate) fn timeout() -> Parser<Duration> {
 
 /// A path that need not exist.
 pub(crate) fn path() -> Parser<PathBuf> {
-    Parser::new("a path", resolve)
+    Parser::new("a path", resolve).of_kind(Kind::Path)
 }
 
 pub(crate) fn file() -> Parser<PathBuf> {
@@ -213,6 +246,7 @@ pub(crate) fn file() -> Parser<PathBuf> {
             Err(error) => Err(format!("{} cannot be read ({error})", path.display())),
         }
     })
+    .of_kind(Kind::File)
 }
 
 fn resolve(raw: RawValue<'_>) -> Result<PathBuf, String> {
@@ -246,11 +280,12 @@ pub(crate) fn secret() -> Parser<Secret> {
         let text = raw.text()?.to_owned();
         *raw.value = HIDDEN.into();
         if text == HIDDEN {
-            Err("is the placeholder that `meridian config check` prints".to_owned())
+            Err("is the placeholder that `meridian config` prints".to_owned())
         } else if text.len() < 8 || !text.chars().all(|c| c.is_ascii_graphic()) {
             Err("is not valid".to_owned())
         } else {
             Ok(Secret(text))
         }
     })
+    .of_kind(Kind::Secret)
 }

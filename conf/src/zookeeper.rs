@@ -33,7 +33,7 @@ tables! {
         max_session_timeout: Duration = or("40s", duration("1s", "30m")),
         /// How often empty containers and expired TTL nodes are deleted.
         container_check_interval: Duration = or("1m", duration("250ms", "1h")),
-        /// The digest id that passes all ACL checks. `meridian zookeeper digest` prints it.
+        /// The digest id that passes all ACL checks. `meridian generate zookeeper-digest` prints it.
         super_digest: Option<Secret> = optional(secret()),
         /// Enables SASL logins.
         sasl: Option<ZooKeeperSasl> = optional_table(ZooKeeperSasl::read),
@@ -89,7 +89,7 @@ impl ZooKeeper {
         {
             section.report(
                 "super_digest",
-                "is not USER:HASH; create it with `meridian zookeeper digest`",
+                "is not USER:HASH; create it with `meridian generate zookeeper-digest`",
             );
         }
     }

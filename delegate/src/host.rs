@@ -1,6 +1,9 @@
 //! What the hub and the node of one process share, and how they reach the process's other components.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock, Weak},
+};
 
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{
@@ -29,6 +32,8 @@ pub struct Host {
     relays: Mutex<Vec<(Arc<Relay>, Arc<ReplicaSlot>)>>,
     /// Nodes of the region that a hub has named, and that the process's node has not seen yet.
     introductions: Mutex<Vec<NeighbourAddress>>,
+    /// The home's hub, if it is in another region and this process's node reaches it without a tunnel.
+    pub(crate) tunnel_target: Mutex<Option<SocketAddr>>,
     components: OnceLock<Components>,
     site: OnceLock<Weak<dyn SiteService>>,
     /// The threads for the work that peers request: calls, snapshots and status.
@@ -55,6 +60,7 @@ impl Host {
             topology: watch::Sender::default(),
             relays: Mutex::default(),
             introductions: Mutex::default(),
+            tunnel_target: Mutex::default(),
             components: OnceLock::new(),
             site: OnceLock::new(),
             workers: workers.clone(),

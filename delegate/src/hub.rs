@@ -202,9 +202,9 @@ impl Hub {
         self.local.instance
     }
 
-    /// Connects to the hub of this region at `address`, which may be this hub.
-    pub async fn connect_sibling(&self, address: &str) -> Option<Sibling> {
-        Sibling::connect(&self.local, address).await
+    /// Connects to the hub of `region` at `address`, which may be this hub.
+    pub async fn connect_sibling(&self, region: &str, address: &str) -> Option<Sibling> {
+        Sibling::connect(&self.local, region, address).await
     }
 
     /// Whether a hub of `region` completes a handshake at `address`, whatever its role.

@@ -19,6 +19,16 @@
 //! | group | Consecutive batches that share a compression context. Decoding must start at the first |
 //! | pump | The hub's task that watches the home and fills the relay |
 
+/// Runs a statement while a simulation has planted the bug. Release builds contain nothing of it.
+macro_rules! planted {
+    ($bug:ident, $statement:stmt) => {
+        #[cfg(feature = "simulation")]
+        if $crate::link::simulation::is_planted(stringify!($bug)) {
+            $statement
+        }
+    };
+}
+
 mod calls;
 mod control;
 mod host;
@@ -38,6 +48,7 @@ mod serve;
 mod site;
 mod status;
 mod task;
+mod timeouts;
 mod tracker;
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_revlog::Position;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, mpsc},
+    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -52,9 +52,6 @@ const UNWANTED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node normally has about ten. The limit applies separately to peers with fewer rights than this node.
 const LINKS_MAX: usize = 64;
-
-/// Tunnels per link. A node uses one, and the previous one stays open for its last calls.
-const TUNNELS_MAX: usize = 4;
 
 /// Messages in each queue of a channel: at most 8 MiB.
 const QUEUED_MESSAGES_MAX: usize = 8;
@@ -98,7 +95,6 @@ struct Neighbour {
     reported: NeighbourState,
     /// Ends the channel that the peer has opened.
     channel: Option<DropGuard>,
-    tunnels: Arc<Semaphore>,
 }
 
 /// The attempts to reach one address.
@@ -287,11 +283,8 @@ impl Neighbours {
             return;
         }
         let hub = self.state.lock().hub;
-        let slot = self.with(link, |peer| peer.tunnels.clone().try_acquire_owned());
-        if let (Some(hub), Some(Ok(_slot))) = (hub, slot)
-            && let Ok(socket) = tunnel::socket_to(hub).await
-        {
-            tunnel::carry(socket, send, recv).await;
+        if let Some(hub) = self.with(link, |_| hub).flatten() {
+            tunnel::serve(hub, send, recv).await;
         }
     }
 
@@ -326,7 +319,6 @@ impl Neighbours {
             is_wanted: true,
             reported: NeighbourState::default(),
             channel: None,
-            tunnels: Arc::new(Semaphore::new(TUNNELS_MAX)),
         };
         let links = &mut self.state.lock().links;
         let alike = links

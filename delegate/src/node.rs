@@ -31,12 +31,10 @@ use crate::{
     serve::{LogAccess, LogServer},
     status::{LinkRole, LinkStatus, NodeDocument, fetch_documents, fetch_status},
     task,
+    timeouts::STATUS_ALL_TIMEOUT,
 };
 
 pub use self::rtt::{RttMonitor, RttTarget};
-
-/// Longer than the 2.5 s that the hub may need to collect all documents.
-const STATUS_ALL_TIMEOUT: Duration = Duration::from_millis(2800);
 
 /// Short, because the status page waits this long for every hub that is down.
 const STATUS_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -234,7 +232,7 @@ impl Node {
     /// Fetches the status of all nodes from the hub.
     pub async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
         let hub = self.state.hub_link().ok_or(
-            "this node is not connected to a hub. Query another node, or check link.hubs and that their UDP ports are reachable.",
+            "this node is not connected to a hub. Query another node, or check that the hubs' UDP ports are reachable.",
         )?;
         let all = StreamError::within(STATUS_ALL_TIMEOUT, fetch_documents(&hub)).await;
         all.map_err(|error| {

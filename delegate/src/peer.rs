@@ -1,4 +1,4 @@
-//! A hub client for command-line tools.
+//! A hub client for commands and repairs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
-    stream::{self, BoxStream},
+    stream::{self, BoxStream, FuturesUnordered},
 };
 use meridian_home::Home;
 use meridian_runtime::{Backoff, TaskGroup};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataMap;
 
 use crate::{
@@ -22,6 +22,7 @@ use crate::{
         Endpoint, Link, LinkConfig, OpenError, StreamError, StreamKind,
         wire::{NOT_LEADING, SpoolHead, SpoolReply, SpoolRequest},
     },
+    machine::hubs::STAGGER_DELAY,
     name::NodeName,
     status::{NodeDocument, fetch_documents},
 };
@@ -29,7 +30,7 @@ use crate::{
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Enough to try three hubs.
+/// Enough to try 25 hubs that do not respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes calls through a hub and downloads the home's database. Connects on demand.
@@ -38,8 +39,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PeerClient {
     endpoint: Endpoint,
     hubs: Vec<String>,
-    /// The current hub's index in `hubs` (modulo the length), and the link to it.
-    link: tokio::sync::Mutex<(usize, Option<Link>)>,
+    /// The current hub's index in `hubs`, and the link to it.
+    link: tokio::sync::Mutex<Option<(usize, Link)>>,
 }
 
 impl PeerClient {
@@ -89,40 +90,49 @@ impl PeerClient {
         resume: Option<SpoolOffset>,
         credentials: &MetadataMap,
     ) -> Result<SpoolDownload, SpoolError> {
-        let mut attempts = 0;
+        let mut declined = Vec::new();
         loop {
             let mut error = "timed out".to_owned();
-            let link = timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await;
-            let link = link
+            let connected = timeout(CONNECT_TIMEOUT, self.connect(&declined, &mut error)).await;
+            let (hub, link) = connected
                 .map_err(|_| SpoolError::Interrupted(format!("no hub can be reached: {error}")))?;
-            attempts += 1;
             match SpoolDownload::start(link, resume, credentials).await {
                 Err(SpoolError::Rejected(reason))
-                    if reason == NOT_LEADING && attempts < self.hubs.len() =>
+                    if reason == NOT_LEADING && declined.len() + 1 < self.hubs.len() =>
                 {
-                    let mut current = self.link.lock().await;
-                    *current = (current.0 + 1, None);
+                    declined.push(hub)
                 }
                 result => return result,
             }
         }
     }
 
-    async fn connect(&self, last_error: &mut String) -> Link {
+    /// Returns the index of a hub that is not `excluded`, and a link to it. The dials overlap, so that hubs which are
+    /// down do not use up the caller's time.
+    async fn connect(&self, excluded: &[usize], last_error: &mut String) -> (usize, Link) {
         let mut current = self.link.lock().await;
-        if let Some(link) = current.1.as_ref().filter(|link| !link.is_closed()) {
-            return link.clone();
+        if let Some((hub, link)) = &*current
+            && !link.is_closed()
+            && !excluded.contains(hub)
+        {
+            return (*hub, link.clone());
         }
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            for _ in &self.hubs {
-                let address = &self.hubs[current.0 % self.hubs.len()];
-                match self.endpoint.connect_hub(address).await {
-                    Ok(link) => return current.1.insert(link).clone(),
-                    Err(error) => *last_error = format!("{address}: {error}"),
+            let mut dials = FuturesUnordered::new();
+            let candidates = (0..self.hubs.len()).filter(|hub| !excluded.contains(hub));
+            for (hub, rank) in candidates.zip(0..) {
+                dials.push(async move {
+                    sleep(STAGGER_DELAY * rank).await;
+                    (hub, self.endpoint.connect_hub(&self.hubs[hub]).await)
+                });
+            }
+            while let Some((hub, result)) = dials.next().await {
+                match result {
+                    Ok(link) => return current.insert((hub, link)).clone(),
+                    Err(error) => *last_error = format!("{}: {error}", self.hubs[hub]),
                 }
                 tracing::debug!(error = %last_error, "hub unreachable");
-                current.0 += 1;
             }
             backoff.pause().await;
         }
@@ -132,7 +142,7 @@ impl PeerClient {
 #[async_trait]
 impl LinkProvider for PeerClient {
     async fn hub(&self) -> Link {
-        self.connect(&mut String::new()).await
+        self.connect(&[], &mut String::new()).await.1
     }
 
     async fn wait_until_replaced(&self, link: &Link) {

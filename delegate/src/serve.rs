@@ -21,10 +21,13 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{machine::Term, name::NodeName, relay::Relay, replica::ReplicaSlot};
-
-/// Time for this node to catch up with a subscriber that is slightly ahead of it.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+use crate::{
+    machine::Term,
+    name::NodeName,
+    relay::{Generation, Relay},
+    replica::ReplicaSlot,
+    timeouts::CATCH_UP_TIMEOUT,
+};
 
 /// How often a replica is checked while it trails the window.
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,6 +57,11 @@ impl LogAccess {
         }
     }
 
+    /// Whether this is the hub of the home. It may not admit anyone yet.
+    pub(crate) fn is_home(&self) -> bool {
+        matches!(self, Self::Hub(state) if state.borrow().authority.epoch().is_some())
+    }
+
     /// Waits until [`LogAccess::admits`] returns `expected`.
     async fn wait_until(&self, term: u64, expected: bool) {
         let mut access = self.clone();
@@ -78,6 +86,8 @@ pub(crate) struct LogServer {
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
+    /// A revision that `home` has reported as compacted, after its subscriber was accepted.
+    compacted: Mutex<Option<(Generation, Revision)>>,
     snapshots: Semaphore,
     /// At an uplink, the log of the hub in this process. The replica follows it while the site is the home.
     pub(crate) own_hub: Option<(Arc<Relay>, Arc<ReplicaSlot>)>,
@@ -96,6 +106,7 @@ impl LogServer {
             subscribers: AtomicU64::new(0),
             bypassing: Mutex::default(),
             home,
+            compacted: Mutex::default(),
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
             own_hub: None,
         }

@@ -1,6 +1,6 @@
 //! Carries messages between sites. Requests from the home's hub use the existing links of the standbys' hubs.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,12 +8,14 @@ use futures_util::stream::BoxStream;
 use meridian_revlog::{Epoch, Position};
 use tokio::time::timeout;
 
-use crate::link::{
-    Link, RecvStream, SendStream, StreamError, StreamKind,
-    wire::{SiteReply, StandbyPosition},
+use crate::{
+    link::{
+        Link, RecvStream, SendStream, StreamError, StreamKind,
+        wire::{SiteReply, StandbyPosition},
+    },
+    serve::REQUEST_TIMEOUT,
+    timeouts::{SITE_REPLY_TIMEOUT, SITE_WORK_TIMEOUT},
 };
-
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The site in this process, as its links see it. A `region` is always from the peer's hub certificate.
 #[async_trait]
@@ -34,12 +36,18 @@ pub trait SiteService: Send + Sync + 'static {
     /// Responds to [`Hub::request_site`](crate::Hub::request_site). `None` declines the request.
     async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes>;
 
-    /// Responds to [`Sibling::request`](crate::Sibling::request).
-    fn respond_to_sibling(self: Arc<Self>, request: &str) -> BoxStream<'static, String>;
+    /// Responds to [`Sibling::request`](crate::Sibling::request). `from` can be a hub of any region.
+    fn respond_to_sibling(
+        self: Arc<Self>,
+        from: &crate::NodeName,
+        request: &str,
+    ) -> BoxStream<'static, String>;
 }
 
 pub(crate) async fn request(link: Link, request: Bytes) -> Option<Bytes> {
-    let response = link.request(StreamKind::Site, &request, TIMEOUT).await;
+    let response = link
+        .request(StreamKind::Site, &request, SITE_REPLY_TIMEOUT)
+        .await;
     let (reply, mut recv): (SiteReply, _) = response.ok()?;
     recv.consume_end();
     reply.answer
@@ -55,9 +63,13 @@ pub(crate) async fn serve(
     let Some(site) = site.filter(|_| link.peer_is_hub()) else {
         return Ok(());
     };
-    let request = recv.message_within(TIMEOUT).await?;
+    let request = recv.message_within(REQUEST_TIMEOUT).await?;
     recv.consume_end();
-    let answer = timeout(TIMEOUT, site.respond(&link.peer().region, request)).await;
+    let answer = timeout(
+        SITE_WORK_TIMEOUT,
+        site.respond(&link.peer().region, request),
+    )
+    .await;
     let answer = answer.ok().flatten();
     send.finish_with(&SiteReply { answer }).await
 }

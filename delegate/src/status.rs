@@ -1,19 +1,14 @@
 //! The link section of `meridian status`. Field names are part of the JSON output.
 
 use meridian_revlog::Epoch;
-use std::time::Duration;
-
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     link::{Link, SendStream, StreamError, StreamKind},
     name::NodeName,
+    timeouts::STATUS_TIMEOUT,
 };
-
-/// Time for a node to send its status. Collecting the status of all nodes can take twice as long, because the hub
-/// first finishes any earlier collection. The total must fit into the requester's timeout of 2.8 s.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// A process's role in distributing the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +32,7 @@ pub struct LinkStatus {
     /// Where the log comes from: `home`, `hub`, `delegate` or `none`.
     pub source: String,
     pub hub: Option<String>,
-    /// The neighbour that carries the link to the hub, while this node has no path of its own.
+    /// The neighbour or the other site's hub that carries the link to the hub, while this node has no path of its own.
     pub via: Option<String>,
     pub delegate: Option<String>,
     /// The term of the delegate's assignment.

@@ -279,11 +279,12 @@ groups:
           runbook_url: docs/runbook.md#meridianarchivebehind
 
       - alert: MeridianArchiveGap
-        expr: time() - max by (installation) (meridian_archive_last_gap_timestamp_seconds) < 3600
+        expr: time() - max by (installation) (meridian_archive_last_gap_timestamp_seconds) < 3600 or max by (installation) (meridian_archive_damaged) == 1
+        for: 15s
         labels:
           severity: warning
         annotations:
-          summary: "The archive has a new gap"
+          summary: "The archive has a new gap, has lost objects, or cannot be used"
           runbook_url: docs/runbook.md#meridianarchivegap
 
       - alert: MeridianArchiveTestFailed

@@ -85,8 +85,8 @@ fn reserved_key(data: &[u8]) {
         assert_eq!(Topology::parse(&topology.to_bytes()).ok(), Some(topology));
     }
     let revision = Revision::new(2);
-    meridian_mirror::promote::fuzz_journal_entry(value);
-    let _ = meridian_mirror::logical::Checkpoint::read(&Record::new(Fields {
+    meridian_standby::promote::fuzz_journal_entry(value);
+    let _ = meridian_standby::logical::Checkpoint::read(&Record::new(Fields {
         key: &key,
         value,
         create_revision: revision,
@@ -102,5 +102,5 @@ fn snapshot(data: &[u8]) {
     let mut file = tempfile::tempfile().expect("the temporary directory is writable");
     file.write_all(data)
         .expect("the temporary directory has room");
-    meridian_mirror::bootstrap::fuzz_database(file);
+    meridian_standby::bootstrap::fuzz_database(file);
 }

@@ -34,8 +34,12 @@ pub struct SiteConfig {
     pub lockout: bool,
     /// Whether the elected hub compacts and defragments the site's etcd, and clears its NOSPACE alarm.
     pub maintenance: bool,
+    /// Whether Meridian runs the site's etcd. Clients then cannot administer it.
+    pub is_managed: bool,
     /// Automatic failover and synchronous mode.
     pub failover: FailoverConfig,
+    /// The last `meridian recover`.
+    pub recovery: Option<Recovery>,
     /// The timeouts.
     pub timeouts: Timeouts,
     /// Signs and verifies topology records.
@@ -54,7 +58,9 @@ impl SiteConfig {
 
             lockout: false,
             maintenance: false,
+            is_managed: false,
             failover: FailoverConfig::default(),
+            recovery: None,
             timeouts: Timeouts::default(),
             trust,
         }
@@ -68,10 +74,10 @@ impl SiteConfig {
 
     /// See [`Home::failover_timeout`](meridian_home::Home::failover_timeout).
     pub(crate) fn failover_timeout(&self) -> Duration {
-        /// For the takeover and for the nodes to reconnect, on busy machines.
-        const MARGIN: Duration = Duration::from_secs(8);
+        /// For the takeover and for the nodes to reconnect.
+        const MARGIN: Duration = Duration::from_secs(2);
         match self.failover.has_arbiter || self.failover.sites_can_change {
-            true => with_drift(self.timeouts.home_lease) + self.timeouts.election_wait + MARGIN,
+            true => with_drift(self.timeouts.home_lease) + self.timeouts.majority_wait + MARGIN,
             false => Duration::ZERO,
         }
     }
@@ -110,6 +116,24 @@ impl Deref for CurrentConfig {
     }
 }
 
+/// An operator's decision that all epochs before `epoch` are over, and that `home` starts this one.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Recovery {
+    /// The region that becomes the home.
+    pub home: String,
+    /// Its epoch.
+    pub epoch: meridian_revlog::Epoch,
+}
+
+/// Whether an environment variable must be kept from an etcd that Meridian starts.
+///
+/// etcd reads a variable for each flag, and fails if both are set. It would also reach its peers through a proxy that
+/// is meant for the archive's bucket.
+pub fn disturbs_etcd(variable: &str) -> bool {
+    let is_flag = variable.starts_with("ETCD_") && variable != "ETCD_UNSUPPORTED_ARCH";
+    is_flag || variable.to_ascii_lowercase().ends_with("_proxy")
+}
+
 /// The settings of automatic failover and synchronous mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailoverConfig {
@@ -119,8 +143,7 @@ pub struct FailoverConfig {
     pub durability: Durability,
     /// Whether synchronous writes are acknowledged while no standby is in sync.
     pub continue_without_standby: bool,
-    /// Whether sites are added and removed while hubs run. The arbiter may then name a removed site as in sync,
-    /// so promises renew a hub's lease only after that hub has written the arbiter's record.
+    /// Whether sites are added and removed while hubs run.
     pub sites_can_change: bool,
 }
 
@@ -171,6 +194,9 @@ pub struct Timeouts {
     /// How much longer a standby waits while a hub of the home's site is running. That site may only be electing
     /// a leader in etcd, a hub, or both.
     pub election_wait: Duration,
+    /// Replaces `election_wait` while a majority of three or more hubs is running. One lost machine can cause
+    /// elections in etcd, among the hubs and at the arbiter, and each may need a second round.
+    pub majority_wait: Duration,
     /// The home's site counts as running for this long after a heartbeat or a handshake. Shorter than `home_lease`,
     /// so that it does not delay the replacement of a silent region.
     pub silent_after: Duration,
@@ -196,7 +222,7 @@ pub struct Timeouts {
 
     /// How long a switchover may pause writes before it is rolled back.
     pub max_pause: Duration,
-    /// How long to wait for the other sites before leading.
+    /// How long to wait for the other sites before leading, or before refusing a switchover.
     pub peer_wait: Duration,
 }
 
@@ -219,6 +245,7 @@ impl Default for Timeouts {
             unlisted_delay: ms(30_000),
             home_lease: ms(2_000),
             election_wait: ms(4_000),
+            majority_wait: ms(10_000),
             silent_after: ms(1_500),
             arbiter_timeout: ms(1_000),
             arbiter_interval: ms(250),
@@ -242,6 +269,7 @@ impl Timeouts {
         Self {
             failure_grace,
             election_wait: defaults.election_wait + failure_grace,
+            majority_wait: defaults.majority_wait + failure_grace,
             isolated_after: defaults.isolated_after + failure_grace,
             stranded_after: defaults.stranded_after + failure_grace,
             ..defaults

@@ -1,7 +1,7 @@
 //! A site: a region whose etcd cluster can be the home. This crate decides who may serve.
 //!
 //! Three state machines decide. `election` picks one of the site's hubs, `machine` gives the site its role, and
-//! `arbiter` holds the home's lease. `history` checks that the cluster has lost nothing. `authority` combines the
+//! `arbiter` holds the home's lease. `continuity` checks that the cluster has lost nothing. `authority` combines the
 //! four results into one value, and `gate` enforces it on every call.
 //!
 //! `supervisor` runs the election, and starts a `driver` for as long as this hub is elected. The driver performs
@@ -22,76 +22,40 @@ macro_rules! planted {
     };
 }
 
-mod adopt;
-mod arbiter;
-mod authority;
-mod automatic;
-mod checks;
 mod config;
-mod context;
-mod drain;
-pub mod drill;
-mod driver;
-mod election;
-mod gate;
-mod handle;
-mod health;
-mod history;
-mod holds;
-mod local_reads;
-mod lockout;
-mod log;
-mod logins;
-mod loss;
-mod lost;
-mod machine;
 mod maintenance;
-pub mod managed;
-mod metrics;
-mod monitor;
+mod moves;
 mod parts;
-mod pause;
-mod pausing;
-mod peers;
-mod progress;
-mod rebuild;
-mod record;
-mod repair;
-mod shared_state;
-mod siblings;
+mod role;
+mod serve;
 mod site;
-mod standbys;
-mod state;
 mod status;
-mod supervisor;
-mod takeover;
 #[cfg(test)]
 mod tests;
-mod trail;
-mod user_state;
 mod users;
-mod verification;
-mod worker;
 
-pub use arbiter::FailoverStatus;
-pub use config::{FailoverConfig, SiteConfig, Timeouts};
-pub use context::Divergence;
-pub use handle::{MoveRequest, SiteHandle};
-pub use health::SiteHealth;
-pub use holds::{LocalReads, LocalReadsStatus};
-pub use loss::AcceptedLoss;
-pub use lost::{
+pub use config::{FailoverConfig, Recovery, SiteConfig, Timeouts, disturbs_etcd};
+pub use maintenance::verification::VERIFICATION_INTERVAL;
+pub use meridian_home::cluster::DIRECT_ROLE;
+pub use moves::accepted_loss::AcceptedLoss;
+pub use moves::comparison::{Comparison, LostWrites};
+pub use moves::lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
 };
-pub use machine::Stage;
-pub use meridian_home::cluster::DIRECT_ROLE;
-pub use metrics::METRICS;
+pub use moves::progress::{
+    MoveKind, MoveStatus, MoveStep, Progress, REBUILD_COMMANDS, StepRecord, TAKEOVER_TIMEOUT,
+};
+pub use moves::recovery::Outlook;
+pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};
-pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
-pub use rebuild::{HomeConnector, Rebuilder};
-pub use repair::{Repair, RepairError};
-pub use site::{CommandHandler, Site, StartError};
-pub use state::StateError;
+pub use role::arbiter::FailoverStatus;
+pub use role::context::Divergence;
+pub use role::handle::{MoveRequest, SiteHandle};
+pub use role::machine::Stage;
+pub use role::state::StateError;
+pub use serve::holds::{LocalReads, LocalReadsStatus};
+pub use site::{CommandHandler, FORWARDED, Site, StartError};
+pub use status::health::SiteHealth;
+pub use status::metrics::METRICS;
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
-pub use takeover::Takeover;

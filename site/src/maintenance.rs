@@ -1,6 +1,7 @@
 //! Keeps the site's etcd within its quota: compacts, defragments, and clears the NOSPACE alarm (decision 0024).
 
 mod policy;
+pub(crate) mod verification;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,7 @@ use meridian_keyspace::Revision;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::policy::{Compactor, Space};
-use crate::{context::Context, machine::Stage, record::with_timeout};
+use crate::role::{context::Context, machine::Stage, record::with_timeout};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

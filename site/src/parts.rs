@@ -1,6 +1,6 @@
 //! The parts of a hub that exist whether or not it is elected.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenError};
 use meridian_home::{
@@ -9,20 +9,21 @@ use meridian_home::{
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
 };
-use meridian_mirror::{Source, Standby};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
+use meridian_standby::{Source, Standby};
 use parking_lot::Mutex;
 
 use crate::{
-    authority::Publisher,
     config::{CurrentConfig, SiteConfig},
-    gate::{Gate, Uplink, users::UserLayer},
-    log::ClusterLog,
-    managed::ManagedEtcd,
-    pause::Pause,
-    standbys::Standbys,
-    user_state::UserState,
+    role::pause::Pause,
+    serve::{
+        authority::Publisher,
+        gate::{Gate, Uplink, users::UserLayer},
+        log::ClusterLog,
+        standbys::Standbys,
+    },
+    users::state::UserState,
 };
 
 /// The threads of a hub. Whatever clients do on theirs, the others keep running.
@@ -77,6 +78,8 @@ pub(crate) struct Parts {
     pub(crate) config: CurrentConfig,
     /// The configuration and the arbiter's members that apply when the driver has stopped.
     pub(crate) next_config: Mutex<Option<(SiteConfig, Vec<Cluster>)>>,
+    /// The recovery that the process has started with.
+    pub(crate) initial_recovery: Option<crate::config::Recovery>,
     /// The current members of the arbiter. `clusters` has those at the start.
     pub(crate) arbiter: Mutex<Vec<Cluster>>,
     pub(crate) clusters: Clusters,
@@ -91,8 +94,10 @@ pub(crate) struct Parts {
     pub(crate) audit: Arc<WriteAudit>,
     pub(crate) users: Arc<UserState>,
     pub(crate) gate: Arc<Gate>,
-    pub(crate) managed: OnceLock<Arc<ManagedEtcd>>,
+    pub(crate) managed_members: Mutex<Vec<Cluster>>,
     pub(crate) pause: Pause,
+    /// The client in every [`Parts::source`], so that they share one login.
+    home: Cluster,
 }
 
 impl Parts {
@@ -141,6 +146,7 @@ impl Parts {
                 etcd,
                 users,
                 authority,
+                tasks: threads.clients.clone(),
             });
         }
         let uplink = Uplink {
@@ -159,6 +165,11 @@ impl Parts {
         );
         Ok(Arc::new(Self {
             pause: Pause::open(config.state_dir.as_deref()),
+            home: Cluster::new(
+                Arc::new(UngatedHome(node.home())),
+                clusters.home_login.clone(),
+            ),
+            initial_recovery: config.recovery.clone(),
             config,
             next_config: Mutex::default(),
             arbiter: Mutex::new(clusters.arbiter.clone()),
@@ -172,17 +183,13 @@ impl Parts {
             audit,
             users,
             gate,
-            managed: OnceLock::new(),
+            managed_members: Mutex::default(),
         }))
     }
 
     /// One client for each member of the site's cluster. With managed etcd, `configured` has only this node's member.
     pub(crate) fn members(&self, configured: &Standby) -> Vec<Cluster> {
-        let managed = self
-            .managed
-            .get()
-            .map(|etcd| etcd.site.state.borrow().voters.clone());
-        managed
+        Some(self.managed_members.lock().clone())
             .filter(|all| all.len() > 1)
             .unwrap_or_else(|| configured.members.clone())
     }
@@ -191,10 +198,7 @@ impl Parts {
     pub(crate) fn source(&self) -> Source {
         Source {
             log: self.node.unreleased_log(),
-            home: Cluster::new(
-                Arc::new(UngatedHome(self.node.home())),
-                self.clusters.home_login.clone(),
-            ),
+            home: self.home.clone(),
             trust: self.config.trust.clone(),
         }
     }

@@ -1,5 +1,8 @@
 //! One hub of a site: what a process starts, and what its links and its admin port call.
 
+mod data;
+mod logins;
+
 use std::{
     fs::{File, TryLockError},
     path::{Path, PathBuf},
@@ -9,9 +12,15 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt, future::join_all, stream, stream::BoxStream};
+use futures_util::{
+    StreamExt,
+    future::{join_all, select_ok},
+    stream,
+    stream::BoxStream,
+};
 use meridian_delegate::{
-    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, OpenError, SiteService, StandbyPosition,
+    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName, OpenError, SiteService,
+    StandbyPosition,
 };
 use meridian_home::{
     Home,
@@ -27,21 +36,32 @@ use tokio::{
 
 use crate::{
     config::SiteConfig,
-    handle::SiteHandle,
-    log::SiteLog,
+    moves::{
+        progress::Progress,
+        recovery::{self, Outlook},
+    },
     parts::{Clusters, Parts, Threads},
-    pausing,
-    peers::{self, Request},
-    progress::Progress,
-    shared_state::StateDir,
-    siblings::{self, Siblings},
-    state::StateError,
+    role::{
+        handle::SiteHandle,
+        pause,
+        peers::{self, Request},
+        shared_state::StateDir,
+        siblings::{self, Siblings},
+        state::StateError,
+        supervisor::Supervisor,
+    },
+    serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
-    supervisor::Supervisor,
 };
 
 /// Time for the driver to stop, and for the hub to leave its release token.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time to connect to a hub of another site.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Starts the commands of [`Site::forward_command`]. Hubs of other sites can send no others.
+pub const FORWARDED: &str = "forwarded?";
 
 const USERS_REQUEST: &str = "users";
 
@@ -60,7 +80,7 @@ pub enum StartError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The state directory is locked.
-    #[error("another hub uses {0} (move.state_dir). Give each hub its own directory")]
+    #[error("another hub uses {0}. Stop it, or use another --dir")]
     StateDirInUse(PathBuf),
     /// A running hub of the site has the same name.
     #[error("{0}")]
@@ -133,8 +153,9 @@ impl Site {
                 .connect(recorded.unwrap_or_default())
                 .await
                 .map_err(StartError::Duplicate)?;
+            (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
             // The connections to the arbiter belong to these threads.
-            (threads.authority).spawn_until_stopped("pause", pausing::run(parts.clone()));
+            (threads.authority).spawn_until_stopped("pause", pause::exchange::run(parts.clone()));
         }
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
         let supervisor = Supervisor::new(
@@ -207,6 +228,11 @@ impl Site {
         self.parts.config.is_alone() || self.parts.authority.state().authority.epoch().is_some()
     }
 
+    /// Whether the home has the standby that its writes need, if they need one.
+    pub fn has_required_standby(&self) -> bool {
+        self.parts.standbys.allows(Condition::Writable)
+    }
+
     /// The state of the links that currently lead to the home.
     pub fn link_status(&self) -> LinkStatus {
         let status = if self.is_home() {
@@ -248,6 +274,9 @@ impl Site {
         status.problems.extend(self.siblings.problems());
         status.paused_seconds = self.parts.pause.seconds();
         (status.problems).extend(status.paused_seconds.map(|_| PAUSED.to_owned()));
+        let config = self.config();
+        let hubs = config.sites.get(&config.region).map(Vec::len);
+        status.machines = hubs.filter(|_| config.failover.sites_can_change);
         status.election = self.siblings.status();
         status.etcd = self.parts.clusters.clients.describe();
         status
@@ -262,6 +291,19 @@ impl Site {
         serde_json::from_str(&self.relay_command(USERS_REQUEST)?.next().await?).ok()?
     }
 
+    /// What this hub can contribute to a recovery. Takes a few seconds if etcd or the home does not respond.
+    pub async fn outlook(&self) -> Outlook {
+        let mut outlook = recovery::outlook(&self.parts).await;
+        let status = self.status();
+        if status.failover.home_renews && outlook.working_home.is_none() {
+            outlook.working_home = status.home;
+        }
+        outlook.needs_operator = status.health.is_different();
+        outlook.reaches_arbiter = status.failover.arbiter_reachable;
+        outlook.epoch = outlook.epoch.max(status.epoch);
+        outlook
+    }
+
     /// Whether an operator has paused automatic failover and repair.
     pub fn is_paused(&self) -> bool {
         self.parts.pause.is_paused()
@@ -270,7 +312,7 @@ impl Site {
     /// Pauses or resumes automatic failover and repair at all sites. This hub need not be elected, and no site's etcd
     /// needs to run.
     pub async fn set_paused(&self, is_paused: bool) -> Progress {
-        pausing::command(&self.parts, is_paused).await
+        pause::exchange::command(&self.parts, is_paused).await
     }
 
     /// Why no driver may be running.
@@ -299,6 +341,40 @@ impl Site {
         Some(
             lines
                 .scan((), |(), line| std::future::ready(line.ok()))
+                .boxed(),
+        )
+    }
+
+    /// Runs a command on the hub `name` of `region`, or on any of its hubs. Returns `None` if that was not sent, because no
+    /// such hub responds. If the link fails later, the output ends early.
+    pub async fn forward_command(
+        &self,
+        region: &str,
+        name: Option<&str>,
+        command: &str,
+    ) -> Option<BoxStream<'static, String>> {
+        let addresses = self
+            .config()
+            .sites
+            .get(region)
+            .filter(|all| !all.is_empty())?;
+        let mut dials = Vec::new();
+        for address in addresses {
+            dials.push(Box::pin(async move {
+                let hub = self.parts.hub.connect_sibling(region, address).await;
+                hub.filter(|hub| name.is_none_or(|name| hub.name().name == name))
+                    .ok_or(())
+            }));
+        }
+        let (hub, _) = timeout(FORWARD_TIMEOUT, select_ok(dials))
+            .await
+            .ok()?
+            .ok()?;
+        let lines = stream::iter(hub.request(format!("{FORWARDED}{command}")).await).flatten();
+        // The stream owns the link.
+        Some(
+            lines
+                .scan(hub, |_, line| std::future::ready(line.ok()))
                 .boxed(),
         )
     }
@@ -353,11 +429,21 @@ impl SiteService for Site {
         self.driver()?.respond(region, request).await
     }
 
-    fn respond_to_sibling(self: Arc<Self>, request: &str) -> BoxStream<'static, String> {
-        if request == siblings::REPORTS_REQUEST {
+    fn respond_to_sibling(
+        self: Arc<Self>,
+        from: &NodeName,
+        request: &str,
+    ) -> BoxStream<'static, String> {
+        if request.starts_with(FORWARDED) && self.config().sites.contains_key(&from.region) {
+            tracing::info!(%from, "operator action forwarded");
+        } else if from.region != self.config().region {
+            return stream::empty().boxed();
+        } else if request == siblings::REPORTS_REQUEST {
             return self.siblings.clone().reports();
         } else if request == USERS_REQUEST {
             return stream::iter(serde_json::to_string(&self.parts.users.of_home())).boxed();
+        } else if let Some(cursor) = request.strip_prefix(logins::REQUEST) {
+            return stream::iter(self.logins_after(cursor)).boxed();
         }
         let lines = self.commands.get().map(|run| run(request));
         stream::iter(lines)

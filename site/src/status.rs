@@ -1,22 +1,31 @@
 //! What a hub reports about its site.
 
+pub(crate) mod health;
+pub(crate) mod metrics;
+pub(crate) mod verification;
+
 use meridian_home::HomeStatus;
 use meridian_keyspace::Revision;
-use meridian_mirror::status::{MirrorStatus, Mode, State, StatusTracker};
 use meridian_revlog::{
     Epoch,
     topology::{EpochEntry, Phase, Topology},
 };
+use meridian_standby::status::{MirrorStatus, Mode, State, StatusTracker};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    arbiter::FailoverStatus,
-    context::{Context, Divergence},
-    health::SiteHealth,
-    holds::{Holds, LocalReadsStatus},
-    machine::Stage,
-    progress::MoveStatus,
-    takeover::{self, Takeover},
+    moves::adopt::RESTORE_GAP,
+    moves::{
+        progress::MoveStatus,
+        takeover::{self, Takeover},
+    },
+    role::{
+        arbiter::FailoverStatus,
+        context::{Context, Divergence},
+        machine::Stage,
+    },
+    serve::holds::{Holds, LocalReadsStatus},
+    status::health::SiteHealth,
 };
 
 /// The state of a site. All its hubs show what the elected one reports, apart from `election` and `etcd`.
@@ -27,6 +36,8 @@ pub struct SiteStatus {
     pub region: String,
     /// Whether this is a [lone site](crate::SiteConfig::is_alone).
     pub is_alone: bool,
+    /// In an installation, the number of the site's machines.
+    pub machines: Option<usize>,
     /// What it is doing.
     pub stage: Stage,
     /// For how long it has been in that stage.
@@ -136,7 +147,7 @@ impl SiteStatus {
         let is_standby = home.as_ref() != Some(&config.region) && !config.is_alone();
         let mirror = is_standby.then(|| standby_status(cx));
         let problem = driver.problem.or(cx.mirror.lock().problem.clone());
-        let behind_standby = cx.history.lock().blocking.clone();
+        let behind_standby = cx.continuity.lock().blocking.clone();
         let direct_writes = cx.observed.lock().direct_writes;
         let mut status = Self {
             region: config.region.clone(),
@@ -195,12 +206,9 @@ fn standby_status(cx: &Context) -> MirrorStatus {
 /// How long the status warns of leases that a switchover may have lost.
 const LOST_LEASES_SHOWN: std::time::Duration = std::time::Duration::from_secs(3600);
 
-/// Half of the revisions that a restore skips.
-const RESTORE_GAP: i64 = 500_000_000;
-
 fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
     let mut problems = Vec::from_iter(site.problem.clone());
-    problems.extend(cx.history.lock().problems());
+    problems.extend(cx.continuity.lock().problems());
     problems.extend(cx.failover_problem.lock().clone());
     if (*cx.lease_copy_failed.lock()).is_some_and(|at| at.elapsed() < LOST_LEASES_SHOWN) {
         problems.push(
@@ -219,7 +227,7 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
         if is_outdated && site.home.as_ref() == Some(&site.region) {
             problems.push(
                 "this site should be the home, but its etcd is older than its last move. To keep this data, run \
-                 `meridian move adopt`. Otherwise run `meridian move failover` at another site".to_owned(),
+                 `meridian recover`. Otherwise run `meridian move failover` at another site".to_owned(),
             );
         } else if let (false, Some(mirror), Some(record)) =
             (is_outdated, &site.mirror, &site.record)
@@ -227,7 +235,7 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
             && mirror.home_revision - mirror.standby_revision.max(record.base) > RESTORE_GAP
         {
             problems.push(format!(
-                "the home seems to have been restored from a backup, and was not adopted. Run `meridian move adopt` at {} \
+                "the home seems to have been restored from a backup, and was not adopted. Run `meridian recover` at {} \
                  before you rebuild this site, so that it saves the later writes",
                 record.home
             ));

@@ -1,8 +1,8 @@
 //! Runs whole installations on virtual time: the real sites, links, mirrors and replicas, in one process.
 //!
 //! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`.
-//! `faults` makes a run from a seed. `moves`, `calls` and `lockout` are scripted. `invariants` checks every run, and
-//! `planted` proves that those checks find bugs.
+//! `faults` makes a run from a seed. `moves`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
+//! `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
 //!
 //! A seed fixes the installation and its faults, but not the order of events within a millisecond: `select!`,
 //! TLS and the election's tickets have their own random numbers. A seed that fails may therefore need several
@@ -10,28 +10,31 @@
 
 mod calls;
 mod clients;
+mod damage;
 mod etcd;
 mod faults;
 mod invariants;
 mod leases;
+mod links;
+mod liveness;
 mod local_reads;
 mod lockout;
-mod log;
 mod moves;
 mod network;
 mod node;
 mod planted;
 mod world;
 
-use std::{str::FromStr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use meridian_revlog::topology::Topology;
+use meridian_runtime::simulation::RunLog;
+pub(crate) use meridian_runtime::simulation::setting;
 
 pub(crate) use self::planted::Bug;
 use self::{
     invariants::History,
-    log::RunLog,
     world::{Mode, Setup, World},
 };
 
@@ -53,15 +56,6 @@ const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-pub(crate) fn setting<T: FromStr>(name: &str) -> Option<T> {
-    let text = std::env::var(format!("MERIDIAN_{name}")).ok()?;
-    Some(
-        text.parse()
-            .ok()
-            .unwrap_or_else(|| panic!("MERIDIAN_{name} is invalid")),
-    )
-}
-
 struct Run {
     result: Checked,
     log: String,
@@ -79,7 +73,7 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
         .start_paused(true)
         .build();
     runtime.unwrap().block_on(async {
-        let log = RunLog::new();
+        let log = RunLog::start();
         let _logging = tracing::subscriber::set_default(log.clone());
         tracing::info!("seed {seed}: {setup:?}");
         let _on_panic = log.print_on_panic();
@@ -102,7 +96,7 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
             .count();
         Run {
             result,
-            log: format!("{}{}", log.text.lock().clone(), world.describe()),
+            log: format!("{}{}", log.text(), world.describe()),
             time: world.started.elapsed(),
             failovers,
             switchovers: epochs.len().saturating_sub(failovers + 1),
@@ -144,7 +138,13 @@ fn run_seed(seed: u64) -> Run {
 
 #[test]
 fn seeded_faults_break_no_guarantee() {
-    let (first, count) = (setting("SEED").unwrap_or(1), setting("SEEDS").unwrap_or(4));
+    run_seeds(4, run_seed);
+}
+
+/// Runs the seeds that the environment selects, or else the first `default_count`.
+fn run_seeds(default_count: u64, run_seed: impl Fn(u64) -> Run) {
+    let first = setting("SEED").unwrap_or(1);
+    let count = setting("SEEDS").unwrap_or(default_count);
     let _bug = setting("BUG").map(Bug::plant);
     let (mut time, mut totals, mut failures) = (Duration::ZERO, [0; 3], Vec::new());
     for seed in first..first + count {

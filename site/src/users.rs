@@ -1,22 +1,30 @@
 //! Sends the home's users and logins to the standbys, and copies the users into a standby's cluster (decision 0020).
 
+pub(crate) mod logins;
+pub(crate) mod own;
+pub(crate) mod state;
+
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use meridian_home::cluster::{PolicyRequest, Users};
 use meridian_keyspace::Revision;
-use meridian_mirror::users::{UserStore, UsersError};
 use meridian_revlog::Epoch;
+use meridian_standby::users::{UserStore, UsersError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    context::Context,
-    gate::permit::Checks,
-    logins::{Batch, Cursor},
-    machine::Stage,
-    monitor,
-    peers::{self, Request},
-    user_state::{Progress, RETRY_DELAY, Update},
+    role::{
+        context::Context,
+        machine::Stage,
+        monitor,
+        peers::{self, Request},
+    },
+    serve::gate::permit::Checks,
+    users::{
+        logins::{Batch, Cursor},
+        state::{Progress, RETRY_DELAY, Update},
+    },
 };
 
 /// How often the home looks for changes that have bypassed the hub.
@@ -59,6 +67,7 @@ async fn lead(cx: &Context, epoch: Epoch) {
     tokio::join!(
         read_users(cx),
         measure_token_ttl(cx),
+        keep_own_users(cx),
         join_all(regions().map(|region| send_users(cx, epoch, region))),
         join_all(regions().map(|region| exchange_logins(cx, epoch, region))),
     );
@@ -105,6 +114,24 @@ async fn note_enabled(cx: &Context, is_enabled: bool, was_enabled: &mut bool) {
             cx.parts.users.logins.clear();
         }
         monitor::check_auth(cx).await;
+    }
+}
+
+/// Creates the built-in users where `AuthEnable` does not: for a frontend that is turned on later, and at an external
+/// cluster, whose operator may enable authentication there directly at any time.
+async fn keep_own_users(cx: &Context) {
+    let state = &cx.parts.users;
+    let mut checked = None;
+    loop {
+        let version = state.cache.known().version;
+        let current = Some((version, state.own.logins.lock().len()));
+        if (version.enabled || !cx.parts.config.is_managed) && checked != current {
+            match state.own.ensure(&state.store).await {
+                Ok(()) => checked = current,
+                Err(error) => tracing::debug!(%error, "cannot check the built-in users"),
+            }
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

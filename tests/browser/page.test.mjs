@@ -41,7 +41,7 @@ async function open(node, options) {
 
 const press = (scope, name) => scope.getByRole("button", { name }).click();
 const region = (page, name) => page.getByLabel(`Region ${name}`);
-const top = (node) => JSON.parse(meridian("top", "--admin", admin(node), "--output", "json"));
+const top = (node) => JSON.parse(meridian("status", "--admin", admin(node), "--output", "json")).overview;
 const fitsWidth = (page) => page.evaluate(() => document.documentElement.scrollWidth <= document.documentElement.clientWidth);
 
 async function see(page, selector, hasText) {
@@ -64,18 +64,15 @@ async function screenshot(target, name, until) {
   writeFileSync(`${process.env.SCREENSHOTS}/status-${name}.png`, execFileSync("pngquant", ["--nofs", "128", "-"], { input }));
 }
 
-test("a gateway shows all regions and hubs, as does meridian top", async () => {
+test("a gateway shows all regions and hubs, as does meridian status", async () => {
   const page = await open("ap/gateway");
   await see(page, "h1", HEALTHY);
   await see(page, ".region.standby", "in sync");
   await see(page, "#nodes", "waiting hub");
-  await see(page, "#attention", "meridian mirror verify");
   await see(page, "#charts > :nth-child(3) .u-legend", /[1-9][\d.]*\/s/);
   assert.equal(await page.locator(".link.ok").count(), 2);
   assert.equal(top("ap/gateway").home_hub, "us/hub-1");
-  assert.match(meridian("top", "--admin", admin("ap/gateway")), /^us +home .* Accepts writes$/m);
-  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Monitor").first().click()]);
-  await see(help, "body", "# Monitor and test a site");
+  assert.match(meridian("status", "--details", "--admin", admin("ap/gateway")), /^us +home .* Accepts writes$/m);
 });
 
 test("the checks need a valid token", async () => {
@@ -157,21 +154,7 @@ test("an operator browses hostile keys, sees who deleted them, and undoes that",
   await see(page, "#key-content", "There are none");
 });
 
-test("a drill runs on the standby's hub, and other nodes show its result", async () => {
-  for (const standby of ["ap", "eu"]) {
-    const page = await open("us/gateway");
-    await press(region(page, standby), "Drill");
-    await page.getByRole("link", { name: `the status page of ${standby}/` }).click();
-    await press(region(page, standby), "Drill");
-    await enter(page, "Operator token", token);
-    await press(page, "Start the drill");
-    await see(page, "#outcome.ok", "could take over in");
-    await see(page, "#steps", "promote the copy");
-    meridian("mirror", "verify", "--admin", new URL(page.url()).host);
-    await page.goBack();
-    await see(page, `[aria-label="Region ${standby}"]`, /Last drill\s*just now/);
-    await page.close();
-  }
+test("healthy sites need no attention", async () => {
   const page = await open("us/hub-1");
   await see(page, "h1", HEALTHY);
   await page.locator("#attention").waitFor({ state: "hidden" });
@@ -215,7 +198,7 @@ test("a switchover works by keyboard alone, and shows its progress", async () =>
 test("markup in a key or in any name is shown as text", async () => {
   await call("eu/etcd", "put", MARKUP);
   const page = await open(top("eu/gateway").home_hub, { viewport: { width: 360, height: 740 } });
-  await see(page, "h1", HEALTHY);
+  await see(page, "h1", "Yes, automatically");
   await press(region(page, "us"), "Switch over");
   await enter(page, "Operator token", token);
   await see(page, "#outcome.critical", MARKUP);
@@ -235,9 +218,12 @@ test("markup in a key or in any name is shown as text", async () => {
 
 test("a gateway follows the loss of the arbiter, of the home, and of itself", async () => {
   const page = await open("ap/gateway", { colorScheme: "dark" });
-  await see(page, "h1", HEALTHY);
+  await see(page, "h1", "Yes, automatically");
   signal("arbiter", "SIGSTOP");
   await see(page, "h1", "No: a failover needs the arbiter");
+  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Fail over by hand").first().click()]);
+  await see(help, "body", "# Fail over by hand");
+  await help.close();
   signal("eu");
   await see(page, "h1", "The home is unavailable");
   await see(page, ".region.standby", "take over at revision");

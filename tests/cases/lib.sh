@@ -1,5 +1,10 @@
 # Sourced by the shared cases after their own lib.sh.
 
+# A program and not a function, because cases send signals to what they have started.
+printf '#!/usr/bin/env bash\nexec %q %q "$@"\n' "$PWD/tests/cases/generated-form" "$MERIDIAN" >"$DIR/generated-form"
+chmod +x "$DIR/generated-form"
+MERIDIAN=$DIR/generated-form
+
 # consul-check-of-localhost searches the log of Python's web server for requests from 127.0.0.1. With unbuffered
 # stdout, the start banner matches too. Requests are logged to stderr, so the case still sees them.
 unset PYTHONUNBUFFERED
@@ -12,3 +17,8 @@ etcdctl() {
     *) command etcdctl "$@" ;;
   esac
 }
+
+printf '#!/usr/bin/env bash\nexec %q %q "$@"\n' "$PWD/tests/cases/former-commands" "$MERIDIAN" >"$DIR/former-commands"
+chmod +x "$DIR/former-commands"; MERIDIAN=$DIR/former-commands
+
+adopt_restored_cluster() { "$MERIDIAN" recover --yes --admin "$1"; }

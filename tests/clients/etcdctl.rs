@@ -47,9 +47,9 @@ impl Ctl<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_etcdctl_works_with_every_home_release() -> Result<()> {
-    for home in Release::installed()? {
+    for home in Release::tested()? {
         let target = Target::start(Kind::Gateway(home)).await?;
-        for client in Release::installed()? {
+        for client in Release::tested()? {
             println!("etcdctl {} with home {}", client.version, home.version);
             all(&target, client, home).await?;
         }
@@ -60,9 +60,9 @@ async fn every_etcdctl_works_with_every_home_release() -> Result<()> {
 /// If the endpoint is a URL, a 3.4 client sends an invalid `:authority`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_may_be_urls() -> Result<()> {
-    for kind in [Kind::Gateway(Release::newest()?), Kind::DevUs] {
+    for kind in [Kind::Gateway(Release::newest()?), Kind::DevEu] {
         let target = Target::start(kind).await?;
-        for client in Release::installed()? {
+        for client in Release::tested()? {
             println!("etcdctl {} by URL to {}", client.version, kind.name());
             let ctl = Ctl {
                 program: &client.etcdctl,
@@ -80,28 +80,27 @@ async fn etcdctl_works_through_the_link() -> Result<()> {
     let home = Release::newest()?;
 
     let target = Target::start(Kind::Region(home)).await?;
-    for client in Release::installed()? {
+    for client in Release::tested()? {
         all(&target, client, home).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_works_on_both_regions_of_dev() -> Result<()> {
-    for kind in [Kind::DevUs, Kind::DevEu] {
-        let target = Target::start(kind).await?;
-        for client in Release::installed()? {
-            let ctl = Ctl {
-                program: &client.etcdctl,
-                endpoints: format!("--endpoints={}", target.address()),
-            };
-            keys(&ctl).await?;
-            leases(&ctl).await?;
-            locks(&ctl).await?;
-            watches(&ctl).await?;
-            ctl.run("endpoint status").await?;
-            ctl.run("member list").await?;
-        }
+async fn etcdctl_works_on_dev() -> Result<()> {
+    let kind = Kind::DevEu;
+    let target = Target::start(kind).await?;
+    for client in Release::tested()? {
+        let ctl = Ctl {
+            program: &client.etcdctl,
+            endpoints: format!("--endpoints={}", target.address()),
+        };
+        keys(&ctl).await?;
+        leases(&ctl).await?;
+        locks(&ctl).await?;
+        watches(&ctl).await?;
+        ctl.run("endpoint status").await?;
+        ctl.run("member list").await?;
     }
     Ok(())
 }

@@ -57,6 +57,18 @@ async fn prepare(client: &Client) -> Result<()> {
     add_user(client, "eve", "guest").await
 }
 
+/// The users after [`prepare`]. An installation adds one for its hubs.
+fn all_users(target: &Target) -> &'static [&'static str] {
+    match target.kind {
+        meridian_tests::target::Kind::Region(release)
+            if !release.version.to_string().starts_with("3.4") =>
+        {
+            &["eve", "meridian:hub", "root"]
+        }
+        _ => &["eve", "root"],
+    }
+}
+
 /// Starts a dedicated target and enables authentication through it.
 async fn enabled(ctx: &CaseContext) -> Result<Target> {
     let target = ctx.start_target().await?;
@@ -167,7 +179,7 @@ async fn token_grants_the_permissions_of_its_roles(ctx: CaseContext) -> Result<(
         1,
     )?;
     let list = root.user_list(AuthUserListRequest {}).await?;
-    expect::same("users", list.users, ["eve", "root"])?;
+    expect::same("users", list.users, all_users(&target))?;
     let user_info = root
         .user_get(AuthUserGetRequest {
             name: "eve".to_owned(),
@@ -225,6 +237,15 @@ async fn enabling_directly_at_the_home_takes_effect(ctx: CaseContext) -> Result<
     let (client, home) = (target.connect()?, target.connect_home()?);
     prepare(&home).await?;
     client.range(request::get("secret/k")).await?;
+    for name in all_users(&target) {
+        eventually(TIMEOUT, "each user has a role", || async {
+            let request = AuthUserGetRequest {
+                name: (*name).to_owned(),
+            };
+            expect::same(name, home.user_get(request).await?.roles.len(), 1)
+        })
+        .await?;
+    }
     home.auth_enable(AuthEnableRequest {}).await?;
     // A gateway detects the change asynchronously.
     eventually(TIMEOUT, "anonymous local reads are refused", || async {

@@ -28,6 +28,18 @@ const DEV: &[&str] = &["dev-"];
 
 const KNOWN: &[Difference] = &[
     Difference {
+        targets: &["region-", "dev-"],
+        cases: &["lease::longest_ttl_is_nine_billion_seconds"],
+        error: "ttl: got 1500000000",
+        reason: "sites limit a TTL to 47 years (decision 0019)",
+    },
+    Difference {
+        targets: &["dev-"],
+        cases: &["wire::value_near_the_limit_is_stored"],
+        error: "request is too large",
+        reason: "a home with standbys leaves 4 KiB of the limit for their mirrors",
+    },
+    Difference {
         targets: ETCD_3_4,
         cases: &["range::unknown_sort_order_is_refused"],
         error: "unexpected success: RangeResponse",

@@ -104,26 +104,36 @@ impl fmt::Display for Skipped {
 }
 
 /// Runs the cases that the command line selects.
+///
+/// The cases of a target share its processes, so for cargo-nextest each target is one test.
 pub(crate) async fn run(cases: &[Case]) -> Result<()> {
     let (flags, filters): (Vec<_>, Vec<_>) = std::env::args()
         .skip(1)
         .partition(|arg| arg.starts_with('-'));
+    let has_flag = |name| flags.iter().any(|flag| flag == name);
+    if has_flag("--ignored") {
+        return Ok(());
+    }
     let mut runs = Vec::new();
     for kind in Kind::all()? {
+        if has_flag("--list") {
+            println!("{}: test", kind.name());
+            continue;
+        }
         let mut selected = cases.to_vec();
         selected.retain(|case| {
             filters
                 .iter()
                 .all(|filter| label(kind, case).contains(filter))
         });
-        if flags.iter().any(|flag| flag == "--list") {
-            selected
-                .iter()
-                .for_each(|case| println!("{}: test", label(kind, case)));
-        } else if !selected.is_empty() {
+        if !selected.is_empty() {
             runs.push(run_target(kind, selected));
         }
     }
+    ensure!(
+        !has_flag("--exact") || !runs.is_empty(),
+        "no target is named {filters:?}"
+    );
     let failures = stream::iter(runs)
         .buffer_unordered(CONCURRENT_TARGETS)
         .try_concat()

@@ -9,8 +9,7 @@ use meridian_tests::{
     consul::{Consul, ConsulGateway},
     expect,
     gateway::GatewayPlan,
-    link::{Hub, HubPlan, Node, NodePlan},
-    pki::Authority,
+    installation::{Installation, Plan},
     plain_http, ports,
     release::Release,
     request,
@@ -162,26 +161,18 @@ async fn frontend_without_user_password_or_tokens_serves_nothing() -> Result<()>
 
 #[tokio::test]
 async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
-    let home = Cluster::single(Release::newest()?).await?;
     let directory = tempfile::tempdir().context("create a directory")?;
     let lines = users::login_config(directory.path(), "password", PASSWORD)?;
-    let authority = Authority::new(directory.path(), "link-ca")?;
-    let plan = HubPlan {
-        home_lines: lines.clone(),
-        ..HubPlan::new(home.endpoints())
-    };
-    let hub = Hub::start(&plan, &authority, directory.path()).await?;
+    let mut regions =
+        Installation::start(&Plan::one_site(&[])?.set(&format!("[home]\n{lines}"))).await?;
     let [http] = ports::free::<1>()?;
-    let plan = NodePlan {
-        // Appended after the replica's table.
-        replica: format!("[gateway.consul]\nhttp = \"{http}\"\nallow_open = true\n{lines}"),
-        ..NodePlan::new("eu", "gw-0")
-    };
-    let mut node = Node::launch(&plan, &[hub.listen], &authority, directory.path())?;
-    node.process.ready().await?;
+    let settings = format!("[gateway.consul]\nhttp = '{http}'\nallow_open = true\n{lines}");
+    regions.add_gateway("eu", &settings).await?;
+    regions.ready().await?;
+    let node = &regions.gateways[0];
     let consul = Consul { address: http };
     exercise_api(consul).await.context("before")?;
-    enable(&home).await?;
+    enable(regions.cluster("us")).await?;
     wait_for_auth(node.process.admin).await?;
     wait_until_readable(consul, "/v1/catalog/nodes").await?;
     exercise_api(consul).await.context("over the link")?;

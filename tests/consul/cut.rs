@@ -2,7 +2,6 @@
 
 use std::{
     net::SocketAddr,
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -17,12 +16,9 @@ use http::{Method, StatusCode};
 use meridian_tests::{
     campaign::Campaign,
     consul::Consul,
-    deployment::{Component, Deployment},
     expect,
-    link::{Node, NodePlan},
-    pki::Authority,
+    installation::{Installation, Machine, Plan},
     ports,
-    regions::{Regions, RegionsPlan},
     wait::{TIMEOUT, eventually, within},
     wan::{Conditions, Gate, Network},
 };
@@ -40,31 +36,25 @@ use crate::{
 /// Long enough for a region to count as silent, and for a hub to be found again.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
+const ROUND_TRIP: Duration = Duration::from_millis(40);
+
 struct Gateway {
-    node: Node,
+    node: Machine,
     consul: Consul,
     dns: SocketAddr,
 }
 
 impl Gateway {
-    fn launch(
-        region: &str,
-        name: &str,
-        hubs: &[SocketAddr],
-        authority: &Authority,
-        dir: &Path,
-    ) -> Result<Self> {
+    async fn launch(installation: &mut Installation, region: &str, name: &str) -> Result<Self> {
         let [http, dns] = ports::free()?;
-        let plan = NodePlan {
-            conditions: Conditions::half_of(Duration::from_millis(40)),
-            tables: format!(
-                "[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\nglobal_prefixes = ['global/']\n\
-                 translate_wan_addrs = true\nwan_address = '203.0.113.7'"
-            ),
-            ..NodePlan::new(region, name)
-        };
+        let mut node = installation.new_gateway(region, Some(name), &[]).await?;
+        node.set(&format!(
+            "[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\nglobal_prefixes = ['global/']\n\
+             translate_wan_addrs = true\nwan_address = '203.0.113.7'"
+        ))?;
+        node.start()?;
         Ok(Self {
-            node: Node::launch(&plan, hubs, authority, dir)?,
+            node,
             consul: Consul { address: http },
             dns,
         })
@@ -94,21 +84,13 @@ impl Gateway {
 }
 
 /// Starts a hub, a gateway in `us` and two in `eu`.
-async fn three_gateways() -> Result<(Regions, [Gateway; 3])> {
-    let regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
-    let launch = |region, name| {
-        Gateway::launch(
-            region,
-            name,
-            &[regions.hubs[0].listen],
-            &regions.authority,
-            regions.dir(),
-        )
-    };
+async fn three_gateways() -> Result<(Installation, [Gateway; 3])> {
+    let plan = Plan::one_site(&[])?.with_wan(Conditions::half_of(ROUND_TRIP));
+    let mut regions = Installation::start(&plan).await?;
     let mut gateways = [
-        launch("us", "main")?,
-        launch("eu", "one")?,
-        launch("eu", "two")?,
+        Gateway::launch(&mut regions, "us", "main").await?,
+        Gateway::launch(&mut regions, "eu", "one").await?,
+        Gateway::launch(&mut regions, "eu", "two").await?,
     ];
     for gateway in &mut gateways {
         gateway.node.process.ready().await?;
@@ -166,7 +148,7 @@ async fn a_cut_keeps_the_regions_own_locks_and_releases_its_global_ones() -> Res
 
     [&one, &two]
         .iter()
-        .for_each(|gateway| gateway.node.gate_wan(Gate::Blackhole));
+        .for_each(|gateway| gateway.node.wan().gate_uplink(Gate::Blackhole));
     eventually(OUTAGE_TIMEOUT, "eu renews on its own", || async {
         two.consul.put(&renew(&regional), "").await
     })
@@ -218,7 +200,7 @@ async fn a_cut_keeps_the_regions_own_locks_and_releases_its_global_ones() -> Res
 
     [&one, &two]
         .iter()
-        .for_each(|gateway| gateway.node.gate_wan(Gate::Open));
+        .for_each(|gateway| gateway.node.wan().gate_uplink(Gate::Open));
     eventually(OUTAGE_TIMEOUT, "eu has the home", || {
         one.consul.put("/v1/kv/back", "")
     })
@@ -237,7 +219,7 @@ async fn a_cut_keeps_the_regions_own_locks_and_releases_its_global_ones() -> Res
 
 #[tokio::test]
 async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
-    let (regions, [us, mut one, mut two]) = three_gateways().await?;
+    let (mut regions, [us, mut one, mut two]) = three_gateways().await?;
     let nodes = async || {
         let nodes = us.consul.get("/v1/catalog/nodes?dc=eu").await?;
         anyhow::Ok(Value::from_iter(
@@ -271,13 +253,7 @@ async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
         .await?;
     // A gateway with a new name cannot tell whether the last member is dead or cut off.
     one.node.process.kill();
-    let mut three = Gateway::launch(
-        "eu",
-        "three",
-        &[regions.hubs[0].listen],
-        &regions.authority,
-        regions.dir(),
-    )?;
+    let mut three = Gateway::launch(&mut regions, "eu", "three").await?;
     for expected in [1.0, 0.0] {
         eventually(
             OUTAGE_TIMEOUT,
@@ -497,18 +473,7 @@ async fn serve_targets(is_healthy: Arc<Vec<AtomicBool>>) -> Result<SocketAddr> {
 
 fn set_partition(gateways: &[&Gateway], is_split: bool) {
     for other in &gateways[1..] {
-        for (from, to) in [
-            (&gateways[0].node, &other.node),
-            (&other.node, &gateways[0].node),
-        ] {
-            for address in from.process.udp_addresses() {
-                if is_split {
-                    to.lan.sever(address)
-                } else {
-                    to.lan.rejoin(address)
-                }
-            }
-        }
+        gateways[0].node.wan().cut(other.node.wan(), is_split);
     }
 }
 
@@ -521,29 +486,18 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
     } else {
         (1, 3, 30, 1)
     };
-    let mut sites = Deployment::start(1, "durability = \"standby\"", None).await?;
-    let hubs = sites
-        .hub_addresses
-        .concat()
-        .iter()
-        .map(|hub| hub.parse())
-        .collect::<Result<Vec<_>, _>>()?;
-    let launch = |n| {
-        Gateway::launch(
-            &format!("r{}", n % regions),
-            &format!("gw-{n}"),
-            &hubs,
-            &sites.authority,
-            sites.dir(),
-        )
-    };
+    let plan = Plan::automatic()?.managed().without_gateways();
+    let mut sites = Installation::start(&plan.with_wan(Conditions::half_of(ROUND_TRIP))).await?;
+    let mut gateways = Vec::new();
+    for n in 0..regions * per_region {
+        let region = format!("r{}", n % regions);
+        gateways.push(Gateway::launch(&mut sites, &region, &format!("gw-{n}")).await?);
+    }
     let is_healthy = Arc::new(Vec::from_iter(
         (0..instances).map(|_| AtomicBool::new(true)),
     ));
     let mut fleet = Fleet {
-        gateways: (0..regions * per_region)
-            .map(launch)
-            .collect::<Result<_>>()?,
+        gateways,
         regions,
         interval: Duration::from_secs(interval),
         targets: serve_targets(Arc::clone(&is_healthy)).await?,
@@ -586,7 +540,7 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
         );
         for n in &members {
             let node = &fleet.gateways[*n].node;
-            let (open, closed) = (node.conditions(), Network::Blackhole.into());
+            let (open, closed) = (node.wan().conditions, Network::Blackhole.into());
             let (outgoing, incoming) = match fault {
                 CutOutgoing => (closed, open),
                 CutIncoming => (open, closed),
@@ -594,12 +548,10 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
                 Split if *n != members[0] => (open, open),
                 CutAndRestart | Split | CutAndSplit => (closed, closed),
             };
-            node.wans
-                .iter()
-                .for_each(|wan| wan.set_directions(outgoing, incoming));
+            node.wan().set_uplink_directions(outgoing, incoming);
         }
         if fault == Failover {
-            sites.server(home, Component::Hub(0)).kill();
+            sites.hubs[home].process.kill();
         }
         for wave in 0..if campaign.is_timed() { 4 } else { 3 } {
             if (fault, wave) == (CutAndRestart, 1) {
@@ -636,7 +588,7 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
             let times = try_join_all(changes.iter().map(change)).await;
             for ((n, to), time) in changes
                 .iter()
-                .zip(times.with_context(|| format!("{fault:?}: {}", sites.keep_logs()))?)
+                .zip(times.with_context(|| format!("{fault:?}: {}", sites.log_tails()))?)
             {
                 let is_probed = *to == State::Failing
                     || (fleet.states[*n], *to) == (State::Failing, State::Passing);
@@ -656,15 +608,15 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
         );
         fleet
             .gateways
-            .iter_mut()
-            .for_each(|gateway| gateway.node.set_wan(gateway.node.conditions()));
+            .iter()
+            .for_each(|gateway| gateway.node.wan().restore_uplink());
         if fault == Failover {
-            sites.server(home, Component::Hub(0)).start()?;
+            sites.hubs[home].start()?;
         }
         let healed = Instant::now();
         let converged =
             eventually(OUTAGE_TIMEOUT, "all gateways converge", || fleet.compare()).await;
-        converged.with_context(|| format!("{fault:?}: {}", sites.keep_logs()))?;
+        converged.with_context(|| format!("{fault:?}: {}", sites.log_tails()))?;
         println!(
             "{fault:?} in r{region}: converged after {:.1?}",
             healed.elapsed()

@@ -135,7 +135,7 @@ async fn import_copies_a_real_consul_and_can_be_repeated() -> Result<()> {
     let import = |options: &str, code: i32, expected: &str| {
         let (token, to) = (token.display(), target.address);
         let line = format!(
-            "consul import --from {http} --to {to} --datacenter dc1=us --from-token-file {token} --to-token-file {token} {options}"
+            "import consul --from {http} --to {to} --datacenter dc1=us --from-token-file {token} --to-token-file {token} {options}"
         );
         let (exit, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
         ensure!(
@@ -220,7 +220,7 @@ async fn dry_run_applies_the_size_limit_and_the_global_prefixes_of_the_gateway()
     )?;
     let import = |options: &str, code: i32, expected: &str| {
         let line = format!(
-            "consul import --from {} --to {} {options}",
+            "import consul --from {} --to {} {options}",
             source.address, target.address
         );
         let (exit, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;

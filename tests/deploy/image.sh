@@ -25,27 +25,15 @@ for platform in $platforms; do
 
     mkdir -p $root/etc/meridian
     printf 'nameserver 127.0.0.1\nsearch example.test\n' >$root/etc/resolv.conf
-    meridian pki init --dir $root/etc/meridian >/dev/null
-    chown -R "$user" $root/etc/meridian
     cat >$root/etc/meridian/meridian.toml <<EOF
-node = { region = "us", name = "hub-1" }
+node = { region = "us", name = "gateway-1" }
 home.endpoints = ["http://etcd:2379"]
-hub = {}
-link = { ca = "ca.crt", cert = "us/hub-1.crt", key = "us/hub-1.key" }
-EOF
-    cat >$root/etc/meridian/gateway.toml <<EOF
-node = { region = "eu", name = "gateway-1" }
-link = { hubs = "127.0.0.1:7379", ca = "ca.crt", cert = "eu/gateway-1.crt", key = "eu/gateway-1.key" }
 gateway.etcd.listen = "127.0.0.1:12379"
-admin.listen = "127.0.0.1:0"
 EOF
-    chroot --userspec="$user" $root "${command[@]}" &>hub.log &
-    hub=$!
-    meridian run --config $root/etc/meridian/gateway.toml &>gateway.log &
+    chroot --userspec="$user" $root "${command[@]}" &>gateway.log &
     gateway=$!
     eventually etcdctl --endpoints 127.0.0.1:12379 put platform "$platform"
     eventually prints "$platform" etcdctl --endpoints 127.0.0.1:12379 get platform --consistency=s
-    kill $gateway $hub
+    kill $gateway
     wait $gateway
-    wait $hub
 done

@@ -20,13 +20,12 @@ prints Conflict kubectl replace --filename before.json
 
 step "the chart installs, meets the restricted Pod Security Standard, and upgrades"
 kubectl label namespace default pod-security.kubernetes.io/warn=restricted
-chart=("$ARTIFACTS/meridian-$VERSION.tgz" --values deploy/helm/examples/site.yaml --set image.repository=meridian)
+chart=("$ARTIFACTS/meridian-$VERSION.tgz" --values deploy/helm/examples/managed.yaml --set gateway.replicas=2,gateway.tokenSecret=token --set image.repository=meridian)
 helm template meridian "${chart[@]}" | kubectl create --dry-run=server --warnings-as-errors --filename - >/dev/null
 helm install meridian "${chart[@]}" >/dev/null
 helm upgrade meridian "${chart[@]}" --set image.tag=next --set gateway.replicas=3 >notes
 
-step "the commands in the chart's notes create the Secrets that the pods mount"
-meridian pki init --dir ca >/dev/null
-grep '^  ' notes | (cd ca && bash -e >/dev/null)
+step "the command in the chart's notes creates the Secret that the gateways read"
+grep '^  ' notes | bash -e >/dev/null
 same "$(kubectl get secrets --field-selector type=Opaque --output 'jsonpath={.items[*].metadata.name}')" \
-    "$(kubectl get statefulsets --output 'jsonpath={..projected.sources[*].secret.name}')"
+    "$(kubectl get statefulsets --output 'jsonpath={..secretKeyRef.name}')"

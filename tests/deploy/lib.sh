@@ -44,20 +44,23 @@ isolate() {
 
 clean_up() { :; }
 
-# Starts `us` and `eu` of the three-region example.
+# Starts the sites `us` and `eu` of the quickstart, and exports a client's credentials.
 start_regions() {
-    cp -r "$repo/conf" "$repo/deploy" .
-    for region in us eu; do
-        conf/examples/three-regions/run-region $region &>$region.log &
-    done
-    for address in 127.{1,2}.0.{10,21,22}; do
+    cp -r "$repo/deploy" .
+    meridian init --region us --dir us --address 127.0.1.1 >/dev/null
+    meridian run --dir us &>us.log &
+    meridian token --dir us --site eu | grep -o 'site:eu:.*' | meridian join - --dir eu --address 127.0.2.1 >/dev/null
+    meridian run --dir eu &>eu.log &
+    for address in 127.0.{1,2}.1; do
         eventually curl -fsS "http://$address:19379/readyz"
     done
+    meridian credentials alice --dir us >/dev/null
+    source alice/env
 }
 
 switch_to_eu() {
-    eventually meridian move switchover --to eu --admin 127.1.0.10:19379 --dry-run
-    meridian move switchover --to eu --admin 127.1.0.10:19379
+    eventually meridian move switchover --to eu --admin 127.0.1.1:19379 --dry-run
+    meridian move switchover --to eu --admin 127.0.1.1:19379
 }
 
 # Unpacks the image of one architecture into the runtime bundle `bundle`. Both tools verify the digests.

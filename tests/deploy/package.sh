@@ -1,7 +1,7 @@
 # Installs, upgrades, removes and purges a package in a clean Debian system that runs systemd.
 # deb.sh and rpm.sh define how.
 source tests/deploy/lib.sh
-need mmdebstrap systemd-nspawn etcd etcdctl curl jq
+need mmdebstrap systemd-nspawn etcd etcdctl etcdutl curl jq
 clean_root=$repo/.meridian/tools/debian-root.tar
 if [ ! -f "$clean_root" ]; then
     mkdir -p "$(dirname "$clean_root")"
@@ -65,18 +65,13 @@ eventually grep log.colour journal.log
 
 step "downgrade, and run a site"
 install_package previous
-inside meridian pki init --dir /etc/meridian/pki --hub us/hub >/dev/null
-inside chown meridian /etc/meridian/pki/us/hub.key
-cat >$config <<EOF
-node = { region = "us", name = "hub" }
-home.endpoints = ["http://localhost:2379"]
-gateway.etcd.listen = "127.0.0.1:12379"
-hub = {}
-link = { ca = "pki/ca.crt", cert = "pki/us/hub.crt", key = "pki/us/hub.key" }
-move = { first = "us", state_dir = "/var/lib/meridian", sites = { us = "127.0.0.1:7379", eu = "127.0.0.1:1" } }
-EOF
-cp $config edited.toml
 echo '127.0.0.1 localhost' >root/etc/hosts
+cp "$(command -v etcd)" "$(command -v etcdutl)" root/usr/bin
+inside meridian init --region us --name a --address 127.0.0.1 --client-port 12379 --endpoints http://localhost:2379 >/dev/null
+inside meridian credentials app --out /etc/meridian/app >/dev/null
+app=root/etc/meridian/app
+export ETCDCTL_CACERT=$app/ca.crt ETCDCTL_CERT=$app/client.crt ETCDCTL_KEY=$app/client.key
+cp $config edited.toml
 inside systemctl start meridian
 eventually etcdctl --endpoints 127.0.0.1:12379 put greeting again
 
@@ -98,10 +93,10 @@ step "remove"
 remove_package
 not pgrep --exact meridian
 cmp $config* edited.toml
-test -f root/var/lib/meridian/site.json
+test -f root/var/lib/meridian/site/site.json
 same "$(find root/usr -name '*meridian*')" ""
 
 step "purge"
 purge_package
-same "$(find root/etc root/var/lib -name '*meridian*')" root/etc/meridian
-same "$(ls root/etc/meridian)" pki
+same "$(find root/etc -name '*meridian*')" root/etc/meridian
+same "$(ls root/etc/meridian)" app

@@ -6,6 +6,7 @@ isolate
 start_regions
 export PGPASSWORD=example-password
 install -d -o nobody patroni
+chown -R nobody alice
 member() {
     HOME=$PWD/patroni setpriv --reuid=nobody --regid=nogroup --clear-groups \
         deploy/examples/patroni/run-member "$1" patroni &>"patroni-$1.log" &
@@ -17,19 +18,19 @@ has_renewed() { (($(renewals) >= $1)); }
 step "a primary in us and a replica in eu"
 member us
 primary=$!
-eventually curl -fsS http://127.1.0.30:8008/leader
+eventually curl -fsS http://127.0.1.30:8008/leader
 member eu
-eventually curl -fsS http://127.2.0.30:8008/replica
+eventually curl -fsS http://127.0.2.30:8008/replica
 
 step "the primary keeps its lock for longer than the TTL after a switchover"
-started=$(sql 127.1.0.30 'select pg_postmaster_start_time()')
+started=$(sql 127.0.1.30 'select pg_postmaster_start_time()')
 switch_to_eu
 eventually has_renewed $(($(renewals) + 12))
-same "$(sql 127.1.0.30 'select pg_postmaster_start_time()')" "$started"
+same "$(sql 127.0.1.30 'select pg_postmaster_start_time()')" "$started"
 not grep -Ei 'demot|failsafe mode is enabled' patroni-us.log
-sql 127.1.0.30 'create table numbers as select 1 as n'
+sql 127.0.1.30 'create table numbers as select 1 as n'
 
 step "the replica takes over through the new home"
 kill $primary
-eventually sql 127.2.0.30 'insert into numbers values (2)'
-same "$(sql 127.2.0.30 'select sum(n) from numbers')" 3
+eventually sql 127.0.2.30 'insert into numbers values (2)'
+same "$(sql 127.0.2.30 'select sum(n) from numbers')" 3

@@ -15,7 +15,7 @@ use meridian_tests::{
     cluster::{Cluster, EtcdConfig, EtcdTls},
     expect,
     gateway::{Gateway, GatewayPlan},
-    link::{Hub, HubPlan, Node, NodePlan},
+    installation::{Installation, Plan},
     pki::Authority,
     release::Release,
     request,
@@ -38,7 +38,7 @@ const PUBLIC: &str = "public";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Result<()> {
-    for release in Release::installed()? {
+    for release in Release::tested()? {
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
         let (trusted, own) = (ca.file(), ca.issue("no-name")?);
@@ -82,22 +82,13 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
 async fn both_kinds_of_token_get_the_verdicts_of_etcd_behind_a_hub() -> Result<()> {
     let (release, dir) = (Release::newest()?, tempfile::tempdir()?);
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
-        let dir = tempfile::tempdir()?;
-        let plan = EtcdConfig::new(release, 1);
-        let home = Cluster::start(&plan.flag(tokens)).await?;
-        users::enable(&home).await?;
-        let ca = Authority::new(dir.path(), "link-ca")?;
-        let plan = HubPlan {
-            home_lines: users::login_config(dir.path(), "password", PASSWORD)?,
-            ..HubPlan::new(home.endpoints())
-        };
-        let hub = Hub::start(&plan, &ca, dir.path()).await?;
-        let mut node = Node::launch(&NodePlan::new("eu", "gw-0"), &[hub.listen], &ca, dir.path())?;
-        node.process.ready().await?;
+        let etcd = EtcdConfig::new(release, 1).flag(tokens);
+        let plan = Plan::one_site(&[("eu", 1)])?.with_wan(Default::default());
+        let regions = Installation::start(&plan.with_etcd(etcd).with_users()).await?;
         let anonymous = Caller {
             name: "no certificate".to_owned(),
-            etcd: home.connect(0)?,
-            gateway: node.connect()?,
+            etcd: Client::connect(&regions.clusters[0].endpoint(0))?,
+            gateway: regions.gateways[0].connect_anonymously()?,
         };
         run(release, &[anonymous])
             .await
@@ -363,7 +354,7 @@ impl Read {
     async fn send(&self, client: &Client, release: &Release) -> Result<(Verdict, bool)> {
         let response = match self.clone() {
             Self::Range(range) => (client.unary("/etcdserverpb.KV/Range", range).await)
-                .map(|response| response.map(|r: pb::RangeResponse| format!("{:?}", r.kvs))),
+                .map(|response| response.map(client_keys)),
             Self::Txn(txn) => (client.unary("/etcdserverpb.KV/Txn", txn).await)
                 .map(|response| response.map(|r: pb::TxnResponse| r.succeeded.to_string())),
             Self::Watch(create) => {
@@ -392,4 +383,10 @@ fn optional<T>(outcome: Result<T, Status>) -> Result<()> {
         Err(status) if status.code() != Code::FailedPrecondition => Err(status.into()),
         _ => Ok(()),
     }
+}
+
+/// Omits the reserved keys, which gateways hide. They sort after all keys of this test.
+fn client_keys(mut response: pb::RangeResponse) -> String {
+    response.kvs.retain(|kv| !kv.key.starts_with(b"meridian/"));
+    format!("{:?}", response.kvs)
 }

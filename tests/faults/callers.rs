@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     client::Client,
     expect,
-    regions::Regions,
+    installation::Installation,
     request,
     wait::{TIMEOUT, within},
 };
@@ -40,11 +40,11 @@ struct CallerLog {
 }
 
 /// Starts one client per node. It reads from the next node.
-pub(crate) fn start(regions: &Regions) -> Result<Callers> {
+pub(crate) fn start(regions: &Installation) -> Result<Callers> {
     let stopped = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
-    for (name, node) in regions.nodes.iter().enumerate() {
-        let other = &regions.nodes[(name + 1) % regions.nodes.len()];
+    for (name, node) in regions.gateways.iter().enumerate() {
+        let other = &regions.gateways[(name + 1) % regions.gateways.len()];
         let (write, read) = (node.connect()?, other.connect()?);
         tasks.push(tokio::spawn(call(name, write, read, stopped.clone())));
     }
@@ -103,7 +103,7 @@ async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
 }
 
 /// Stops the clients. Checks that every acknowledged write was applied, and that none was applied twice.
-pub(crate) async fn verify(regions: &Regions, callers: Callers) -> Result<()> {
+pub(crate) async fn verify(regions: &Installation, callers: Callers) -> Result<()> {
     callers.stopped.store(true, Ordering::Relaxed);
     let home = regions.home()?;
     for task in callers.tasks {

@@ -1,7 +1,10 @@
 //! The kinds of fault.
 
 use anyhow::Result;
-use meridian_tests::{regions::Regions, wan::Gate};
+use meridian_tests::{
+    installation::Installation,
+    wan::{Gate, Port},
+};
 
 /// A fault, with the indexes of the affected hubs, nodes or etcd members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,24 +102,26 @@ impl Fault {
         }
     }
 
-    pub(crate) fn inject(&self, regions: &mut Regions) -> Result<()> {
+    pub(crate) fn inject(&self, regions: &mut Installation) -> Result<()> {
         match *self {
             Self::KillHub(hub) => regions.hubs[hub].process.kill(),
             Self::FreezeHub(hub) => regions.hubs[hub].process.freeze()?,
-            Self::KillNode(node) => regions.nodes[node].process.kill(),
-            Self::FreezeNode(node) => regions.nodes[node].process.freeze()?,
-            Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Cut),
-            Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Cut),
+            Self::KillNode(node) => regions.gateways[node].process.kill(),
+            Self::FreezeNode(node) => regions.gateways[node].process.freeze()?,
+            Self::CutNode(node) => regions.gateways[node].wan().gate_uplink(Gate::Cut),
+            Self::CutPair(node, hub) => regions.gateways[node]
+                .wan()
+                .cut(regions.hubs[hub].wan(), true),
             Self::Partition(node, other) => regions.partition(node, other),
-            Self::CutDelegate(node) => regions.nodes[node].lan.gate(Gate::Cut),
-            Self::KillEtcd(member) => regions.cluster.kill(member),
-            Self::FreezeEtcd(member) => regions.cluster.pause(member)?,
+            Self::CutDelegate(node) => regions.gateways[node].wan().gate(Port::Relay, Gate::Cut),
+            Self::KillEtcd(member) => regions.clusters[0].kill(member),
+            Self::FreezeEtcd(member) => regions.clusters[0].pause(member)?,
         }
         Ok(())
     }
 
     /// Undoes the fault and waits until restarted processes are ready.
-    pub(crate) async fn undo(&self, regions: &mut Regions) -> Result<()> {
+    pub(crate) async fn undo(&self, regions: &mut Installation) -> Result<()> {
         match *self {
             Self::KillHub(hub) => {
                 let process = &mut regions.hubs[hub].process;
@@ -125,20 +130,22 @@ impl Fault {
             }
             Self::FreezeHub(hub) => regions.hubs[hub].process.thaw()?,
             Self::KillNode(node) => {
-                let process = &mut regions.nodes[node].process;
+                let process = &mut regions.gateways[node].process;
                 process.launch()?;
                 process.ready().await?;
             }
-            Self::FreezeNode(node) => regions.nodes[node].process.thaw()?,
-            Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Open),
-            Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Open),
+            Self::FreezeNode(node) => regions.gateways[node].process.thaw()?,
+            Self::CutNode(node) => regions.gateways[node].wan().gate_uplink(Gate::Open),
+            Self::CutPair(node, hub) => regions.gateways[node]
+                .wan()
+                .cut(regions.hubs[hub].wan(), false),
             Self::Partition(node, other) => regions.rejoin(node, other),
-            Self::CutDelegate(node) => regions.nodes[node].lan.gate(Gate::Open),
+            Self::CutDelegate(node) => regions.gateways[node].wan().gate(Port::Relay, Gate::Open),
             Self::KillEtcd(member) => {
-                regions.cluster.restart(member)?;
-                regions.cluster.wait_healthy(member).await?;
+                regions.clusters[0].restart(member)?;
+                regions.clusters[0].wait_healthy(member).await?;
             }
-            Self::FreezeEtcd(member) => regions.cluster.resume(member)?,
+            Self::FreezeEtcd(member) => regions.clusters[0].resume(member)?,
         }
         Ok(())
     }

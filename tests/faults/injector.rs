@@ -9,9 +9,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    campaign::Campaign,
-    regions::{Regions, Watcher, Writers},
-    wait::TIMEOUT,
+    campaign::Campaign, installation::Installation, wait::TIMEOUT, watcher::Watcher,
+    writers::Writers,
 };
 
 use crate::fault::{Fault, Recovery};
@@ -26,14 +25,18 @@ const FAULTS_PER_COPY_CHECK: u64 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Injector<'a> {
-    regions: &'a mut Regions,
+    regions: &'a mut Installation,
     watchers: Arc<Vec<Watcher>>,
     rng: fastrand::Rng,
     recovery: RecoveryTimes,
 }
 
 impl<'a> Injector<'a> {
-    pub(crate) fn new(regions: &'a mut Regions, watchers: &Arc<Vec<Watcher>>, seed: u64) -> Self {
+    pub(crate) fn new(
+        regions: &'a mut Installation,
+        watchers: &Arc<Vec<Watcher>>,
+        seed: u64,
+    ) -> Self {
         Self {
             regions,
             watchers: watchers.clone(),
@@ -97,7 +100,7 @@ impl<'a> Injector<'a> {
     }
 
     async fn random_fault(&mut self, delegates: &[usize]) -> Result<Fault> {
-        let node = self.rng.usize(..self.regions.nodes.len());
+        let node = self.rng.usize(..self.regions.gateways.len());
         let hub = self.rng.usize(..self.regions.hubs.len());
         let delegate = delegates[self.rng.usize(..delegates.len())];
         // The first two regions have members.
@@ -114,14 +117,14 @@ impl<'a> Injector<'a> {
             10..12 => Fault::CutPair(node, hub),
             12 => self.partition(with_members)?,
             13 => Fault::CutDelegate(with_members),
-            14 => Fault::KillEtcd(self.regions.cluster.leader().await?),
-            _ => Fault::FreezeEtcd(self.regions.cluster.leader().await?),
+            14 => Fault::KillEtcd(self.regions.clusters[0].leader().await?),
+            _ => Fault::FreezeEtcd(self.regions.clusters[0].leader().await?),
         })
     }
 
     fn partition(&mut self, delegate: usize) -> Result<Fault> {
-        let region = self.regions.nodes[delegate].region.clone();
-        let mut members = self.regions.nodes_in(&region);
+        let region = self.regions.gateways[delegate].region.clone();
+        let mut members = self.regions.gateways_in(&region);
         members.retain(|n| *n != delegate);
         let member = self
             .rng
@@ -152,7 +155,7 @@ impl<'a> Injector<'a> {
         self.hold_fault().await;
         fault.undo(self.regions).await?;
         other.undo(self.regions).await?;
-        let revision = Writers::write_marker(&self.regions.cluster.endpoints()).await?;
+        let revision = Writers::write_marker(&self.regions.clusters[0].endpoints()).await?;
         for watcher in self.watchers.iter() {
             watcher.wait_for(revision, TIMEOUT).await?;
         }
@@ -172,7 +175,7 @@ impl<'a> Injector<'a> {
         kind: &str,
         includes: impl Fn(usize) -> bool,
     ) -> Result<()> {
-        let revision = Writers::write_marker(&self.regions.cluster.endpoints()).await?;
+        let revision = Writers::write_marker(&self.regions.clusters[0].endpoints()).await?;
         let is_etcd_fault = kind.starts_with("etcd");
         let since = if is_etcd_fault { Instant::now() } else { since };
         let awaited = self

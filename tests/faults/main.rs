@@ -13,8 +13,9 @@
 mod callers;
 mod fault;
 mod injector;
+mod losses;
 mod sites;
-mod unattended;
+mod tunnel;
 
 use std::{
     sync::Arc,
@@ -24,13 +25,14 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::{Campaign, env_number},
+    cluster::EtcdConfig,
+    installation::{Group, Installation, Plan, compare_replicas},
     prerequisite::require,
-    regions::{
-        PREFIX, Regions, RegionsPlan, Watcher, Writers, compare, compare_replicas, home_events,
-    },
     release::Release,
     wait::TIMEOUT,
     wan::Conditions,
+    watcher::{Watcher, compare, home_events},
+    writers::{PREFIX, Writers},
 };
 
 /// Each test needs about one core, so they take turns.
@@ -40,15 +42,17 @@ const FAULTS: u64 = 12;
 
 const WRITES_PER_SECOND: u32 = 100;
 
-fn plan(seed: u64) -> Result<RegionsPlan> {
+fn plan(seed: u64) -> Result<Plan> {
     let round_trip = Duration::from_millis(env_number("MERIDIAN_RTT_MS").unwrap_or(80));
     let loss: f64 = env_number("MERIDIAN_LOSS").unwrap_or(0.0);
     let conditions = Conditions::half_of(round_trip).with_loss(loss / 100.0);
     let regions = [("eu", 3), ("ap", 2), ("sa", 1)];
-    Ok(RegionsPlan {
-        members: 3,
+    Ok(Plan {
+        etcd: Some(EtcdConfig::new(Release::newest()?, 3)),
         seed,
-        ..RegionsPlan::new(&regions)?.hubs(2).with_wan(conditions)
+        ..Plan::one_site(&regions)?
+            .with(Group::site("us", 1))
+            .with_wan(conditions)
     })
 }
 
@@ -67,16 +71,16 @@ async fn faults_leave_every_replica_equal_and_every_watcher_complete() -> Result
 
 async fn run(campaign: Campaign) -> Result<()> {
     let started = Instant::now();
-    let mut regions = Regions::start(&plan(campaign.seed)?).await?;
-    let from = Writers::write_marker(&regions.cluster.endpoints()).await?;
+    let mut regions = Installation::start(&plan(campaign.seed)?).await?;
+    let from = Writers::write_marker(&regions.clusters[0].endpoints()).await?;
     let watchers: Vec<Watcher> = regions
-        .nodes
+        .gateways
         .iter()
         .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from))
         .collect();
     let watchers = Arc::new(watchers);
     let load = Writers::start(
-        &regions.cluster.endpoints(),
+        &regions.clusters[0].endpoints(),
         WRITES_PER_SECOND,
         campaign.seed,
     )?;
@@ -116,8 +120,12 @@ async fn run(campaign: Campaign) -> Result<()> {
 }
 
 /// Compares every watcher and replica with the home.
-async fn verify(regions: &Regions, watchers: Arc<Vec<Watcher>>, from: i64) -> Result<(usize, i64)> {
-    let until = Writers::write_marker(&regions.cluster.endpoints()).await?;
+async fn verify(
+    regions: &Installation,
+    watchers: Arc<Vec<Watcher>>,
+    from: i64,
+) -> Result<(usize, i64)> {
+    let until = Writers::write_marker(&regions.clusters[0].endpoints()).await?;
     for watcher in watchers.iter() {
         watcher.wait_for(until, TIMEOUT).await?;
     }

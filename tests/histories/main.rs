@@ -13,10 +13,10 @@ use meridian_tests::{
     campaign::{Campaign, env_number},
     cluster::Cluster,
     gateway::{Gateway, GatewayPlan},
-    regions::{Watcher, compare, home_events},
     registers::{self, Histories, PREFIX, Registers},
     release::Release,
     wait::{TIMEOUT, eventually},
+    watcher::{Watcher, compare, home_events},
 };
 use rustix::process::Signal;
 use tokio::time::sleep;

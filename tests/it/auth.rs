@@ -115,7 +115,7 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
 
 #[tokio::test]
 async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
-    for release in Release::installed()? {
+    for release in Release::tested()? {
         let (home, root) = home(release, &[]).await?;
         let gateway = gateway(&home, "").await?;
         let ann = ann(&gateway).await?;
@@ -220,7 +220,7 @@ async fn json_reads_are_local_within_the_permissions() -> Result<()> {
 #[tokio::test]
 async fn enabling_authentication_closes_all_gateways_and_old_revisions_stay_watchable() -> Result<()>
 {
-    for release in Release::installed()? {
+    for release in Release::tested()? {
         let home = Cluster::start(&EtcdConfig::new(release, 1)).await?;
         // Older than both replicas.
         home.connect(0)?.put(request::put("a", "1")).await?;

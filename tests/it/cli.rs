@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     expect,
     gateway::{binary, run_cli},
+    installation::{Group, Installation, PRIVATE_PORT, Plan},
     process::clean_command,
     request,
-    sites::{Sites, SitesPlan},
     wait::{TIMEOUT, eventually},
     wan::Network,
     watching::{self, WatchStream},
@@ -69,7 +69,7 @@ async fn status_reports_identity_and_contents() -> Result<()> {
         "stale: {status}"
     );
     number(&status, "/epoch")?;
-    let page = stdout_of(&["status", "--admin", &admin])?;
+    let page = stdout_of(&["status", "--details", "--admin", &admin])?;
     for expected in [
         "gw-1",
         "eu",
@@ -94,7 +94,7 @@ async fn status_reports_an_unreachable_home() -> Result<()> {
     region.wan.set(Network::Cut);
     let admin = format!("http://{}", region.gateway.admin);
     eventually(TIMEOUT, "the status reports the outage", || async {
-        let page = stdout_of(&["status", "--admin", &admin])?;
+        let page = stdout_of(&["status", "--details", "--admin", &admin])?;
         let is_reported = page.contains("NOT HEALTHY") && page.contains("NO LEADER");
         ensure!(is_reported, "no outage reported:\n{page}");
         anyhow::Ok(())
@@ -231,7 +231,12 @@ fn error_names_a_busy_port() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let mut sites = Installation::start(
+        &Plan::two_sites()?
+            .without_gateways()
+            .with(Group::site("us", 1)),
+    )
+    .await?;
     let config = sites.site("eu").process.file().display().to_string();
     let doctor = |env: &[(&str, &str)], exit: i32, expected: &[[&str; 3]]| {
         let (code, text) = run_cli(&["doctor", "--config", &config, "--output", "json"], env)?;
@@ -259,21 +264,24 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
         "versions",
         "health",
     ]
-    .map(|check| [check, "ok", "us/hub-0"]);
+    .map(|check| [check, "ok", "us/us-1"]);
     eventually(TIMEOUT, "no errors", || async { doctor(&[], 0, &healthy) }).await?;
 
     sites.site_mut("eu").process.kill();
-    sites.site_mut("ap").process.kill();
-    let _taken = std::net::UdpSocket::bind(sites.site("eu").listen)?;
-    let own_cluster = sites.site("eu").cluster.endpoints().join(",");
-    let env = [("MERIDIAN__MOVE__ARBITER__ENDPOINTS", own_cluster.as_str())];
+    sites.machine_mut("us/us-2").process.kill();
+    let _taken = std::net::UdpSocket::bind((sites.site("eu").address, PRIVATE_PORT))?;
+    let own_cluster = sites.cluster("eu").endpoints().join(",");
+    let env = [
+        ("MERIDIAN__MOVE__ARBITER__ENDPOINTS", own_cluster.as_str()),
+        ("MERIDIAN__MOVE__HOME_LEASE", "9s"),
+    ];
     let faults = [
         ["health", "warning", "not running"],
         ["ports", "error", "(hub.listen)"],
-        ["ports", "error", "(move.sites.ap)"],
+        ["ports", "error", "cannot connect to hub"],
         ["arbiter", "error", "same cluster"],
-        ["configuration", "warning", "move.arbiter"],
-        ["certificates", "ok", "us/hub-0"],
+        ["configuration", "warning", "move.home_lease"],
+        ["certificates", "ok", "us/us-1"],
     ];
     eventually(TIMEOUT, "all faults are found", || async {
         doctor(&env, 1, &faults)

@@ -16,8 +16,8 @@ use meridian_tests::{
     client::Client,
     expect::same,
     gateway::{binary, run_cli},
+    installation::{Installation, Plan},
     process::clean_command,
-    regions::{Regions, RegionsPlan},
     request::{delete_all, get, list, op_put, put, txn},
     users::PASSWORD,
     watching::{self, WatchStream},
@@ -70,8 +70,8 @@ async fn contents(client: &Client, prefix: &'static str) -> Result<Vec<(Bytes, B
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_prefix_returns_behind_a_hub_while_clients_run() -> Result<()> {
-    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 1)])?).await?;
-    let eu = regions.nodes[0].connect()?;
+    let mut regions = Installation::start(&Plan::one_site(&[("eu", 1)])?).await?;
+    let eu = regions.gateways[0].connect()?;
     for batch in 0..100 {
         eu.txn(txn((0..100)
             .map(|n| op_put(format!("app/{batch}/{n}"), "v"))
@@ -101,9 +101,9 @@ async fn deleted_prefix_returns_behind_a_hub_while_clients_run() -> Result<()> {
     eu.write("other", "new").await?;
 
     // This node has seen none of it. The past comes from etcd, and its times and authors from the hub.
-    let late = regions.add("ap")?;
+    let late = regions.add_gateway("ap", "").await?;
     regions.ready().await?;
-    let admin = regions.nodes[late].process.admin;
+    let admin = regions.gateways[late].process.admin;
     let found = changes(admin, "app/7/7")?;
     let author = json!({"address": "127.0.0.1", "region": "eu", "protocol": "etcd"});
     same("the changes", found.len(), 2)?;
@@ -167,7 +167,7 @@ async fn deleted_prefix_returns_behind_a_hub_while_clients_run() -> Result<()> {
     )?;
     same(
         "the author",
-        &changes(regions.nodes[0].process.admin, "app/7/7")?[2]["author"]["protocol"],
+        &changes(regions.gateways[0].process.admin, "app/7/7")?[2]["author"]["protocol"],
         &json!("admin"),
     )?;
     run(

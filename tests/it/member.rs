@@ -6,8 +6,8 @@ use meridian_tests::{
     cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
+    installation::{Installation, Plan},
     plain_http,
-    regions::{Regions, RegionsPlan},
     release::Release,
     request,
     wait::{TIMEOUT, eventually},
@@ -177,11 +177,12 @@ async fn history_is_watched_without_a_leader() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_the_gateways_of_the_region() -> Result<()> {
-    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2), ("ap", 1)])?).await?;
-    let eu = regions.nodes_in("eu");
+    let mut regions = Installation::start(&Plan::one_site(&[("eu", 2), ("ap", 1)])?).await?;
+    let revision = regions.revision("us").await?;
+    let eu = regions.gateways_in("eu");
     let clients = [
-        regions.nodes[eu[0]].connect()?,
-        regions.nodes[eu[1]].connect()?,
+        regions.gateways[eu[0]].connect()?,
+        regions.gateways[eu[1]].connect()?,
     ];
     let mut expected = Vec::new();
     for (client, n) in clients.iter().zip(&eu) {
@@ -190,7 +191,10 @@ async fn members_are_the_gateways_of_the_region() -> Result<()> {
             .await?
             .header
             .unwrap_or_default();
-        expected.push((header.member_id, vec![regions.nodes[*n].endpoint()]));
+        expected.push((
+            header.member_id,
+            vec![format!("https://{}", regions.gateways[*n].client_address())],
+        ));
     }
     let lists = async |n: usize, expected: &[(u64, Vec<String>)]| {
         let members = clients[n].member_list(Default::default()).await?.members;
@@ -207,8 +211,7 @@ async fn members_are_the_gateways_of_the_region() -> Result<()> {
     for n in 0..2 {
         eventually(TIMEOUT, "both are listed", || lists(n, &expected)).await?;
     }
-    let header = regions.home()?.range(request::get("k")).await?.header;
-    expect::same("revision", expect::revision(header.as_ref())?, 1)?;
+    expect::same("revision", regions.revision("us").await?, revision)?;
     for &(target_id, _) in &expected {
         clients[0]
             .move_leader(pb::MoveLeaderRequest { target_id })
@@ -224,7 +227,7 @@ async fn members_are_the_gateways_of_the_region() -> Result<()> {
             eventually(TIMEOUT, "the leader has moved", moved).await?;
         }
     }
-    regions.nodes[eu[1]].process.kill();
+    regions.gateways[eu[1]].process.kill();
     eventually(3 * TIMEOUT, "the dead gateway is removed", || {
         lists(0, &expected[..1])
     })

@@ -31,7 +31,9 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const DNS_QUERY: &str = "\0\x18ID\x01\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01";
 
 fn configure(dir: &Path, home: &str, tables: &str) -> Result<()> {
-    let head = format!("[node]\nname = 'gw'\nregion = 'eu'\n[home]\nendpoints = ['{home}']\n");
+    let head = format!(
+        "generated = true\n[node]\nname = 'gw'\nregion = 'eu'\n[home]\nendpoints = ['{home}']\n"
+    );
     Ok(fs::write(dir.join("node.toml"), head + tables)?)
 }
 
@@ -464,7 +466,10 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
     };
     contains(&check("us").await?, "is the certificate of us/gw")?;
     let effective = check("eu").await?;
-    fs::write(elsewhere.path().join("copy.toml"), &effective)?;
+    fs::write(
+        elsewhere.path().join("copy.toml"),
+        format!("generated = true\n{effective}"),
+    )?;
     expect::same(
         "output",
         meridian(elsewhere.path(), "config check copy.toml").await?,
@@ -475,7 +480,7 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
 #[tokio::test]
 async fn export_to_a_pipe_is_not_synced() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let args = "move lost-tail --admin 127.0.0.1:1 --export /dev/stdout";
+    let args = "lost-writes --admin 127.0.0.1:1 --export /dev/stdout";
     // An error from the export would replace the error from the request.
     contains(&meridian(dir.path(), args).await?, "request to ")
 }
@@ -487,7 +492,7 @@ async fn exported_lost_writes_are_private_and_never_overwritten() -> Result<()> 
     for file in ["new", "existing"] {
         meridian(
             dir.path(),
-            &format!("move lost-tail --admin 127.0.0.1:1 --export {file}"),
+            &format!("lost-writes --admin 127.0.0.1:1 --export {file}"),
         )
         .await?;
         let mode = fs::metadata(dir.path().join(file))?.permissions().mode();
@@ -497,7 +502,7 @@ async fn exported_lost_writes_are_private_and_never_overwritten() -> Result<()> 
     fs::write(&earlier, "{}")?;
     meridian(
         dir.path(),
-        "move lost-tail --admin 127.0.0.1:1 --export earlier",
+        "lost-writes --admin 127.0.0.1:1 --export earlier",
     )
     .await?;
     expect::same(

@@ -13,8 +13,8 @@ use meridian_tests::{
     consul::ConsulGateway,
     gateway::GatewayPlan,
     hostile::{Target, create},
+    installation::{Installation, Plan},
     plain_http, ports,
-    regions::{Regions, RegionsPlan},
     release::Release,
     request, users,
     wait::{TIMEOUT, eventually},
@@ -190,20 +190,18 @@ async fn a_user_is_limited_on_all_gateways_and_others_are_not() -> Result<()> {
 
 #[tokio::test]
 async fn a_hub_applies_its_quotas_to_the_clients_of_all_gateways() -> Result<()> {
-    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
-    let hub = &mut regions.hubs[0].process;
-    hub.kill();
-    hub.env = vec![
-        ("MERIDIAN__QUOTAS__A__PREFIX", "a/".into()),
-        ("MERIDIAN__QUOTAS__A__KEYS", "10".into()),
+    let mut regions = Installation::start(&Plan::one_site(&[])?).await?;
+    regions.hubs[0]
+        .restart_with("quotas.a = { prefix = 'a/', keys = 10 }")
+        .await?;
+    let nodes = [
+        regions.add_gateway("eu", "").await?,
+        regions.add_gateway("ap", "").await?,
     ];
-    hub.launch()?;
-    hub.ready().await?;
-    let nodes = [regions.add("eu")?, regions.add("ap")?];
     regions.ready().await?;
     let [eu, ap] = [
-        regions.nodes[nodes[0]].connect()?,
-        regions.nodes[nodes[1]].connect()?,
+        regions.gateways[nodes[0]].connect()?,
+        regions.gateways[nodes[1]].connect()?,
     ];
     let (eu, ap) = tokio::try_join!(put_many(&eu, "a/eu", 50), put_many(&ap, "a/ap", 50))?;
     // A write can count twice for a moment, but never not at all.

@@ -25,7 +25,7 @@ const ALL: Bytes = Bytes::from_static(&[0]);
 
 #[tokio::test]
 async fn anonymous_clients_cannot_reach_reserved_keys() -> Result<()> {
-    for release in Release::installed()? {
+    for release in Release::tested()? {
         let cluster = Cluster::single(release).await?;
         let home = cluster.connect(0)?;
         home.lease_grant(pb::LeaseGrantRequest {

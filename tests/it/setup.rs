@@ -4,8 +4,8 @@ use std::{env, path::Path, process::Command, sync::Mutex};
 
 use anyhow::Result;
 use meridian_tests::{
-    deployment::Network,
     gateway::binary,
+    installation::Network,
     prerequisite::require,
     process::{clean_command, stdout_of},
     release::Release,
@@ -47,6 +47,26 @@ fn one_command_restores_all_sites_and_a_new_installation() -> Result<()> {
 }
 
 #[test]
+fn installation_comes_back_from_losses() -> Result<()> {
+    run("losses")
+}
+
+#[test]
+fn sites_find_each_other_after_both_have_changed_their_address() -> Result<()> {
+    run("addresses")
+}
+
+#[test]
 fn secured_cluster_is_adopted_without_a_failed_write() -> Result<()> {
     run("adopt")
+}
+
+#[test]
+fn own_ca_and_reusable_tokens_work_for_real_clients() -> Result<()> {
+    run("identity")
+}
+
+#[test]
+fn settings_are_rolled_out_without_a_failed_write_and_can_be_taken_back() -> Result<()> {
+    run("settings")
 }

@@ -10,6 +10,8 @@ trap '[ $? = 0 ] || tail -vn 25 ./*.log' EXIT
 prints() { "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected '$1' from ${*:2}, got: $(<out)"; return 1; }; }
 # refuses TEXT COMMAND...: the command fails and prints TEXT.
 refuses() { ! "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected the error '$1' from ${*:2}, got: $(<out)"; return 1; }; }
+# lacks TEXT PATH...: no file has TEXT.
+lacks() { ! grep -rF -- "$@"; }
 eventually() {
     local end=$((SECONDS + 180))
     until "$@" >last; do
@@ -38,6 +40,8 @@ page() {
         esac
     done 3<"$docs/$1"
 }
+# section FILE HEADING: runs the shell blocks of one section.
+section() { sed -n "/^## $2\$/,/^## /p" "$docs/$1" >section.md && docs=. page section.md; }
 
 # A machine is a directory and a loopback address. These functions stand in for its host name, its address, its
 # service manager, and for pasting the next token.
@@ -45,7 +49,7 @@ declare -A address=() pid=()
 on() {
     machine=$1
     : "${address[$1]:=127.0.$((${#address[@]} + 1)).1}"
-    export MERIDIAN_DIR=$PWD/$1 MERIDIAN_ADMIN=${address[$1]}:19379
+    export MERIDIAN_DIR=$PWD/$1
 }
 systemctl() {
     command meridian run &>>"$machine.log" &
@@ -61,13 +65,17 @@ sudo() {
     esac
 }
 anonymous() { env --unset=ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY} etcdctl --command-timeout 1s --dial-timeout 1s "$@"; }
+# http PATH: gets a page from the current machine's admin port.
+http() { { printf 'GET /%s HTTP/1.0\r\nHost: localhost\r\n\r\n' "$1" >&0 && cat; } <>"/dev/tcp/${address[$machine]}/19379"; }
 has_ended() { ! kill -0 "${pid[$1]}" 2>/dev/null; }
+lists() { meridian status >out && grep -qE "^$1" out; }
 is_protected() { prints 'automatically and without losing' meridian status; }
 
 quickstart() { page quickstart.md; }
 
 install() {
     page install.md 'The service'
+    on sa-1 && rm tokens
     eventually has_ended sa-1
     refuses 'was removed' meridian run
     local first=${pid[eu-1]} hub=(--cacert eu-1/ca.crt --cert eu-1/node.crt --key eu-1/node.key)
@@ -81,8 +89,12 @@ install() {
     on ap-1
     refuses 'only a machine with the role site' meridian token --site ap
     refuses 'only a machine with the role site' meridian remove eu/eu-1
+    eventually prints 'meridian_ready{' http metrics
+    eventually prints '200 OK' http readyz
+    prints witness meridian status
 
     echo "$SECONDS s: the verdict depends on the witness"
+    on eu-1 && eventually lists 'ap/ap-1 +witness .* ready'
     kill -9 "${pid[ap-1]}"
     on eu-1 && eventually prints 'the arbiter lacks a member' meridian status
     on ap-1 && systemctl
@@ -125,46 +137,291 @@ install() {
     systemctl
     eventually is_protected
     eventually prints us-2@us anonymous --endpoints "https://${address[eu-1]}:7383" "${hub[@]}" member list
-    refuses '' grep us-1@us out
+    lacks us-1@us out
     kill -0 "$first" "${pid[ap-1]}"
 }
 
 restore() {
-    client() { rm -rf app && meridian credentials app >/dev/null && . app/env; }
-    is_archived() { meridian status --json >out && grep -qE "\"last\": ?$1\b" out; }
-    revision() { etcdctl put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
-    on us-1 && sudo meridian init --region us --archive "file://$PWD/archive" && systemctl
-    sudo meridian token --site eu
-    on eu-1 && sudo meridian join && systemctl
+    is_archived() { meridian status --json >out && grep -qE "\"last\": ?${1:?}\b" out; }
+    revision() { etcdctl --command-timeout 30s --dial-timeout 30s put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
+    mkdir mnt && mount --bind mnt /mnt
+    on us-1 && sudo meridian init --region us
+    meridian config set etcd.flags=--bcrypt-cost=4 quotas.team.prefix=team/ quotas.team.keys=0
+    refuses 'endpoint' meridian config set 'archive.url=s3://backups/us?endpoint=127.0.0.1:1'
+    refuses 'archive.url' meridian config set archive.url=file:///proc/backup
+    systemctl && client
+    eventually prints OK etcdctl put greeting early
+    section backup.md 'Set up an archive'
+    cp us-1/archive.key .
+    join eu-1 site eu
     cmp {us,eu}-1/archive.key
     client
-    eventually prints OK etcdctl put greeting early
     eventually prints 'without losing a write' meridian status
-    eventually prints "keys equal the home's" meridian status
+    eventually prints OK etcdctl put greeting again
     local good=$(revision greeting hello) last=$(revision greeting damaged >/dev/null && revision greeting worse)
     eventually is_archived "$last"
     # The other site can then save the later writes only by keeping its data directory.
     etcdctl compact "$last"
 
     echo "$SECONDS s: a standby's machine takes both sites back"
-    refuses 'Add --yes' meridian restore --config eu-1/meridian.toml --to-revision "$good" --all-sites
-    meridian restore --config eu-1/meridian.toml --to-revision "$good" --all-sites --yes
+    refuses 'Add --yes' meridian restore --to-revision "$good" --all-sites
+    REVISION=$good section backup.md 'Take all sites back'
     eventually prints hello etcdctl get greeting
     last=$(revision after restore) && ((last > 1000000000))
     eventually prints restore anonymous --endpoints "https://${address[us-1]}:7381" --cacert us-1/ca.crt --cert us-1/node.crt --key us-1/node.key get after
-    test -d us-1/etcd/site/kept-1
-    eventually is_archived "$last"
+    eventually prints 'kept-1 on us/us-1' meridian lost-writes
+    prints 'acknowledged on this node: 1' meridian lost-writes --machine us/us-1 --acknowledge
+    eventually prints 'without losing a write' meridian status
+    etcdctl --command-timeout 30s user add root:secret
+    etcdctl --command-timeout 30s auth enable
+    export ETCDCTL_USER=root:secret ETCDCTL_ENDPOINTS=https://${address[eu-1]}:2379
+    eventually prints OK etcdctl put greeting production
+    eventually prints ' 2 users' meridian restore --dry-run
+    eventually is_archived "$(revision before drill)"
+    refuses 'is encrypted' meridian restore --from file:///mnt/backup --dry-run
 
-    echo "$SECONDS s: all machines are lost, and a new installation gets the data"
-    kill -9 "${pid[@]}"
-    on ap-1 && sudo meridian init --region ap --archive "file://$PWD/archive" --archive-key-file us-1/archive.key && systemctl
-    client
-    eventually etcdctl get greeting
-    meridian restore --config ap-1/meridian.toml --all-sites --yes
-    eventually prints hello etcdctl get greeting
-    prints restore etcdctl get after
+    echo "$SECONDS s: a drill has the data, and cannot take the archive or issue certificates for production"
+    on spare
+    local init=(sudo meridian init --region us --archive file:///mnt/backup --archive-key-file archive.key)
+    refuses 'add --restore-from' "${init[@]}"
+    refuses 'For a drill' "${init[@]}" --restore-from file:///mnt/backup
+    section backup.md 'Test the backup'
+    drill() { ETCDCTL_ENDPOINTS=https://${address[spare]}:2379 etcdctl "$@"; }
+    eventually prints production drill get greeting
+    eventually prints OK drill put greeting drill
+    refuses 'already set up' "${init[@]}" --restore-from file:///mnt/backup
+    meridian credentials tester
+    ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key eventually prints drill drill get greeting
+    ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key refuses Error etcdctl get greeting
+    for name in us-1 eu-1; do lacks "${address[$name]}" spare.log spare/generated.toml; done
+    on eu-1 && eventually is_archived "$(revision after drill)"
+
+    echo "$SECONDS s: all machines are lost. The client keeps its address, its certificate and its password"
+    lose us-1 eu-1 spare
+    address[new]=${address[eu-1]}
+    on new && section backup.md 'Restore after the loss of all machines'
+    eventually prints production etcdctl get greeting
+    eventually prints drill etcdctl get after
+    eventually refuses 'at most 0 keys' etcdctl put team/a 1
+    join ap-1 site ap
+    eventually prints 'without losing a write' meridian status
     eventually is_archived "$(revision new installation)"
-    sudo meridian token --site eu
+
+    echo "$SECONDS s: the archive still has the revisions of the old installation"
+    REVISION=$good section backup.md 'Restore your own etcd'
+    grep -qa hello etcd-restored/member/snap/db
+}
+
+# join MACHINE ROLE REGION: the current machine invites another one, which starts.
+join() { sudo meridian token "--$2" "$3" && on "$1" && sudo meridian join && systemctl; }
+client() { rm -rf app && meridian credentials app >/dev/null && . app/env; }
+lose() { for name; do kill -9 "${pid[$name]}" && eventually has_ended "$name"; done; }
+# members MACHINE PORT: lists the cluster of a machine's member.
+members() { anonymous --endpoints "https://${address[$1]}:$2" --cacert "$1/ca.crt" --cert "$1/node.crt" --key "$1/node.key" member list; }
+has_voters() { [ "$(members "$2" "$3" | grep -c ' started, .*false$')" = "$1" ]; }
+
+identity() {
+    # issue NAME [OPTION...]
+    issue() { openssl req -x509 -config /dev/null -subj "/DC=org/DC=example/CN=$1" -days 900 -newkey rsa:2048 -noenc -keyout "$1.key" -out "$1.crt" "${@:2}" 2>/dev/null; }
+    local ca=(-addext basicConstraints=critical,CA:TRUE)
+    issue root "${ca[@]}"
+    issue next "${ca[@]}"
+    issue team "${ca[@]}" -CA root.crt -CAkey root.key
+    issue other -CA root.crt -CAkey root.key -addext subjectAltName=DNS:hub.meridian.internal,IP:127.0.3.1
+    # at MACHINE CA COMMAND...: a client that has nothing from Meridian.
+    at() { anonymous --endpoints "https://${address[$1]}:2379" --cacert "$2.crt" --cert other.crt --key other.key "${@:3}"; }
+
+    echo "$SECONDS s: init keeps a key that it finds"
+    on us-1 && mkdir us-1 && openssl rand -hex 32 | tee found >us-1/archive.key && openssl rand -hex 32 >given
+    local init=(sudo meridian init --region us --archive "file://$PWD/archive" --client-ca root.crt)
+    refuses 'cannot be restored' "${init[@]}" --archive-key-file given
+    refuses 'not that of the first' "${init[@]}" --issuer-cert team.crt --issuer-key root.key
+    "${init[@]}" --issuer-cert team.crt --issuer-key team.key && systemctl
+    cmp found us-1/archive.key
+    prints 'Nothing changed' "${init[@]}" --issuer-cert team.crt --issuer-key team.key
+
+    echo "$SECONDS s: the operator's CA is for clients, and gives no access to etcd"
+    eventually prints OK at us-1 root put eu/key visible
+    eventually prints OK at us-1 root put us/key hidden
+    refuses Error anonymous --endpoints "https://${address[us-1]}:7381" --cacert root.crt --cert other.crt --key other.key get us/key
+
+    echo "$SECONDS s: one token admits two restricted gateways, one of them with its own certificate for clients"
+    sudo meridian token --gateway eu --reusable --prefix eu/ --host etcd.example.org
+    local token=$(<tokens)
+    sed -i 'p;p' tokens
+    on eu-1 && sudo meridian join && systemctl
+    on eu-2 && sudo meridian join
+    printf '[gateway.etcd.tls]\ncert = "../other.crt"\nkey = "../other.key"\n' >>eu-2/meridian.toml && systemctl
+    for name in eu-1 eu-2; do eventually prints visible at $name root get eu/key; done
+    refuses Error at eu-2 us-1/ca get eu/key
+    prints OK openssl verify -CAfile root.crt -untrusted eu-1/node.crt -verify_hostname etcd.example.org eu-1/node.crt
+
+    echo "$SECONDS s: a gateway with an empty disk replaces itself, until the token is revoked"
+    lose eu-1 && rm -r eu-1
+    on eu-1 && sudo meridian join && systemctl
+    on us-1 && prints '--reusable --prefix eu/' meridian token --list
+    meridian token --revoke "$(awk '/gateway/ {print $1}' out)"
+    refuses 'revoked' meridian join "$token" --dir late --address 127.0.99.1
+
+    echo "$SECONDS s: another issuer renews all certificates, and the restriction stays"
+    "${init[@]}" --issuer-cert next.crt --issuer-key next.key
+    for name in us-1 eu-1; do eventually prints visible at $name next get eu/key; done
+    eventually refuses 'permission denied' at eu-1 next get us/key
+}
+
+losses() {
+    # It must not reach etcd, which would use it for its peers.
+    export HTTPS_PROXY=http://127.0.0.1:1
+    on us-1 && sudo meridian init --region us && systemctl
+    join eu-1 site eu
+    on us-1 && join ap-1 witness ap
+    on us-1 && eventually is_protected
+    on us-1 && join us-2 site us
+    eventually has_voters 2 us-1 7381
+    local member=$(grep -lx etcd /proc/[0-9]*/comm | head -n 1)
+    refuses 0 grep -zc _PROXY= "${member%comm}environ"
+
+    echo "$SECONDS s: a machine whose etcd never started is removed, and does not block the next one"
+    mkdir broken
+    printf '#!/bin/sh\n[ "$1" != --version ] || exec %s --version\nexec sleep 600\n' "$(type -P etcd)" >broken/etcd
+    chmod +x broken/etcd
+    on us-1 && PATH=$PWD/broken:$PATH join us-0 site us
+    eventually prints unstarted members us-1 7381
+    lose us-0
+    on us-1 && eventually meridian remove us/us-0
+    join us-3 site us
+    eventually has_voters 3 us-1 7381
+    client
+    eventually prints OK etcdctl put greeting hello
+    refuses 'us is the home' meridian recover --yes
+
+    echo "$SECONDS s: the seat of a lost machine moves to another one of its region"
+    lose us-1
+    eventually prints us-2@us members eu-1 7383
+    eventually has_voters 3 eu-1 7383
+    eventually is_protected
+
+    echo "$SECONDS s: one machine is left, and restarts. The command that status advises makes it the home"
+    lose eu-1 ap-1 us-2 us-3
+    on us-3 && systemctl
+    eventually prints 'meridian recover --dry-run` on us/us-3' meridian status
+    prints 'left out: ' meridian recover --dry-run
+    refuses 'Add --yes' meridian recover </dev/null
+    prints 'us is the home' meridian recover --yes
+    prints 'us is the home' meridian recover --yes
+    eventually prints OK etcdctl put after recovery
+    prints hello etcdctl get greeting
+
+    echo "$SECONDS s: the other machines return, one of them at a new address, and protection comes back"
+    address[eu-1]=127.0.98.1
+    on eu-1 && meridian join "site:eu:$(meridian token --dir us-3 --site eu | sed -n 's/.*site:eu://p')" --address 127.0.98.1
+    for name in us-1 us-2 eu-1 ap-1; do on $name && systemctl; done
+    on us-3 && eventually is_protected
+    eventually has_voters 3 us-3 7381
+    eventually has_voters 3 ap-1 7383
+    eventually prints 'kept-1 on us/us-1' meridian lost-writes
+
+    echo "$SECONDS s: two seats are lost at once, and the working home gets a new arbiter"
+    lose us-3 ap-1
+    on us-2 && client
+    eventually prints OK etcdctl put without arbiter
+    eventually prints 'It is replaced' meridian recover --dry-run
+    meridian remove us/us-3
+    meridian remove ap/ap-1
+    join ap-2 witness ap
+    on us-2 && eventually prints 'It is replaced' meridian recover --yes
+    eventually is_protected
+
+    echo "$SECONDS s: the home and the witness are lost, and the standby takes over"
+    lose us-1 us-2 ap-2
+    on eu-1 && client
+    prints 'eu is the home' meridian recover --yes
+    eventually prints OK etcdctl put after both
+    prints hello etcdctl get greeting
+}
+
+addresses() {
+    on us-1 && sudo meridian init --region us && systemctl
+    join eu-1 site eu
+    eventually prints 'without losing' meridian status
+    lose us-1 eu-1
+    address=([us-1]=127.0.97.1 [eu-1]=127.0.98.1)
+    on us-1 && sudo meridian init --region us && systemctl
+    eventually grep -qF 127.0.97.1 us-1/installation.json
+    join eu-1 site eu
+    client
+    eventually prints OK etcdctl put after moving
+    eventually grep -qF 127.0.98.1 us-1/installation.json
+}
+
+# keep_writing MACHINE...: writes until the file `stop` exists, and notes errors in `failed`.
+keep_writing() {
+    local endpoints= count=0
+    for name; do endpoints+=,https://${address[$name]}:2379; done
+    until [ -e stop ]; do
+        ETCDCTL_ENDPOINTS=${endpoints#,} etcdctl --command-timeout 30s put count $((++count)) &>written || { date && cat written; } >>failed
+        sleep 0.1
+    done
+}
+
+# settings [MACHINE...]: the arguments are further machines of the sites.
+settings() {
+    on us-1 && sudo meridian init --region us
+    prints 'applies when this node starts' meridian config set etcd.flags=--bcrypt-cost=4
+    systemctl
+    for name in eu-1 "$@"; do on us-1 && join "$name" site "${name%-*}"; done
+    on us-1 && join ap-1 witness ap
+    on us-1 && eventually is_protected
+    eventually prints "Applied on ${#pid[@]} of" meridian config show
+    client
+    keep_writing us-1 eu-1 "$@" &
+    local writer=$!
+
+    echo "$SECONDS s: the guide's file is rolled out"
+    sed -n '/^```toml/,/^```$/{/```/d;s#/mnt#'"$PWD"'#;p}' "$docs/settings.md" >settings.toml
+    printf '[etcd]\nflags = ["--bcrypt-cost=4"]\n' >>settings.toml
+    on eu-1 && page settings.md
+    touch stop && wait $writer
+    refuses 'No such file' cat failed
+    kill -0 "${pid[@]}"
+    eventually is_protected
+    eventually prints "keys equal the home's" meridian status --details
+    prints 'team: 0 of 1000 keys' meridian status --details
+    cmp {us,eu}-1/archive.key
+    lacks change-this-token ap-1 {us,eu}-1/etcd ./*.log <(meridian config show --json)
+
+    echo "$SECONDS s: wrong values change nothing, and a witness can change only quotas"
+    refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
+    refuses 'no-such' meridian config set etcd.flags=--no-such=1
+    refuses 'Meridian itself' meridian config set etcd.flags=--force-new-cluster
+    refuses 'not an audit log' meridian config set audit.file=ca.key
+    refuses 'not an audit log' meridian config set audit.file=settings/log
+    refuses 'has no machine' meridian config unset --region typo log
+    on ap-1 && refuses 'role site' meridian config unset audit
+    meridian config set quotas.team.keys=0
+    eventually refuses 'at most 0 keys' etcdctl put team/a 1
+    meridian config unset quotas.team
+    eventually prints OK etcdctl put team/a 1
+
+    echo "$SECONDS s: users need no preparation, and cannot lock the nodes out"
+    etcdctl --command-timeout 30s user add root:secret
+    etcdctl --command-timeout 30s auth enable
+    export ETCDCTL_USER=root:secret
+    eventually refuses 'lock them out' etcdctl user delete meridian:hub
+    put_in_consul() {
+        printf 'PUT /v1/kv/key HTTP/1.0\r\nHost: localhost\r\nX-Consul-Token: change-this-token\r\n\r\n' |
+            openssl s_client -quiet -ignore_unexpected_eof -cert app/client.crt -key app/client.key "${address[eu-1]}:8500"
+    }
+    eventually prints '200 OK' put_in_consul
+    on us-1 && eventually is_protected
+    lacks 'permission denied' <(meridian doctor 2>&1)
+
+    echo "$SECONDS s: flags with which etcd does not start stop the rollout at one machine"
+    refuses 'rollout has stopped' meridian config set etcd.flags=--heartbeat-interval=9000
+    [ "$(grep -l 'going back' ./*.log | wc -l)" = 1 ]
+    prints "Applied on ${#pid[@]} of" meridian config apply settings.toml
+    eventually is_protected
+    eventually prints OK etcdctl put after all
 }
 
 adopt() {
@@ -210,7 +467,11 @@ adopt() {
     done
     prints OK "${eu[@]}" --user root:secret put old changed
     refuses 'permission denied' "${eu[@]}" get old
+
+    echo "$SECONDS s: a password that etcd does not have is reported before a restart depends on it"
+    on eu-1 && echo wrong >wrong.password && meridian config set home.password_file=wrong.password
+    eventually prints 'does not have the new password' meridian status
 }
 
-"$1"
+"$@"
 echo "$SECONDS s: passed"

@@ -178,7 +178,7 @@ impl Campaign {
     async fn final_checks(&mut self) -> Result<()> {
         let mirror = &self.fixture.mirrors[0];
         mirror.wait_for_state("following", STALL_TIMEOUT).await?;
-        println!("   {}", compare::equal_hashes(&self.fixture, mirror).await?);
+        mirror.verify(&[]).await?;
         println!(
             "   {} leases equal",
             compare::equal_leases(&self.fixture).await?

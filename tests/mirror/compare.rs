@@ -1,19 +1,18 @@
-//! Compares the events, keys, hashes and leases of both clusters, independently of the mirror.
+//! Compares the events, keys and leases of both clusters, independently of the mirror.
 
-use std::{collections::BTreeSet, process::Command, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::{
-    etcdserverpb::{HashKvRequest, LeaseLeasesRequest, RangeRequest, WatchCreateRequest},
+    etcdserverpb::{LeaseLeasesRequest, RangeRequest, WatchCreateRequest},
     mvccpb::{Event, KeyValue},
 };
 use meridian_tests::{
-    client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually,
-    watching::WatchStream,
+    client::Client, cluster::Cluster, expect, wait::eventually, watching::WatchStream,
 };
 
-use crate::{STALL_TIMEOUT, fixture::Fixture};
+use crate::fixture::Fixture;
 
 /// Only the standby has this key.
 const GUARD: &[u8] = b"meridian/v1/mirror/guard";
@@ -144,58 +143,6 @@ pub(crate) async fn equal(
     Ok(format!(
         "revisions {from} to {until}: {events} events and {last} keys equal"
     ))
-}
-
-/// Checks that `verify --hashkv`, the API and etcdctl report one hash for all members.
-pub(crate) async fn equal_hashes(fixture: &Fixture, mirror: &Mirror) -> Result<String> {
-    let report = mirror.verify(&["--hashkv"]).await?;
-    let text = report.to_string();
-    let hashes = &report["hashkv"];
-    let revision = hashes["revision"].as_i64().with_context(|| text.clone())?;
-    let mut seen = BTreeSet::new();
-    for cluster in [&fixture.home, &fixture.standby] {
-        for member in 0..cluster.size() {
-            let client = cluster.connect(member)?;
-            // A lagging member does not have the revision yet.
-            let hashed = || client.hash_kv(HashKvRequest { revision });
-            let response = eventually(STALL_TIMEOUT, "a member's hash", hashed).await?;
-            seen.insert((response.hash, response.compact_revision));
-        }
-        seen.insert(etcdctl_hash(cluster, revision)?);
-    }
-    ensure!(seen.len() == 1, "hashes of {revision}: {seen:?}\n{text}");
-    Ok(format!(
-        "HashKV of revision {revision} is equal on all members"
-    ))
-}
-
-/// What `etcdctl endpoint hashkv` prints, as (hash, compacted revision).
-fn etcdctl_hash(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
-    let ran = Command::new(&cluster.release().etcdctl)
-        .env("ETCDCTL_API", "3")
-        .args(["endpoint", "hashkv", "--write-out=json"])
-        .args(["--dial-timeout=30s", "--command-timeout=30s"])
-        .arg(format!("--rev={revision}"))
-        .arg(format!("--endpoints={}", cluster.endpoints().join(",")))
-        .output()
-        .context("start etcdctl")?;
-    let output = String::from_utf8_lossy(&ran.stdout);
-    ensure!(
-        ran.status.success(),
-        "etcdctl: {output}{}",
-        String::from_utf8_lossy(&ran.stderr)
-    );
-    let rows: serde_json::Value =
-        serde_json::from_str(&output).with_context(|| output.to_string())?;
-    let mut seen = BTreeSet::new();
-    for row in rows.as_array().context("rows")? {
-        let hash = &row["HashKV"];
-        let number = |name: &str| hash[name].as_i64().with_context(|| output.to_string());
-        seen.insert((u32::try_from(number("hash")?)?, number("compact_revision")?));
-    }
-    let only = seen.pop_first().context("a row")?;
-    ensure!(seen.is_empty(), "etcdctl: {output}");
-    Ok(only)
 }
 
 /// Waits until all members list the same leases, apart from the marker.

@@ -20,9 +20,9 @@ use meridian_testkit::{MemberLayout, Release, process::Process};
 use meridian_tests::{
     client::{Client, as_root},
     cluster::{Cluster, EtcdConfig},
-    deployment::poll,
     gateway::{Gateway, GatewayPlan, run_cli},
     plain_http, request, users,
+    wait::poll,
 };
 use tempfile::TempDir;
 
@@ -80,6 +80,7 @@ impl Archived {
         Ok(Archive::new(Store::open(
             &self.url(),
             Some(&self.path("key")),
+            None,
         )?))
     }
 
@@ -428,7 +429,7 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     .await?;
 
     let (url, key) = (it.url(), it.path("key"));
-    for release in Release::installed()? {
+    for release in Release::tested()? {
         let restored = Restored::start(release, (&url, &key), &[]).await?;
         restored.equals(&root, last).await?;
         ensure!(restored.leases().await? == last_leases);

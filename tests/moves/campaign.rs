@@ -10,13 +10,13 @@ use meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest;
 use meridian_tests::{
     campaign::{Campaign, env_number},
     client::Client,
+    cluster::Cluster,
     expect,
-    link::Site,
-    regions::{Watcher, compare, home_events},
+    installation::{Installation, Machine, Plan, REGIONS},
     registers::{self, Histories, Registers},
     request,
-    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
-    wait::eventually,
+    wait::{TIMEOUT, eventually},
+    watcher::{Watcher, compare, home_events},
 };
 
 use crate::{
@@ -67,16 +67,17 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
     let mut rng = fastrand::Rng::with_seed(campaign.seed);
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let mut sites =
+        Installation::start(&Plan::three_sites()?.set("move.home_lease = '20s'")).await?;
     let from = sites.write_marker("us").await?;
     let followers = start_watchers(&sites, from);
     let leases = leased(&sites).await?;
-    let urls: Vec<String> = sites.nodes.iter().map(|node| node.endpoint()).collect();
+    let urls: Vec<String> = sites.gateways.iter().map(|node| node.endpoint()).collect();
     let registers = Registers::new(urls, campaign.seed, 3, REGISTER_TIMEOUT);
     let clients: Vec<_> = (0..3)
         .map(|client| tokio::spawn(registers::run_client(Arc::clone(&registers), client)))
         .collect();
-    let writers: Vec<Writer> = (sites.nodes.iter())
+    let writers: Vec<Writer> = (sites.gateways.iter())
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let started = std::time::Instant::now();
@@ -124,13 +125,13 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
         all.push(writer.end().await?);
     }
     check_history(&sites, home, from, followers, &all).await?;
-    assert_leases(&sites.nodes[0].connect()?, &leases).await
+    assert_leases(&sites.gateways[0].connect()?, &leases).await
 }
 
 /// Creates a leased key through each gateway.
-async fn leased(sites: &Sites) -> Result<Vec<i64>> {
+async fn leased(sites: &Installation) -> Result<Vec<i64>> {
     let mut leases = Vec::new();
-    for node in &sites.nodes {
+    for node in &sites.gateways {
         let client = node.connect()?;
         let lease = client.lease_grant(request::lease(TTL)).await?.id;
         let mut put = request::put(format!("leased/{lease}"), "x");
@@ -157,12 +158,15 @@ async fn assert_leases(home: &Client, leases: &[i64]) -> Result<()> {
 
 /// Starts a move, then kills and restarts `victim`.
 async fn interrupted(
-    sites: &mut Sites,
+    sites: &mut Installation,
     (home, to): (&str, &str),
     victim: Victim,
     after: Duration,
 ) -> Result<()> {
-    let mut command = sites.site(home).spawn_move(&["switchover", "--to", to])?;
+    let mut command = sites
+        .site(home)
+        .command(&["move", "switchover", "--to", to])
+        .spawn()?;
     // The delay is part of the fault, not a wait for a state.
     tokio::time::sleep(after).await;
     let other = REGIONS.into_iter().find(|r| *r != home && *r != to);
@@ -172,10 +176,10 @@ async fn interrupted(
         Victim::HomeHub => restart_hub(sites.site_mut(home))?,
         Victim::TargetHub => restart_hub(sites.site_mut(to))?,
         Victim::OtherHub => restart_hub(sites.site_mut(other.context("a third region")?))?,
-        Victim::HomeMember => restart_member(sites.site_mut(home)).await?,
-        Victim::TargetMember => restart_member(sites.site_mut(to)).await?,
+        Victim::HomeMember => restart_member(sites.cluster_mut(home)).await?,
+        Victim::TargetMember => restart_member(sites.cluster_mut(to)).await?,
         Victim::Gateway => {
-            let node = &mut sites.nodes[0].process;
+            let node = &mut sites.gateways[0].process;
             node.kill();
             node.launch()?;
         }
@@ -183,54 +187,50 @@ async fn interrupted(
     Ok(())
 }
 
-fn restart_hub(site: &mut Site) -> Result<()> {
+fn restart_hub(site: &mut Machine) -> Result<()> {
     site.process.kill();
     site.process.launch()
 }
 
-async fn restart_member(site: &mut Site) -> Result<()> {
-    site.cluster.kill(0);
-    site.cluster.restart(0)?;
-    site.cluster.wait_healthy(0).await
+async fn restart_member(cluster: &mut Cluster) -> Result<()> {
+    cluster.kill(0);
+    cluster.restart(0)?;
+    cluster.wait_healthy(0).await
 }
 
 /// Waits until one site leads and the others follow. Returns the home.
-async fn wait_settled(sites: &Sites) -> Result<&'static str> {
-    eventually(
-        STAGE_TIMEOUT,
-        "one site leads and all others follow",
-        || async {
-            let mut leads = Vec::new();
-            for region in REGIONS {
-                let status = sites.site(region).status().await?;
-                match status["stage"].as_str() {
-                    Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
-                    Some("following") => {
-                        let mirror = &status["mirror"]["state"];
-                        ensure!(mirror == "following", "{region}: {status}");
-                    }
-                    _ => anyhow::bail!("{region}: {status}"),
+async fn wait_settled(sites: &Installation) -> Result<&'static str> {
+    eventually(TIMEOUT, "one site leads and all others follow", || async {
+        let mut leads = Vec::new();
+        for region in REGIONS {
+            let status = sites.site(region).site_status().await?;
+            match status["stage"].as_str() {
+                Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
+                Some("following") => {
+                    let mirror = &status["mirror"]["state"];
+                    ensure!(mirror == "following", "{region}: {status}");
                 }
+                _ => anyhow::bail!("{region}: {status}"),
             }
-            ensure!(leads.len() == 1, "{leads:?} lead");
-            anyhow::Ok(leads[0])
-        },
-    )
+        }
+        ensure!(leads.len() == 1, "{leads:?} lead");
+        anyhow::Ok(leads[0])
+    })
     .await
 }
 
 async fn check_history(
-    sites: &Sites,
+    sites: &Installation,
     home: &str,
     from: i64,
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
     let until = sites.write_marker(home).await?;
-    sites.wait_for_revision(&REGIONS, until).await?;
-    let client = sites.site(home).cluster.connect(0)?;
+    sites.wait_for_revision(&sites.sites(), until).await?;
+    let client = sites.site(home).site_etcd()?;
     for region in REGIONS {
-        let other = sites.site(region).cluster.connect(0)?;
+        let other = sites.site(region).site_etcd()?;
         let same = assert_equal(&client, &other, until).await;
         same.with_context(|| format!("{home} and {region}"))?;
     }
@@ -264,9 +264,7 @@ async fn check_history(
         );
     }
     for follower in followers {
-        follower
-            .wait_for(last.unwrap_or_default(), STAGE_TIMEOUT)
-            .await?;
+        follower.wait_for(last.unwrap_or_default(), TIMEOUT).await?;
         let name = follower.name.clone();
         compare(&name, &follower.stop().await?, &truth)?;
     }

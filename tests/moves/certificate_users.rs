@@ -9,11 +9,11 @@ use meridian_tests::{
     cluster::{Cluster, EtcdConfig, EtcdTls},
     expect,
     gateway::{Gateway, GatewayPlan},
-    link::{Node, NodePlan},
+    installation::{Installation, Plan, TOLERANT},
     pki::Authority,
+    ports,
     release::Release,
     request::{self, op_delete, op_put, op_put_request, op_range, op_txn, txn},
-    sites::{Access, Sites, SitesPlan},
     users::{self, PASSWORD},
     watching::{self, WatchStream},
 };
@@ -91,26 +91,25 @@ async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
     clients[0].range(request::get("secret")).await?;
     drop((gateway, home));
 
-    let plan = SitesPlan {
-        access: Access::Users,
-        hub_lines: "certificate_users = [\"eu/trusted=*\", \"ap/*=app\"]",
-        ..SitesPlan::new(1)
-    };
-    let sites = Sites::start(&plan).await?;
-    prepare(&sites.nodes[0].connect()?).await?;
-    let hubs = Vec::from_iter(sites.sites.iter().map(|site| site.wan.address()));
-    let (mut nodes, mut clients) = (Vec::new(), Vec::new());
+    let plan = Plan::two_sites()?
+        .without_gateways()
+        .with_users()
+        .set(TOLERANT)
+        .set("hub.certificate_users = ['eu/trusted=*', 'ap/*=app']");
+    let mut sites = Installation::start(&plan).await?;
+    prepare(&sites.site("us").connect()?).await?;
+    let mut clients = Vec::new();
     for (region, name) in [("eu", "trusted"), ("ap", "limited"), ("eu", "unlisted")] {
-        let plan = NodePlan {
-            tables: tables.clone(),
-            ..NodePlan::new(region, name)
-        };
-        nodes.push(Node::launch(&plan, &hubs, &sites.authority, sites.dir())?);
+        let (node, [address]) = (
+            sites.new_gateway(region, Some(name), &[]).await?,
+            ports::free()?,
+        );
+        node.set(&tables)?;
+        node.set(&format!("gateway.etcd.listen = '{address}'"))?;
+        sites.add(node).await?;
+        clients.push(connect(&format!("https://{address}"))?);
     }
-    for node in &mut nodes {
-        node.process.ready().await?;
-        clients.push(connect(&format!("https://{}", node.client))?);
-    }
+    sites.ready().await?;
     for home in ["us", "eu"] {
         if home != "us" {
             // The former home's hub forwards some of these writes.
@@ -121,12 +120,11 @@ async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
                     }
                 }
             };
-            let arguments = ["switchover", "--to", home];
+
             tokio::select! {
-                moved = sites.site("us").run_move(&arguments) => moved?.expect_success()?,
+                moved = sites.switch_over("us", home, &[]) => moved?,
                 error = writing => return Err(error),
             };
-            sites.wait_settled(home).await?;
         }
         check(&format!("behind the hub of {home}"), &clients[0]).await?;
         clients[1][0].write("app/k", "").await?;

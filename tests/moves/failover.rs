@@ -6,129 +6,19 @@ use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
 use meridian_tests::{
     client::Client,
-    expect, request,
-    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
-    wait::{TIMEOUT, eventually, retry_unavailable},
-    wan::Gate,
+    expect,
+    installation::{Installation, Plan, REGIONS},
+    request,
+    wait::{TIMEOUT, poll, retry_unavailable},
     watching::{self, WatchStream},
 };
 use serde_json::Value;
 use tonic::Code;
 
 use crate::{
-    assert_equal,
     load::{PREFIX, Writer, Written},
     permit,
 };
-
-/// Writes that the standbys do not get.
-const LOST: i64 = 7;
-
-/// Writes that only one standby gets. More than the revisions that a takeover creates.
-const AHEAD: i64 = 30;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
-    let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let kept = sites.write_marker("us").await?;
-    sites.wait_for_revision(&REGIONS, kept).await?;
-    // The home is cut off, but still acknowledges writes.
-    sites.site("us").gate(Gate::Blackhole);
-    let mut lost = BTreeSet::new();
-    let home = sites.site("us").cluster.connect(0)?;
-    for n in 0..LOST {
-        let put = home.put(request::put(format!("lost/{n}"), format!("only at us {n}")));
-        let revision = expect::revision(put.await?.header.as_ref())?;
-        lost.insert((revision, format!("lost/{n}"), format!("only at us {n}")));
-    }
-    // A key that was there before and that the new home writes again.
-    let put = home.put(request::put("mark", "at the old home")).await?;
-    let revision = expect::revision(put.header.as_ref())?;
-    lost.insert((revision, "mark".to_owned(), "at the old home".to_owned()));
-    drop(home);
-    sites.site_mut("us").process.kill();
-    sites.site_mut("us").cluster.kill(0);
-
-    let eu = sites.site("eu");
-    let refused = eu.run_move(&["failover", "--to", "eu"]).await?;
-    ensure!(
-        !refused.success && refused.output.contains("--accept-loss"),
-        "the failover was not refused: {}",
-        refused.output
-    );
-    let report = eu
-        .run_move(&[
-            "failover",
-            "--to",
-            "eu",
-            "--accept-loss",
-            "1000revs,10m",
-            "--dry-run",
-        ])
-        .await?;
-    println!("{}", report.expect_success()?);
-    let took = std::time::Instant::now();
-    let failed_over = eu
-        .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
-        .await?;
-    println!(
-        "{}",
-        failed_over
-            .expect_success()
-            .with_context(|| sites.log_tails())?
-    );
-    let written = sites.write_marker("ap").await?;
-    println!(
-        "first write at another region {:?} after the command",
-        took.elapsed()
-    );
-    sites
-        .site("eu")
-        .wait_for_stage("leading", STAGE_TIMEOUT)
-        .await?;
-    sites.wait_for_revision(&["eu", "ap"], written).await?;
-
-    // The former home returns as a standby and lists what was lost.
-    sites.site("us").gate(Gate::Open);
-    sites.site_mut("us").cluster.restart(0)?;
-    sites.site_mut("us").cluster.wait_healthy(0).await?;
-    sites.site_mut("us").process.launch()?;
-    sites
-        .site("us")
-        .wait_for_stage("following", STAGE_TIMEOUT)
-        .await?;
-    let through_us = sites.nodes[0].connect()?;
-    let found = retry_unavailable(|| through_us.range(request::get("lost/0"))).await?;
-    ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
-    let tail = sites
-        .site("us")
-        .run_move(&["lost-tail", "--json"])
-        .await?
-        .expect_success()?;
-    let reported = parse_tail(&tail)?;
-    ensure!(reported == lost, "reported {reported:?}, lost {lost:?}");
-    let mark = lost_keys(&tail)?
-        .into_iter()
-        .find(|key| key["key"] == "mark");
-    let mark = mark.context("the key that both wrote")?;
-    ensure!(
-        mark["overwritten"] == true,
-        "not marked as overwritten: {mark}"
-    );
-
-    let (eu, ap) = (
-        sites.site("eu").cluster.connect(0)?,
-        sites.site("ap").cluster.connect(0)?,
-    );
-    assert_equal(&eu, &ap, written).await?;
-    eventually(TIMEOUT, "the gateway of us has what eu wrote", || async {
-        let found = through_us.range(request::get("mark")).await?;
-        ensure!(found.kvs.iter().all(|kv| *kv.value == *b"x"), "{found:?}");
-        anyhow::Ok(())
-    })
-    .await
-}
 
 fn lost_keys(tail: &str) -> Result<Vec<Value>> {
     let mut keys = Vec::new();
@@ -159,23 +49,21 @@ fn parse_tail(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
     let _permit = permit().await;
-    check_watch_cancellation(Sites::start(&SitesPlan::new(1)).await?).await
-}
-
-pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
+    let mut sites = Installation::start(&Plan::two_sites()?.with_users()).await?;
     let kept = sites.write_marker("us").await?;
-    sites.wait_for_revision(&REGIONS, kept).await?;
-    let gateway = sites.nodes[0].connect()?;
+    sites.wait_for_revision(&sites.sites(), kept).await?;
+    let gateway = sites.gateways[0].connect()?;
     let (mut saw, _) = WatchStream::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
     let (mut quiet, _) =
         WatchStream::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
-    isolate_home(&sites);
+    sites.isolate("us", true);
     let put = gateway.put(request::put("lost/1", "x")).await?;
     let lost = expect::revision(put.header.as_ref())?;
     let seen = saw.batch().await?;
     expect::same("events seen", seen.events.len(), 1)?;
     sites.site_mut("us").process.kill();
-    sites.site_mut("us").cluster.kill(0);
+    sites.cluster_mut("us").kill(0);
+    sites.isolate("us", false);
     let eu = sites.site("eu");
     let moved = eu
         .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
@@ -189,7 +77,7 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
         .await
         .with_context(|| sites.log_tails())?;
 
-    let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
+    let cancelled = saw.stream.next_within(TIMEOUT).await?;
     ensure!(
         cancelled.canceled && cancelled.cancel_reason.contains("was lost"),
         "{cancelled:?}"
@@ -219,120 +107,24 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     Ok(())
 }
 
-/// The loser steps down when the partition heals. Its watches are cancelled even though the winner's epoch
-/// started at a higher revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
-    let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let kept = sites.write_marker("us").await?;
-    sites.wait_for_revision(&REGIONS, kept).await?;
-    cut_off(&sites, 2);
-    let home = sites.site("us").cluster.connect(0)?;
-    for n in 0..AHEAD {
-        home.put(request::put(format!("more/{n}"), "x")).await?;
-    }
-    sites.wait_for_revision(&["eu"], kept + AHEAD).await?;
-    drop(home);
-    sites.site_mut("us").process.kill();
-    sites.site_mut("us").cluster.kill(0);
-    let taken = ["eu", "ap"];
-    for region in taken {
-        sites.site(region).gate(Gate::Blackhole);
-    }
-    for region in taken {
-        let failover = ["failover", "--to", region, "--accept-loss", "any"];
-        let moved = sites.site(region).run_move(&failover).await?;
-        println!(
-            "{}",
-            moved.expect_success().with_context(|| sites.log_tails())?
-        );
-    }
-    for region in taken {
-        sites
-            .site(region)
-            .wait_for_stage("leading", STAGE_TIMEOUT)
-            .await?;
-    }
-    let [eu, ap] = taken.map(|region| sites.site(region));
-    let [at_eu, at_ap] = [
-        Client::connect(&eu.endpoint())?,
-        Client::connect(&ap.endpoint())?,
-    ];
-    let (mut saw, _) = WatchStream::start(&at_ap, watching::of_prefix(&"lost/".into())).await?;
-    let put = retry_unavailable(|| at_ap.put(request::put("lost/1", "x"))).await?;
-    let lost = expect::revision(put.header.as_ref())?;
-    expect::same("events seen", saw.batch().await?.events.len(), 1)?;
-    ensure!(
-        lost < kept + AHEAD,
-        "the test is inconclusive at revision {lost}"
-    );
-    retry_unavailable(|| at_eu.put(request::put("kept/1", "x"))).await?;
-
-    for site in [eu, ap] {
-        site.gate(Gate::Open);
-    }
-    ap.wait_for_stage("following", STAGE_TIMEOUT).await?;
-    let statuses = [eu.status().await?, ap.status().await?];
-    ensure!(statuses[0]["stage"] == "leading", "{statuses:?}");
-    ensure!(statuses[0]["epoch"] == statuses[1]["epoch"], "{statuses:?}");
-    let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
-    ensure!(
-        cancelled.canceled && cancelled.cancel_reason.contains("was lost"),
-        "{cancelled:?}"
-    );
-    eventually(TIMEOUT, "ap serves what eu has", || async {
-        let kept = at_ap.range(request::get("kept/1")).await?;
-        let lost = at_ap.range(request::get("lost/1")).await?;
-        ensure!(
-            (kept.kvs.len(), lost.kvs.len()) == (1, 0),
-            "{kept:?} {lost:?}"
-        );
-        anyhow::Ok(())
-    })
-    .await?;
-    let tail = ap
-        .run_move(&["lost-tail", "--json"])
-        .await?
-        .expect_success()?;
-    ensure!(tail.contains("lost/1"), "{tail}");
-    Ok(())
-}
-
-/// Only the gateway in the home's region can still reach the home.
-fn isolate_home(sites: &Sites) {
-    cut_off(sites, 1);
-    cut_off(sites, 2);
-}
-
-/// Cuts `REGIONS[at]` off from the home.
-fn cut_off(sites: &Sites, at: usize) {
-    let (site, node) = (&sites.sites[at], &sites.nodes[at]);
-    let addresses = [site.process.udp_addresses(), node.process.udp_addresses()];
-    for address in addresses.into_iter().flatten() {
-        sites.site("us").wan.sever(address);
-    }
-    // The gateway may also use its configured hub address.
-    node.wans[0].gate(Gate::Blackhole);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
     let from = sites.write_marker("us").await?;
     let writers: Vec<Writer> = (0..3)
-        .zip(&sites.nodes)
-        .chain((3..6).map(|writer| (writer, &sites.nodes[0])))
+        .zip(&sites.gateways)
+        .chain((3..6).map(|writer| (writer, &sites.gateways[0])))
         .map(|(writer, node)| Writer::start(&format!("client-{writer}"), &node.endpoint()))
         .collect();
     let kept = sites.write_marker("us").await? + 50;
-    sites.wait_for_revision(&REGIONS, kept).await?;
-    isolate_home(&sites);
-    let cut = cluster_revision(&sites.site("us").cluster).await?;
+    sites.wait_for_revision(&sites.sites(), kept).await?;
+    sites.isolate("us", true);
+    let cut = sites.revision("us").await?;
     sites.wait_for_revision(&["us"], cut + 50).await?;
     sites.site_mut("us").process.kill();
-    sites.site_mut("us").cluster.kill(0);
+    sites.cluster_mut("us").kill(0);
+    sites.isolate("us", false);
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
     let moved = sites.site("eu").run_move(&failover).await?;
     println!(
@@ -347,19 +139,16 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()> {
     for writer in writers {
         report.push(writer.end().await?);
     }
-    sites.site_mut("us").cluster.restart(0)?;
-    sites.site_mut("us").cluster.wait_healthy(0).await?;
+    sites.cluster_mut("us").restart(0)?;
+    sites.cluster_mut("us").wait_healthy(0).await?;
     sites.site_mut("us").process.launch()?;
-    sites
-        .site("us")
-        .wait_for_stage("following", STAGE_TIMEOUT)
-        .await?;
-    let tail = sites.site("us").run_move(&["lost-tail", "--json"]).await?;
-    let mut reported = parse_tail(&tail.expect_success()?)?;
+    sites.site("us").wait_for_stage("following").await?;
+    let list = || sites.site("us").run(&["lost-writes", "--json"]);
+    let mut reported = parse_tail(&poll("the lost writes are listed", list).await?)?;
     reported.retain(|(_, key, _)| key.starts_with(PREFIX));
 
     let until = sites.write_marker("eu").await?;
-    let home = sites.site("eu").cluster.connect(0)?;
+    let home = sites.site("eu").site_etcd()?;
     let there = written_there(&home, from, until).await?;
     let of = |write: &Written| (write.revision, write.key.clone(), write.value.clone());
     let acknowledged = report

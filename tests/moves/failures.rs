@@ -1,27 +1,27 @@
 //! The scenarios behind `docs/failures.md`; `cargo xtask failures` runs them all.
 //!
-//! Each scenario gets its own deployment and a light load. It fails if the status does not report what the
-//! scenario expects, if the deployment does not recover, if a gateway or the standby then differs from the home,
+//! Each scenario gets its own installation and a light load. It fails if the status does not report what the
+//! scenario expects, if the installation does not recover, if a gateway or the standby then differs from the home,
 //! or if a write or watch event is lost unexpectedly. Times are printed, never asserted.
 
-mod deployment;
 mod faults;
 mod observer;
 mod steps;
 mod table;
+mod trial;
 
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, stream};
 use meridian_tests::{
     campaign::env_number,
-    sites::Sites,
+    installation::{Installation, Plan, TOLERANT},
     wait::{TIMEOUT, eventually},
 };
 
 use self::{
-    deployment::Deployment,
     observer::{Journal, Observer},
     table::Scenario,
+    trial::Trial,
 };
 
 /// The scenarios that CI runs.
@@ -29,7 +29,8 @@ const IN_CI: &str = "home/restore-ahead,move/failover-with-loss,standby/no-quoru
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scenarios_recover_and_are_reported() -> Result<()> {
-    let _permit = crate::permit().await;
+    // Several installations run at once, with default timeouts.
+    let _permits = crate::all_permits().await;
     let filter = std::env::var("MERIDIAN_SCENARIOS").unwrap_or_else(|_| IN_CI.to_owned());
     let mut scenarios = table::all();
     scenarios.retain(|scenario| filter.split(',').any(|word| scenario.name.contains(word)));
@@ -49,20 +50,20 @@ async fn scenarios_recover_and_are_reported() -> Result<()> {
 }
 
 async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
-    let mut deployment = Deployment::start(scenario).await?;
-    let observer = Observer::start(&deployment, journal, scenario.loses_writes).await?;
+    let mut trial = Trial::start(scenario).await?;
+    let observer = Observer::start(&trial, journal, scenario.loses_writes).await?;
     for step in &scenario.steps {
         journal.note(format!("{step:?}"));
-        deployment.perform(*step, journal).await?;
+        trial.perform(*step, journal).await?;
     }
     // The home reports a direct write for five minutes.
     let is_bypassed = scenario
         .steps
         .contains(&steps::Step::WriteDirectly(faults::Target::Home));
-    deployment.wait_healthy(is_bypassed).await?;
+    trial.wait_healthy(is_bypassed).await?;
     journal.note("no node reports a problem".to_owned());
-    observer.finish(&deployment, scenario.loses_writes).await?;
-    deployment.check_copies().await
+    observer.finish(&trial, scenario.loses_writes).await?;
+    trial.check_copies().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,17 +71,29 @@ async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
     // A start that other tests slow down by several seconds rightly logs warnings.
     let _permits = crate::all_permits().await;
     tokio::try_join!(
-        crate::without_faults(is_quiet),
-        crate::without_faults_with_auth(is_quiet)
+        is_quiet(Plan::two_sites()?),
+        is_quiet(Plan::two_sites()?.with_users())
     )?;
     Ok(())
 }
 
-async fn is_quiet(sites: &Sites) -> Result<()> {
+async fn is_quiet(plan: Plan) -> Result<()> {
+    let mut sites = Installation::start(&plan.set(TOLERANT)).await?;
+    // The hubs can take two seconds to accept a machine that has just joined, and warn meanwhile.
+    for machine in sites.machines_mut() {
+        machine.process.terminate()?;
+    }
+    for machine in sites.machines_mut() {
+        machine.wait_exit().await?;
+        std::fs::write(machine.log_file(), "")?;
+    }
+    sites.repair()?;
+    sites.ready().await?;
+    sites.wait_settled("us").await?;
     let logs = || -> String {
-        let hub_logs = sites.sites.iter().map(|site| site.process.log());
+        let hub_logs = sites.hubs.iter().map(|site| site.process.log());
         hub_logs
-            .chain(sites.nodes.iter().map(|node| node.process.log()))
+            .chain(sites.gateways.iter().map(|node| node.process.log()))
             .collect()
     };
     let mut last_change = (0, std::time::Instant::now());

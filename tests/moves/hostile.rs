@@ -7,13 +7,9 @@ use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use meridian_tests::{
     client::Client,
-    gateway::binary,
-    pki::NodeCertificate,
-    plain_http,
-    process::clean_command,
-    request,
-    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
-    wait::eventually,
+    installation::{Installation, Plan, REGIONS, SITES},
+    plain_http, request,
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
 
@@ -30,41 +26,34 @@ const KEYS: [&str; 10] = [
     PROMOTION_RECORD,
     "meridian/v1/mirror/promotion/4294967295",
     "meridian/v1/mirror/promotion/x",
-    "meridian/v1/mirror/promoted/hub-0",
-    "meridian/v1/mirror/logical/hub-0",
+    "meridian/v1/mirror/promoted/eu-1",
+    "meridian/v1/mirror/logical/eu-1",
     "meridian/v1/mirror/mark",
     "meridian/v1/mirror/drill",
 ];
 const MARKER_LEASES: [i64; 2] = [0x6d65_7269_6469_616e, 0x6d69_7272_6f72_6564];
 
-async fn start() -> Result<Sites> {
-    let moving = "max_pause = \"30s\"".to_owned();
-    let sites = Sites::start(&SitesPlan {
-        move_lines: moving,
-        ..SitesPlan::new(1)
+async fn start() -> Result<Installation> {
+    let sites = Installation::start(&Plan::two_sites()?).await?;
+    // The standby was created for a standalone mirror, so its lease has another hold.
+    let standby = etcd(&sites, "eu")?;
+    let lease = standby.range(request::get("old/leased")).await?.kvs[0].lease;
+    let id = lease ^ i64::from_be_bytes(*b"original");
+    eventually(TIMEOUT, "the original TTL is recorded", || async {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        ensure!(standby.lease_time_to_live(request).await?.granted_ttl > 0);
+        anyhow::Ok(())
     })
     .await?;
-    // The standbys were created for a standalone mirror, so their lease has another hold.
-    for region in ["eu", "ap"] {
-        let standby = etcd(&sites, region)?;
-        let lease = standby.range(request::get("old/leased")).await?.kvs[0].lease;
-        let id = lease ^ i64::from_be_bytes(*b"original");
-        eventually(STAGE_TIMEOUT, "the original TTL is recorded", || async {
-            let request = LeaseTimeToLiveRequest { id, keys: false };
-            ensure!(standby.lease_time_to_live(request).await?.granted_ttl > 0);
-            anyhow::Ok(())
-        })
-        .await?;
-    }
     Ok(sites)
 }
 
-fn etcd(sites: &Sites, region: &str) -> Result<Client> {
-    sites.site(region).cluster.connect(0)
+fn etcd(sites: &Installation, region: &str) -> Result<Client> {
+    sites.site(region).site_etcd()
 }
 
-fn state_file(sites: &Sites, region: &str) -> PathBuf {
-    sites.dir().join(format!("{region}-state/site.json"))
+fn state_file(sites: &Installation, region: &str) -> PathBuf {
+    sites.site(region).dir.join("site/site.json")
 }
 
 fn forged(epoch: u64, phase: &Value) -> Value {
@@ -76,7 +65,7 @@ fn forged(epoch: u64, phase: &Value) -> Value {
 
 /// Waits until the topology key has a record that was signed for its current version.
 async fn signed_record(etcd: &Client) -> Result<Value> {
-    eventually(STAGE_TIMEOUT, "a signed record", || async {
+    eventually(TIMEOUT, "a signed record", || async {
         let found = etcd.range(request::get(TOPOLOGY)).await?;
         let stored = found.kvs.first().context("no key")?;
         let record: Value = serde_json::from_slice(&stored.value)?;
@@ -88,7 +77,7 @@ async fn signed_record(etcd: &Client) -> Result<Value> {
 }
 
 /// Every gateway accepts writes, every standby equals the home, and the lease has its own TTL.
-async fn assert_healthy(sites: &Sites, home: &str, epoch: u64) -> Result<()> {
+async fn assert_healthy(sites: &Installation, home: &str, epoch: u64) -> Result<()> {
     let home_etcd = etcd(sites, home)?;
     let record = signed_record(&home_etcd)
         .await
@@ -102,26 +91,31 @@ async fn assert_healthy(sites: &Sites, home: &str, epoch: u64) -> Result<()> {
             .write_marker(region)
             .await
             .with_context(|| sites.log_tails())?;
-        sites.wait_for_revision(&REGIONS, revision).await?;
-        assert_equal(&home_etcd, &etcd(sites, region)?, revision).await?;
+        sites.wait_for_revision(&sites.sites(), revision).await?;
+        assert_equal(
+            &home_etcd,
+            &etcd(sites, if home == "us" { "eu" } else { "us" })?,
+            revision,
+        )
+        .await?;
     }
     sites.wait_settled(home).await?;
     let id = home_etcd.range(request::get("old/leased")).await?.kvs[0].lease;
-    let gateway = sites.nodes[0].connect()?;
+    let gateway = sites.gateways[0].connect()?;
     let lease = gateway.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
     assert_eq!(lease.await?.granted_ttl, 3600);
     Ok(())
 }
 
-async fn switch(sites: &Sites, from: &str, to: &str) -> Result<()> {
+async fn switch(sites: &Installation, from: &str, to: &str) -> Result<()> {
     // A checkpoint looks like a logical mirror into the home, which is a direct writer.
-    let args = ["switchover", "--to", to, "--allow-direct-writes"];
-    let moved = sites.site(from).run_move(&args).await?.expect_success();
-    moved.map(drop).with_context(|| sites.log_tails())
+    sites
+        .switch_over(from, to, &["--allow-direct-writes"])
+        .await
 }
 
 /// Writes a promotion of `region`'s cluster that could never finish.
-async fn forge_promotion(sites: &Sites, home: &Client, region: &str) -> Result<()> {
+async fn forge_promotion(sites: &Installation, home: &Client, region: &str) -> Result<()> {
     let leased = etcd(sites, region)?
         .range(request::get("old/leased"))
         .await?;
@@ -136,7 +130,7 @@ async fn forge_promotion(sites: &Sites, home: &Client, region: &str) -> Result<(
     Ok(())
 }
 
-fn restart(sites: &mut Sites, region: &str) -> Result<()> {
+fn restart(sites: &mut Installation, region: &str) -> Result<()> {
     let hub = &mut sites.site_mut(region).process;
     hub.kill();
     hub.launch()
@@ -207,124 +201,92 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     assert_healthy(&sites, "us", 3).await?;
 
     // A standby finds them when it starts, and keeps them when it takes over.
-    forge_promotion(&sites, &us, "ap").await?;
+    forge_promotion(&sites, &us, "eu").await?;
     assert_healthy(&sites, "us", 3).await?;
-    restart(&mut sites, "ap")?;
+    restart(&mut sites, "eu")?;
     assert_healthy(&sites, "us", 3).await?;
-    switch(&sites, "us", "ap").await?;
-    assert_healthy(&sites, "ap", 4).await?;
+    switch(&sites, "us", "eu").await?;
+    assert_healthy(&sites, "eu", 4).await?;
 
     // The home is lost, and a forged record is the last revision on both sides.
-    let ap = etcd(&sites, "ap")?;
-    for region in REGIONS {
+
+    for region in SITES {
         sites.site_mut(region).process.kill();
     }
     let forgery = [
         request::op_put(TOPOLOGY, "x"),
         request::op_delete(request::delete(GUARD)),
     ];
-    for etcd in [&ap, &eu] {
+    for etcd in [&eu, &us] {
         etcd.txn(request::txn(forgery.to_vec())).await?;
     }
-    ap.put(request::put("only-at-ap", "x")).await?;
+    eu.put(request::put("only-at-eu", "x")).await?;
+    sites.site_mut("us").process.launch()?;
+    sites.site("us").wait_for_stage("following").await?;
+    let args = ["failover", "--to", "us", "--accept-loss", "any"];
+    sites.site("us").run_move(&args).await?.expect_success()?;
+    sites.write_marker("us").await?;
     sites.site_mut("eu").process.launch()?;
-    sites
-        .site("eu")
-        .wait_for_stage("following", STAGE_TIMEOUT)
-        .await?;
-    let args = ["failover", "--to", "eu", "--accept-loss", "any"];
-    sites.site("eu").run_move(&args).await?.expect_success()?;
-    sites.write_marker("eu").await?;
-    sites.site_mut("ap").process.launch()?;
-    eventually(STAGE_TIMEOUT, "the lost write is listed", || async {
+    eventually(TIMEOUT, "the lost write is listed", || async {
         let listed = sites
-            .site("ap")
-            .run_move(&["lost-tail"])
+            .site("eu")
+            .attempt(&["lost-writes"])
             .await?
             .expect_success()?;
-        ensure!(listed.contains("only-at-ap"), "{listed}");
+        ensure!(listed.contains("only-at-eu"), "{listed}");
         anyhow::Ok(())
     })
     .await
 }
 
-async fn repair(sites: &Sites, region: &str, home: &str) -> Result<()> {
-    let output = tokio::process::Command::from(clean_command(&binary()))
-        .args(["move", "repair", "--yes", "--home", home, "--config"])
-        .arg(sites.site(region).process.file())
-        .output()
-        .await?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> Result<()> {
+async fn a_new_certificate_signs_the_record_and_damaged_sites_heal() -> Result<()> {
     let _permit = permit().await;
     let mut sites = start().await?;
     switch(&sites, "us", "eu").await?;
     assert_healthy(&sites, "eu", 2).await?;
     let eu = etcd(&sites, "eu")?;
     let old = signed_record(&eu).await?["signature"]["certificates"].take();
-    sites
-        .authority
-        .issue_node(&NodeCertificate::hub("eu", "hub-0"))?;
-    eventually(
-        STAGE_TIMEOUT,
-        "a standby stores the new signature",
-        || async {
-            let state: Value = serde_json::from_slice(&fs::read(state_file(&sites, "us"))?)?;
-            ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
-            anyhow::Ok(())
-        },
-    )
+    // The hub issues itself another one.
+    fs::remove_file(sites.site("eu").dir.join("node.crt"))?;
+    eventually(TIMEOUT, "a standby stores the new signature", || async {
+        let state: Value = serde_json::from_slice(&fs::read(state_file(&sites, "us"))?)?;
+        ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
+        anyhow::Ok(())
+    })
     .await?;
-    let refused = repair(&sites, "eu", "eu").await.unwrap_err().to_string();
-    ensure!(refused.contains("Stop the hub"), "{refused}");
 
     // What an attack can leave: no signature, and a forged epoch everywhere.
     let mut unsigned = signed_record(&eu).await?;
     unsigned["signature"].take();
     let absurd = forged(u64::MAX, &json!("open"));
-    sites.nodes.iter_mut().for_each(|node| node.process.kill());
-    for region in REGIONS {
+    sites
+        .gateways
+        .iter_mut()
+        .for_each(|node| node.process.kill());
+    for region in SITES {
         sites.site_mut(region).process.kill();
         let state = json!({"v": 2, "epoch": u64::MAX, "record": absurd,  "promoted_epoch": 0});
         fs::write(state_file(&sites, region), state.to_string())?;
     }
-    fs::write(state_file(&sites, "ap"), "{")?;
+
     eu.delete(request::delete(TOPOLOGY)).await?;
     for record in [unsigned, absurd] {
         eu.put(request::put(TOPOLOGY, record.to_string())).await?;
     }
     sites.site_mut("eu").process.launch()?;
-    eventually(STAGE_TIMEOUT, "the home asks for a repair", || async {
-        let status = sites.site("eu").status().await?.to_string();
-        ensure!(status.contains("meridian move repair"), "{status}");
+    eventually(TIMEOUT, "the home waits for the other sites", || async {
+        let status = sites.site("eu").site_status().await?.to_string();
+        ensure!(status.contains("meridian recover"), "{status}");
         anyhow::Ok(())
     })
     .await?;
     sites.site_mut("eu").process.kill();
-    let refused = repair(&sites, "us", "us").await.unwrap_err().to_string();
-    ensure!(refused.contains("makes eu the home"), "{refused}");
-    repair(&sites, "eu", "eu").await?;
-    repair(&sites, "ap", "eu").await?;
-    for (site, node) in sites.sites.iter_mut().zip(&mut sites.nodes) {
-        site.process.launch()?;
-        node.process.launch()?;
-    }
+    sites.repair()?;
     assert_healthy(&sites, "eu", 2).await?;
 
     let file = state_file(&sites, "eu");
-    for path in [
-        file.with_file_name(""),
-        file.with_extension("json.bak"),
-        file,
-    ] {
+    for path in [file.with_file_name(""), file] {
         assert_eq!(
             fs::metadata(&path)?.permissions().mode() & 0o077,
             0,
@@ -342,8 +304,11 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
     let before = fs::read(state_file(&sites, "us"))?;
     switch(&sites, "us", "eu").await?;
     // No other node can report the new epoch.
-    sites.nodes.iter_mut().for_each(|node| node.process.kill());
-    for region in REGIONS {
+    sites
+        .gateways
+        .iter_mut()
+        .for_each(|node| node.process.kill());
+    for region in SITES {
         sites.site_mut(region).process.kill();
     }
     fs::write(state_file(&sites, "us"), before)?;
@@ -351,10 +316,7 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
         .delete(request::delete(TOPOLOGY))
         .await?;
     sites.site_mut("us").process.launch()?;
-    sites
-        .site("us")
-        .wait_for_stage("following", STAGE_TIMEOUT)
-        .await
+    sites.site("us").wait_for_stage("following").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -362,7 +324,7 @@ async fn hub_rejects_only_the_writes_that_a_standby_could_not_store() -> Result<
     let _permit = permit().await;
     let sites = start().await?;
     sites.write_marker("eu").await?;
-    let client = Client::connect(&sites.site("eu").endpoint())?;
+    let client = sites.site("eu").connect()?;
     // etcd itself accepts both. The first is the largest that etcd accepts with its default flags.
     client.put(request::put("k", vec![0; 1_572_840])).await?;
     let rejected = client.put(request::put("k", vec![0; 1_576_900])).await;
@@ -372,5 +334,5 @@ async fn hub_rejects_only_the_writes_that_a_standby_could_not_store() -> Result<
         "{rejected:?}"
     );
     let revision = sites.write_marker("eu").await?;
-    sites.wait_for_revision(&REGIONS, revision).await
+    sites.wait_for_revision(&sites.sites(), revision).await
 }

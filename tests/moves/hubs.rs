@@ -12,10 +12,9 @@ use meridian_etcd_api::etcdserverpb::{
 use meridian_tests::{
     campaign::env_number,
     client::Client,
-    link::{NodeProcess, Site},
-    pki::NodeCertificate,
-    ports, request,
-    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan, cluster_revision},
+    installation::{Group, Installation, Plan, TOLERANT},
+    node::NodeProcess,
+    request,
     wait::{TIMEOUT, eventually, within},
     wan::TcpWan,
 };
@@ -27,51 +26,60 @@ use crate::{
     switchover::check_history,
 };
 
-/// Waits until both hubs are ready and agree on the elected one, and makes `site` refer to that one.
-async fn select_elected(site: &mut Site) -> Result<()> {
-    let is_selected = eventually(
-        STAGE_TIMEOUT,
-        "the hubs agree on the elected one",
-        || async {
-            let mut elections = Vec::new();
-            for hub in site.processes() {
-                let status = hub.status().await?;
-                ensure!(
-                    status["ready"] == true && status["site"]["election"]["hubs"][1].is_string(),
-                    "{status}"
-                );
-                elections.push(status["site"]["election"].clone());
-            }
-            let (own, other) = (&elections[0], &elections[1]);
+fn hubs<'a>(sites: &'a Installation, region: &'a str) -> impl Iterator<Item = &'a NodeProcess> {
+    let own = sites.hubs.iter().filter(move |hub| hub.region == region);
+    own.map(|hub| &hub.process)
+}
+
+/// Makes [`Installation::site`] return the other hub of `region`.
+fn swap_hubs(sites: &mut Installation, region: &str) {
+    let own = Vec::from_iter((0..sites.hubs.len()).filter(|n| sites.hubs[*n].region == region));
+    sites.hubs.swap(own[0], own[1]);
+}
+
+/// Waits until both hubs are ready and agree on the elected one, and makes that the first hub of `region`.
+async fn select_elected(sites: &mut Installation, region: &str) -> Result<()> {
+    let is_selected = eventually(TIMEOUT, "the hubs agree on the elected one", || async {
+        let mut elections = Vec::new();
+        for hub in hubs(sites, region) {
+            let status = hub.status().await?;
             ensure!(
-                own["role"] != other["role"] && own["elected"] == other["elected"],
-                "{elections:?}"
+                status["ready"] == true && status["site"]["election"]["hubs"][1].is_string(),
+                "{status}"
             );
-            anyhow::Ok(own["role"] == "elected")
-        },
-    );
-    if !is_selected.await.with_context(|| site.process.log_tail())? {
-        site.swap_hubs();
+            elections.push(status["site"]["election"].clone());
+        }
+        let (own, other) = (&elections[0], &elections[1]);
+        ensure!(
+            own["role"] != other["role"] && own["elected"] == other["elected"],
+            "{elections:?}"
+        );
+        anyhow::Ok(own["role"] == "elected")
+    });
+    if !is_selected.await.with_context(|| sites.log_tails())? {
+        swap_hubs(sites, region);
     }
     Ok(())
 }
 
 /// Writers at another region's gateway, and one at the waiting hub of `us`.
-async fn start_writers(sites: &mut Sites, name: &str) -> Result<Vec<Writer>> {
-    let remote = vec![sites.nodes[2].endpoint(); env_number("MERIDIAN_WRITERS").unwrap_or(2)];
-    let home = sites.site_mut("us");
-    select_elected(home).await?;
-    home.swap_hubs();
-    let urls = remote.into_iter().chain([home.endpoint()]).enumerate();
-    home.swap_hubs();
+async fn start_writers(sites: &mut Installation, name: &str) -> Result<Vec<Writer>> {
+    let remote = vec![sites.gateways[2].endpoint(); env_number("MERIDIAN_WRITERS").unwrap_or(2)];
+    select_elected(sites, "us").await?;
+    swap_hubs(sites, "us");
+    let urls = remote
+        .into_iter()
+        .chain([sites.site("us").endpoint()])
+        .enumerate();
+    swap_hubs(sites, "us");
     let writers: Vec<_> = urls
         .map(|(n, url)| Writer::start(&format!("{name}-{n}"), &url))
         .collect();
-    let (start, from) = (Instant::now(), cluster_revision(&home.cluster).await?);
+    let (start, from) = (Instant::now(), sites.revision("us").await?);
     sites
         .wait_for_revision(&["us"], from + 20 * writers.len() as i64)
         .await?;
-    let written = cluster_revision(&sites.site("us").cluster).await? - from;
+    let written = sites.revision("us").await? - from;
     println!(
         "{name}: {:.0} writes/s before",
         written as f64 / start.elapsed().as_secs_f64()
@@ -100,21 +108,17 @@ async fn restart(hub: &mut NodeProcess) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> Result<()> {
     let _permit = permit().await;
-    let move_lines = "max_pause = \"15s\"".to_owned();
-    let mut sites = Sites::start(&SitesPlan {
-        two_hubs: &["us", "eu"],
-        link: meridian_tests::link::TOLERANT,
-        move_lines,
-        ..SitesPlan::new(1)
-    })
-    .await?;
+    let plan = Plan::two_sites()?
+        .with(Group::site("us", 1))
+        .with(Group::site("eu", 1));
+    let mut sites = Installation::start(&plan.set(TOLERANT)).await?;
     let from = sites.write_marker("us").await?;
     let (watchers, mut reports) = (start_watchers(&sites, from), Vec::new());
     let rounds: usize = env_number("MERIDIAN_ROUNDS").unwrap_or(1);
     for name in (0..2 * rounds).map(|round| format!("restart-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
         restart(&mut sites.site_mut("us").process).await?;
-        select_elected(sites.site_mut("us")).await?;
+        select_elected(&mut sites, "us").await?;
         reports.extend(end_writers(writers, &name).await?);
     }
     reports
@@ -132,34 +136,33 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
     }
 
     // The standby's other hub continues the mirror.
-    let standby = sites.site_mut("eu");
-    select_elected(standby).await?;
-    standby.process.kill();
-    standby.swap_hubs();
+    select_elected(&mut sites, "eu").await?;
+    sites.site_mut("eu").process.kill();
+    swap_hubs(&mut sites, "eu");
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("us").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
         .await?;
-    sites.site_mut("eu").swap_hubs();
+    swap_hubs(&mut sites, "eu");
     sites.site_mut("eu").process.launch()?;
 
     // A hub that is frozen during a switchover must not write to the former home afterwards.
-    select_elected(sites.site_mut("us")).await?;
-    let client = Client::connect(&sites.site("us").endpoint())?;
+    select_elected(&mut sites, "us").await?;
+    let client = sites.site("us").connect()?;
     client.range(request::get("connect")).await?;
     sites.site("us").process.freeze()?;
     let late = tokio::spawn(async move { client.put(request::put("late", "x")).await });
-    sites.site_mut("us").swap_hubs();
+    swap_hubs(&mut sites, "us");
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("ap").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("ap").await?)
         .await?;
-    switch_over(&sites, "us", "eu").await?;
-    sites.site_mut("us").swap_hubs();
+    // The checks would fail if a hub reported its predecessor's writes as direct writes.
+    sites.switch_over("us", "eu", &[]).await?;
+    swap_hubs(&mut sites, "us");
     sites.site("us").process.thaw()?;
     let is_acknowledged = within(TIMEOUT, "the late write ends", late).await??.is_ok();
     let found = sites
         .site("eu")
-        .cluster
-        .connect(0)?
+        .site_etcd()?
         .range(request::get("late"))
         .await?;
     ensure!(
@@ -169,37 +172,28 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
 
     // Waiting hubs relay commands.
     for region in ["us", "eu"] {
-        select_elected(sites.site_mut(region)).await?;
-        sites.site_mut(region).swap_hubs();
+        select_elected(&mut sites, region).await?;
+        swap_hubs(&mut sites, region);
     }
     sites.site("us").run_verify().await?.expect_success()?;
-    switch_over(&sites, "eu", "us").await?;
-    eventually(
-        STAGE_TIMEOUT,
-        "both hubs have the same state file",
-        || async {
-            let [one, other] = ["us-state", "us-state-1"]
-                .map(|dir| fs::read_to_string(sites.dir().join(dir).join("site.json")));
-            let one = one?;
-            ensure!(
-                one.contains("\"promoted_epoch\":3") && one == other?,
-                "{one}"
-            );
-            anyhow::Ok(())
-        },
-    )
+    sites.switch_over("eu", "us", &[]).await?;
+    eventually(TIMEOUT, "both hubs have the same state file", || async {
+        let [one, other] = ["us-1/site", "us-2/site"]
+            .map(|dir| fs::read_to_string(sites.dir().join(dir).join("site.json")));
+        let one = one?;
+        ensure!(
+            one.contains("\"promoted_epoch\":3") && one == other?,
+            "{one}"
+        );
+        anyhow::Ok(())
+    })
     .await?;
     check_history(&sites, "us", from, watchers, &reports).await?;
 
     // Both hubs report the problems of their site.
-    sites
-        .site("eu")
-        .cluster
-        .connect(0)?
-        .write("direct", "x")
-        .await?;
+    sites.site("eu").site_etcd()?.write("direct", "x").await?;
     sites.write_marker("us").await?;
-    for hub in sites.site("eu").processes() {
+    for hub in hubs(&sites, "eu") {
         wait_for_status(hub, "mirror DIVERGED").await?;
     }
     Ok(())
@@ -208,44 +202,19 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_leave_an_elected_hub_that_cannot_reach_etcd() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan {
-        members: 1,
-        two_hubs: &["us"],
-        ..SitesPlan::new(1)
-    })
-    .await?;
-    let home = sites.site_mut("us");
-    let proxy = TcpWan::start(home.cluster.address(0)).await?;
-    let config = fs::read_to_string(home.process.file())?;
-    fs::write(
-        home.process.file(),
-        config.replace(&home.cluster.endpoint(0), &proxy.endpoint()),
-    )?;
-    restart(&mut home.process).await?;
-    home.swap_hubs();
-    home.process.kill();
+    let mut sites = Installation::start(&Plan::two_sites()?.with(Group::site("us", 1))).await?;
+    let proxy = TcpWan::start(sites.cluster("us").address(0)).await?;
+    let settings = format!("home.endpoints = ['{}']", proxy.endpoint());
+    sites.site_mut("us").restart_with(&settings).await?;
+    swap_hubs(&mut sites, "us");
+    sites.site_mut("us").process.kill();
     sites.write_marker("eu").await?;
     sites.site_mut("us").process.launch()?;
-    select_elected(sites.site_mut("us")).await?;
+    select_elected(&mut sites, "us").await?;
     drop(proxy);
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("eu").await?)
         .await
-}
-
-/// The checks would fail if a hub reported its predecessor's writes as direct writes.
-async fn switch_over(sites: &Sites, from: &str, to: &str) -> Result<()> {
-    let home = sites.site(from);
-    eventually(STAGE_TIMEOUT, "the checks pass", || async {
-        home.run_move(&["switchover", "--to", to, "--dry-run"])
-            .await?
-            .expect_success()
-    })
-    .await?;
-    home.run_move(&["switchover", "--to", to])
-        .await?
-        .expect_success()?;
-    sites.wait_settled(to).await
 }
 
 async fn election_leases(client: &Client) -> Result<Vec<i64>> {
@@ -258,7 +227,7 @@ async fn election_leases(client: &Client) -> Result<Vec<i64>> {
 }
 
 async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
-    eventually(STAGE_TIMEOUT, text, || async {
+    eventually(TIMEOUT, text, || async {
         let status = hub.status().await?;
         ensure!(
             status["ready"] == true && status.to_string().contains(text),
@@ -270,20 +239,17 @@ async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd() -> Result<()> {
+async fn the_election_survives_hostile_clients_and_a_full_etcd() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let (direct, gateway) = (
-        sites.site("us").cluster.connect(0)?,
-        sites.nodes[1].connect()?,
-    );
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
+    let (direct, gateway) = (sites.site("us").site_etcd()?, sites.gateways[1].connect()?);
     let id = *election_leases(&direct)
         .await?
         .first()
         .context("an election lease")?;
     ensure!(election_leases(&gateway).await?.is_empty());
     ensure!(
-        !election_leases(&sites.site("eu").cluster.connect(0)?)
+        !election_leases(&sites.site("eu").site_etcd()?)
             .await?
             .contains(&id),
         "it was mirrored"
@@ -309,16 +275,13 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
         );
     }
 
-    // While the hub is down, a direct client forges the lease and an unlisted hub gets elected.
+    // While the hub is down, a direct client forges the lease.
     sites.site_mut("us").process.kill();
     direct.lease_revoke(LeaseRevokeRequest { id }).await?;
     direct.lease_grant(forged).await?;
-    let unlisted = start_unlisted_hub(&sites)?;
-    wait_for_status(&unlisted, r#""role":"elected""#).await?;
+
     sites.site_mut("us").process.launch()?;
     sites.write_marker("eu").await?;
-    wait_for_status(&unlisted, "omits this hub").await?;
-    drop(unlisted);
 
     let member_id = direct
         .status(Default::default())
@@ -338,31 +301,7 @@ async fn the_election_survives_hostile_clients_an_unlisted_hub_and_a_full_etcd()
     wait_for_status(&sites.site("us").process, "serves without an election").await?;
     alarm(AlarmAction::Deactivate).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("eu").await?)
         .await?;
     sites.wait_settled("us").await
-}
-
-/// Starts a hub with the `[move.sites]` of the hub in `us`, but another name and other ports.
-fn start_unlisted_hub(sites: &Sites) -> Result<NodeProcess> {
-    let identity = sites
-        .authority
-        .issue_node(&NodeCertificate::hub("us", "extra"))?;
-    let addresses = ports::free::<4>()?;
-    let (mut free, mut config) = (addresses.iter(), String::new());
-    for line in fs::read_to_string(sites.site("us").process.file())?.lines() {
-        config += &match line.split(" = ").next() {
-            Some("listen") => format!("listen = \"{}\"\n", free.next().context("a port")?),
-            Some("cert") => format!("cert = {:?}\n", identity.cert),
-            Some("key") => format!("key = {:?}\n", identity.key),
-            _ => {
-                line.replace("hub-0", "extra")
-                    .replace("-state", "-extra-state")
-                    + "\n"
-            }
-        };
-    }
-    let mut hub = NodeProcess::prepare(("us", "extra"), addresses[3], &config, sites.dir())?;
-    hub.launch()?;
-    Ok(hub)
 }

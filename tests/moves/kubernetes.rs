@@ -24,12 +24,11 @@ use meridian_runtime::{
 };
 use meridian_tests::{
     campaign::env_number,
-    deployment::{Component, Deployment, poll},
+    installation::{Installation, Plan, REGIONS},
     pki::Authority,
     plain_http, ports,
     process::Process,
-    sites::REGIONS,
-    wait::{TIMEOUT, eventually, within},
+    wait::{TIMEOUT, eventually, poll, within},
 };
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, time::sleep};
@@ -142,7 +141,7 @@ struct Invariants {
 }
 
 impl ControlPlane {
-    async fn start(sites: &Deployment) -> Result<Self> {
+    async fn start(sites: &Installation) -> Result<Self> {
         let (dir, authority) = (
             sites.dir().to_owned(),
             Authority::new(sites.dir(), "kubernetes-ca")?,
@@ -161,15 +160,19 @@ impl ControlPlane {
         };
         fs::write(dir.join("audit.yaml"), AUDIT_POLICY)?;
         let dir = dir.display();
+        let (root, client) = sites.credentials();
+        let [etcd_ca, etcd_cert, etcd_key] =
+            [&root, &client.cert, &client.key].map(|path| path.display());
         for (region, name) in REGIONS[..2].iter().enumerate() {
             let [address] = ports::free()?;
             let flags = format!(
-                "--etcd-servers={} --secure-port={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 \
+                "--etcd-cafile={etcd_ca} --etcd-certfile={etcd_cert} --etcd-keyfile={etcd_key} \
+                 --etcd-servers=https://{} --secure-port={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 \
                  --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/16 --tls-cert-file={cert} \
                  --tls-private-key-file={key} --client-ca-file={ca} --service-account-issuer=https://test \
                  --service-account-key-file={cert} --service-account-signing-key-file={key} \
                  --audit-policy-file={dir}/audit.yaml --audit-log-path={dir}/audit-{name}.log",
-                sites.url(region, Component::Gateway),
+                sites.gateways[region].client_address(),
                 address.port(),
             );
 
@@ -343,11 +346,12 @@ async fn write_constantly(api: Api, region: usize, writes: &Mutex<Vec<Write>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Kubernetes; run `cargo xtask kubernetes`"]
 async fn control_plane_does_not_notice_failovers() -> Result<()> {
-    let mut sites = Deployment::start(1, "durability = \"standby\"", None).await?;
-    run(&mut sites).await.with_context(|| sites.keep_logs())
+    let mut sites = Installation::start(&Plan::three_sites()?.managed().with_defaults()).await?;
+    let result = run(&mut sites).await;
+    sites.explain(result)
 }
 
-async fn run(sites: &mut Deployment) -> Result<()> {
+async fn run(sites: &mut Installation) -> Result<()> {
     let events: usize = env_number("MERIDIAN_EVENTS").context("MERIDIAN_EVENTS is not set")?;
     let kills: usize = env_number("MERIDIAN_KILLS").context("MERIDIAN_KILLS is not set")?;
     let mut plane = ControlPlane::start(sites).await?;
@@ -409,7 +413,7 @@ async fn run(sites: &mut Deployment) -> Result<()> {
 
 /// Prints the time line. All times count from the kill.
 async fn kill_homes(
-    sites: &mut Deployment,
+    sites: &mut Installation,
     plane: &mut ControlPlane,
     kills: usize,
     writes: &Mutex<Vec<Write>>,
@@ -427,9 +431,7 @@ async fn kill_homes(
     );
     println!("|---|---|---|---|---|---|---|");
     for kill in 1..=kills {
-        for part in sites.hubs().chain([Component::Etcd]) {
-            sites.server(home, part).kill();
-        }
+        sites.hubs[home].process.kill();
         let killed = Instant::now();
         if let Err(error) = plane.schedule(kill + 1).await {
             // A component that has exited is the more useful error.
@@ -437,7 +439,7 @@ async fn kill_homes(
         }
         let scheduled = killed.elapsed();
         sleep(OBSERVATION.saturating_sub(scheduled)).await;
-        let rebuilds = sites.rebuilds;
+
         sites.repair()?;
         let former = std::mem::replace(&mut home, sites.settle().await?.home);
         {
@@ -457,17 +459,12 @@ async fn kill_homes(
                 .filter(|write| write.ended > killed && !write.is_acknowledged)
                 .count();
             println!(
-                "| {kill} | {} to {} | {:.1?} | {:.1?} | {failed} | {scheduled:.1?} | {:.0?}{} |",
+                "| {kill} | {} to {} | {:.1?} | {:.1?} | {failed} | {scheduled:.1?} | {:.0?} |",
                 REGIONS[former],
                 REGIONS[home],
                 first(0)?,
                 first(1)?,
                 killed.elapsed(),
-                if sites.rebuilds > rebuilds {
-                    ", rebuilt"
-                } else {
-                    ""
-                },
             );
         }
         let found = plane.invariants().await?;

@@ -16,8 +16,9 @@ use meridian_etcd_api::{
 };
 use meridian_tests::{
     client::Client,
-    expect, request,
-    sites::{STAGE_TIMEOUT, Sites},
+    expect,
+    installation::{Installation, Plan},
+    request,
     stream::GrpcStream,
     wait::{TIMEOUT, eventually, within},
 };
@@ -33,11 +34,11 @@ type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_elections_and_leases_survive_a_switchover() -> Result<()> {
     let _permit = permit().await;
-    without_faults(hold).await
+    without_faults(Plan::two_sites()?.managed(), hold).await
 }
 
-async fn hold(sites: &Sites) -> Result<()> {
-    let client = sites.nodes[2].connect()?;
+async fn hold(sites: &Installation) -> Result<()> {
+    let client = sites.gateways[2].connect()?;
     let lease = |ttl| {
         let client = client.clone();
         async move { anyhow::Ok(client.lease_grant(request::lease(ttl)).await?.id) }
@@ -87,18 +88,10 @@ async fn hold(sites: &Sites) -> Result<()> {
         }
     });
 
-    sites
-        .site("us")
-        .run_move(&["switchover", "--to", "eu"])
-        .await?
-        .expect_success()?;
-    sites
-        .wait_settled("eu")
-        .await
-        .with_context(|| sites.log_tails())?;
+    sites.switch_over("us", "eu", &[]).await?;
 
     moved.store(true, Ordering::Relaxed);
-    for fresh in within(STAGE_TIMEOUT, "leases are granted", granting).await??? {
+    for fresh in within(TIMEOUT, "leases are granted", granting).await??? {
         let mut put = request::put("held/fresh", "x");
         put.lease = fresh;
         client
@@ -127,7 +120,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     client.proclaim(proclaim).await?;
     ensure!(!waiting.is_finished(), "two clients hold the lock");
     client.unlock(UnlockRequest { key: held.key }).await?;
-    let second = within(STAGE_TIMEOUT, "the second client has the lock", waiting).await???;
+    let second = within(TIMEOUT, "the second client has the lock", waiting).await???;
     let found = client.range(request::get(second.key)).await?;
     expect::same(
         "the lock's lease",
@@ -149,10 +142,10 @@ async fn hold(sites: &Sites) -> Result<()> {
     let found = client.range(request::get("held/kept")).await?;
     expect::same("the renewed lease's key", found.count, 1)?;
     eventually(
-        STAGE_TIMEOUT,
+        TIMEOUT,
         "the other lease has expired at the new home",
         || async {
-            let home: Client = sites.site("eu").cluster.connect(0)?;
+            let home: Client = sites.site("eu").site_etcd()?;
             let leases = home.lease_leases(LeaseLeasesRequest {}).await?.leases;
             ensure!(leases.iter().all(|lease| lease.id != left), "not expired");
             let found = client.range(request::get("held/left")).await?;
@@ -169,7 +162,7 @@ fn keep_alive(client: &Client) -> KeepAlive {
 
 async fn renewed(renewals: &mut KeepAlive, id: i64) -> Result<()> {
     renewals.send(LeaseKeepAliveRequest { id });
-    let response = renewals.next_within(STAGE_TIMEOUT).await?;
+    let response = renewals.next_within(TIMEOUT).await?;
     expect::same(
         "the lease and its TTL",
         (response.id, response.ttl),

@@ -6,25 +6,23 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{TryStreamExt, stream};
 use meridian_tests::{
     client::Client,
-    link::Node,
-    request,
-    sites::{Access, STAGE_TIMEOUT, Sites, SitesPlan},
-    users,
-    wait::{eventually, within},
+    installation::{Installation, Machine, Plan},
+    request, users,
+    wait::{TIMEOUT, eventually, within},
     wan::Conditions,
     watching::{self, WatchStream},
 };
 use tonic::Code;
 
-use crate::{permit, run_without_faults};
+use crate::{permit, without_faults};
 
 const KEY: &str = "flags/beta";
 const METRIC: &str = "meridian_local_reads_total";
 
 /// Waits until `node` answers a read of `client` without a probe of its own.
-async fn wait_until_local(node: &Node, client: &Client) -> Result<()> {
+async fn wait_until_local(node: &Machine, client: &Client) -> Result<()> {
     let before = node.process.metric(METRIC).await?;
-    eventually(STAGE_TIMEOUT, "a read is local", || async {
+    eventually(TIMEOUT, "a read is local", || async {
         client.range(request::get(KEY)).await?;
         ensure!(
             node.process.metric(METRIC).await? > before,
@@ -37,9 +35,9 @@ async fn wait_until_local(node: &Node, client: &Client) -> Result<()> {
 }
 
 /// Each read follows a write through the home's hub, which is acknowledged before the log can have arrived.
-async fn check_fresh(sites: &Sites, home: &str) -> Result<()> {
-    let writer = Client::connect(&users::as_root(&sites.site(home).endpoint()))?;
-    for node in &sites.nodes {
+async fn check_fresh(sites: &Installation, home: &str) -> Result<()> {
+    let writer = sites.site(home).connect()?;
+    for node in &sites.gateways {
         let reader = node.connect()?;
         wait_until_local(node, &reader).await?;
         for _ in 0..2 {
@@ -70,12 +68,12 @@ async fn during(
     let ticks = stream::poll_fn(|cx| interval.poll_tick(cx).map(|_| Some(Ok(()))));
     tokio::select! {
         result = ticks.try_for_each_concurrent(64, |()| load()) => result,
-        result = within(STAGE_TIMEOUT, "reads continue while users change", check) => result?,
+        result = within(TIMEOUT, "reads continue while users change", check) => result?,
     }
 }
 
 /// Changes of users that etcd refuses must not suspend local reads, and a series of real ones must not delay watches.
-async fn check_changes_of_users(node: &Node, admin: &Client, intruder: &Client) -> Result<()> {
+async fn check_changes_of_users(node: &Machine, admin: &Client, intruder: &Client) -> Result<()> {
     let reader = node.connect()?;
     let refused = async || {
         ensure!(users::delete(intruder, "root").await.is_err());
@@ -106,33 +104,36 @@ async fn check_changes_of_users(node: &Node, admin: &Client, intruder: &Client) 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn local_reads_miss_no_write_and_no_revocation() -> Result<()> {
     let _permit = permit().await;
-    let plan = SitesPlan {
-        conditions: Conditions::half_of(Duration::from_millis(60)),
-        access: Access::Users,
-        ..SitesPlan::new(1)
-    };
-    run_without_faults(plan, async |sites| {
-        let (hub, node) = (sites.site("eu"), &sites.nodes[2]);
-        let run = async |args: &[&str]| hub.run(&[&["local-reads"], args].concat()).await;
-        let refused = run(&["flags/", "--wait", "2s"]).await?;
+    let plan = Plan::two_sites()?
+        .with_users()
+        .with_wan(Conditions::half_of(Duration::from_millis(60)));
+    without_faults(plan, async |sites| {
+        let (hub, node) = (sites.site("eu"), &sites.gateways[2]);
+        let run = async |args: &[&str]| hub.attempt(&[&["config"], args].concat()).await;
+        let refused = run(&["set", "local_reads.prefixes=flags/", "local_reads.wait=2s"]).await?;
         ensure!(
-            !refused.success && refused.output.contains("--wait"),
+            !refused.success && refused.output.contains("local_reads.wait"),
             "{}",
             refused.output
         );
-        run(&["flags/", "--wait", "300ms"])
-            .await?
-            .expect_success()?;
+        run(&[
+            "set",
+            "local_reads.prefixes=flags/",
+            "local_reads.wait=300ms",
+        ])
+        .await?
+        .expect_success()?;
         check_fresh(sites, "us").await?;
         ensure!(
-            run(&[])
+            sites
+                .site("us")
+                .run(&["status", "--details"])
                 .await?
-                .output
                 .contains("flags/; a change waits 300 ms")
         );
 
-        let admin = Client::connect(&users::as_root(&sites.site("us").endpoint()))?;
-        let anonymous = Client::connect(&format!("http://{}", node.client))?;
+        let admin = sites.site("us").connect()?;
+        let anonymous = node.connect_anonymously()?;
         for user in ["revoked", "reset"] {
             users::add_reader(&admin, user, &[KEY]).await?;
             let reader = users::login(&anonymous, user).await?;
@@ -154,29 +155,31 @@ async fn local_reads_miss_no_write_and_no_revocation() -> Result<()> {
 
         check_changes_of_users(node, &admin, &users::login(&anonymous, "reset").await?).await?;
 
-        let switchover = sites
-            .site("us")
-            .run_move(&["switchover", "--to", "eu"])
-            .await?;
-        switchover.expect_success()?;
-        sites.wait_settled("eu").await?;
+        sites.switch_over("us", "eu", &[]).await?;
         check_fresh(sites, "eu").await?;
-        eventually(STAGE_TIMEOUT, "doctor warns of the cost", || async {
+        eventually(TIMEOUT, "doctor warns of the cost", || async {
             for _ in 0..5 {
                 admin.write(KEY, "often").await?;
             }
-            let report = hub.run(&["doctor"]).await?.output;
+            let report = hub.attempt(&["doctor"]).await?.output;
             ensure!(report.contains("local reads change so often"), "{report}");
             Ok(())
         })
         .await?;
 
-        let consul = run(&["meridian/v1/consul/"]).await?.output;
-        ensure!(consul.contains("meridian/v1/consul/acl/"), "{consul}");
+        run(&["set", "local_reads.prefixes=meridian/v1/consul/"])
+            .await?
+            .expect_success()?;
+        eventually(TIMEOUT, "Consul's ACLs are covered too", || async {
+            let setting = hub.site_status().await?["local_reads"].to_string();
+            ensure!(setting.contains("meridian/v1/consul/acl/"), "{setting}");
+            Ok(())
+        })
+        .await?;
 
-        run(&["--off"]).await?.expect_success()?;
-        eventually(STAGE_TIMEOUT, "local reads are off", || async {
-            ensure!(hub.status().await?["local_reads"].is_null());
+        run(&["unset", "local_reads"]).await?.expect_success()?;
+        eventually(TIMEOUT, "local reads are off", || async {
+            ensure!(hub.site_status().await?["local_reads"].is_null());
             Ok(())
         })
         .await?;

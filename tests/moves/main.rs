@@ -1,4 +1,4 @@
-//! Moves the home between three real sites, with writers and watchers at every gateway.
+//! Moves the home between real sites, with writers and watchers at every gateway.
 //!
 //! In a switchover no client may see an error, a gap or a duplicate. A failover must report every revision
 //! that it loses.
@@ -34,15 +34,17 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     client::Client,
-    regions::Watcher,
+    installation::{Installation, Plan, Roles, TOLERANT},
     request,
-    sites::{Access, Sites, SitesPlan},
+    watcher::Watcher,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::load::PREFIX;
 
-/// Limits how many tests run at once: each has three clusters and six Meridian processes.
+/// Limits how many tests run at once: each has about ten processes.
+///
+/// This works under `cargo test`. `.config/nextest.toml` has the same limits for cargo-nextest.
 const PARALLEL_TESTS: u32 = 2;
 static PERMITS: Semaphore = Semaphore::const_new(PARALLEL_TESTS as usize);
 
@@ -50,42 +52,39 @@ pub(crate) async fn permit() -> SemaphorePermit<'static> {
     PERMITS.acquire().await.expect("it is never closed")
 }
 
-/// Runs a test alone.
+/// Runs a test alone. Name the test in `.config/nextest.toml` too.
 pub(crate) async fn all_permits() -> SemaphorePermit<'static> {
     let permits = PERMITS.acquire_many(PARALLEL_TESTS).await;
     permits.expect("it is never closed")
 }
 
 /// Runs a test that injects no faults, with timeouts that a slow machine does not reach.
-pub(crate) async fn without_faults(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
-    run_without_faults(SitesPlan::new(1), test).await
+pub(crate) async fn without_faults(
+    plan: Plan,
+    test: impl AsyncFn(&Installation) -> Result<()>,
+) -> Result<()> {
+    let patient = plan
+        .set(TOLERANT)
+        .set("move = { home_lease = '20s', standby_timeout = '20s' }");
+    let sites = Installation::start(&patient).await?;
+    sites.explain(test(&sites).await)
 }
 
-pub(crate) async fn without_faults_with_auth(
-    test: impl AsyncFn(&Sites) -> Result<()>,
+/// Runs `test` on sites that have settled.
+pub(crate) async fn with_roles(
+    plan: Plan,
+    test: impl AsyncFnOnce(&mut Installation, Roles) -> Result<()>,
 ) -> Result<()> {
-    let plan = SitesPlan {
-        access: Access::Users,
-        ..SitesPlan::new(1)
-    };
-    run_without_faults(plan, test).await
-}
-
-async fn run_without_faults(
-    plan: SitesPlan,
-    test: impl AsyncFn(&Sites) -> Result<()>,
-) -> Result<()> {
-    let plan = SitesPlan {
-        move_lines: format!("max_pause = \"15s\"\n{}", plan.move_lines),
-        link: meridian_tests::link::TOLERANT,
-        ..plan
-    };
-    test(&Sites::start(&plan).await?).await
+    let _permit = permit().await;
+    let mut sites = Installation::start(&plan).await?;
+    let roles = sites.settle().await?;
+    let result = test(&mut sites, roles).await;
+    sites.explain(result)
 }
 
 /// Starts a watcher of the writers' keys at each gateway.
-pub(crate) fn start_watchers(sites: &Sites, from: i64) -> Vec<Watcher> {
-    let nodes = sites.nodes.iter();
+pub(crate) fn start_watchers(sites: &Installation, from: i64) -> Vec<Watcher> {
+    let nodes = sites.gateways.iter();
     nodes
         .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from))
         .collect()

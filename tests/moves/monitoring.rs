@@ -15,16 +15,13 @@ use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use meridian_tests::{
-    cluster::Cluster,
-    deployment::poll,
-    link::{Hub, HubPlan, Node, NodePlan, NodeProcess},
-    pki::Authority,
+    installation::{Installation, Plan},
     plain_http,
-    release::Release,
+    wait::poll,
     wan::Gate,
 };
 use serde_json::Value;
-use tempfile::TempDir;
+
 use tokio::{net::TcpListener, task::JoinSet};
 
 use clients::Frontends;
@@ -56,51 +53,11 @@ async fn expect_series(
     .await
 }
 
-async fn restart_with(
-    process: &mut NodeProcess,
-    settings: &[(&'static str, String)],
-) -> Result<()> {
-    process.kill();
-    process.env.extend_from_slice(settings);
-    process.launch()?;
-    process.ready().await
-}
-
-/// A hub in `us`, and two gateways in `eu`.
-struct Region {
-    hub: Hub,
-    nodes: [Node; 2],
-    _home: Cluster,
-    _dir: TempDir,
-}
-
-impl Region {
-    async fn start() -> Result<Self> {
-        let (home, dir) = (Cluster::single(Release::newest()?).await?, TempDir::new()?);
-        let authority = Authority::new(dir.path(), "link-ca")?;
-        let hub = Hub::start(&HubPlan::new(home.endpoints()), &authority, dir.path()).await?;
-        let node = |name| {
-            Node::launch(
-                &NodePlan::new("eu", name),
-                &[hub.listen],
-                &authority,
-                dir.path(),
-            )
-        };
-        Ok(Self {
-            nodes: [node("gw-0")?, node("gw-1")?],
-            hub,
-            _home: home,
-            _dir: dir,
-        })
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_show_the_requests_of_each_protocol_and_a_lost_link() -> Result<()> {
     let _permit = crate::permit().await;
-    let mut region = Region::start().await?;
-    let frontends = Frontends::enable(&mut region.nodes[0]).await?;
+    let mut region = Installation::start(&Plan::one_site(&[("eu", 2)])?).await?;
+    let frontends = Frontends::enable(&mut region, 0).await?;
     let _clients = frontends.start_clients();
     // The client port must be current although nothing scrapes the admin port.
     let port = frontends.etcd;
@@ -118,9 +75,9 @@ async fn metrics_show_the_requests_of_each_protocol_and_a_lost_link() -> Result<
     }
     let before = scrape(port).await?;
     region
-        .nodes
+        .gateways
         .iter()
-        .for_each(|node| node.gate_wan(Gate::Blackhole));
+        .for_each(|node| node.wan().gate_uplink(Gate::Blackhole));
     expect_series(port, "meridian_home_available", |value| value == 0.0).await?;
     expect_series(port, "staleness_seconds", |value| value > 3.0).await?;
     expect_series(port, "KV/Put outcome=canceled", |value| value > 0.0).await?;
@@ -170,27 +127,17 @@ fn path(span: &Value, all: &[Value]) -> String {
 async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     let _permit = crate::permit().await;
     let (listener, spans) = (TcpListener::bind("127.0.0.1:0").await?, Arc::default());
-    let settings = [
-        (
-            "MERIDIAN__TRACING__ENDPOINT",
-            format!("http://{}", listener.local_addr()?),
-        ),
-        (
-            "MERIDIAN__TRACING__SAMPLES_PER_MILLION",
-            "1000000".to_owned(),
-        ),
-    ];
+    let settings = format!(
+        "[tracing]\nendpoint = 'http://{}'\nsamples_per_million = 1000000",
+        listener.local_addr()?
+    );
     let mut collector = JoinSet::new();
     collector.spawn(collect(listener, Arc::clone(&spans)));
-    let mut region = Region::start().await?;
-    restart_with(&mut region.hub.process, &settings).await?;
-    for node in &mut region.nodes {
-        restart_with(&mut node.process, &settings).await?;
-    }
-    let frontends = Frontends::enable(&mut region.nodes[0]).await?;
+    let mut region = Installation::start(&Plan::one_site(&[("eu", 2)])?.set(&settings)).await?;
+    let frontends = Frontends::enable(&mut region, 0).await?;
     let _clients = frontends.start_clients();
     let parent = format!("00-{:032}-{:016}-01", 1, 2);
-    let client = region.nodes[0].connect()?.with("traceparent", &parent)?;
+    let client = region.gateways[0].connect()?.with("traceparent", &parent)?;
     poll("all traces are complete", || async {
         client.write("secret", "secret").await?;
         for (port, method, path) in [

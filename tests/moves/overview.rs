@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    link::NodeProcess,
+    installation::{Installation, Plan},
+    node::NodeProcess,
     plain_http::{admin_json, get, post},
-    sites::{STAGE_TIMEOUT, Sites, SitesPlan},
-    wait::eventually,
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use crate::permit;
 
 /// Waits until the overview of `node` has the expected value at each JSON pointer.
 async fn expect(node: &NodeProcess, expected: Value) -> Result<()> {
-    eventually(STAGE_TIMEOUT, "the overview changes", || async {
+    eventually(TIMEOUT, "the overview changes", || async {
         let overview = admin_json(node.admin, "/overview.json").await?;
         for (pointer, value) in expected.as_object().into_iter().flatten() {
             ensure!(
@@ -29,8 +29,8 @@ async fn expect(node: &NodeProcess, expected: Value) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let gateway = sites.nodes.remove(1);
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
+    let gateway = sites.gateways.remove(1);
     let gateway = &gateway.process;
     let html = String::from_utf8(get(gateway.admin, "/").await?.body.into())?;
     let files = Vec::from_iter(
@@ -45,20 +45,15 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
         );
     }
     ensure!(
-        post(sites.site("eu").process.admin, "/drill", "")
+        post(sites.site("eu").process.admin, "/move?switchover&to=eu", "")
             .await?
             .status
             == 401
     );
-    let healthy = json!({"/home": "us", "/verdict/answer": "manual", "/verdict/level": "ok", "/history/charts/0/series/1/region": "eu"});
+    let healthy = json!({"/home": "us", "/verdict/answer": "manual", "/verdict/level": "ok", "/history/charts/0/series/0/region": "eu"});
     expect(gateway, healthy).await?;
 
-    sites
-        .site("us")
-        .cluster
-        .connect(0)?
-        .write("direct", "x")
-        .await?;
+    sites.site("us").site_etcd()?.write("direct", "x").await?;
     expect(
         gateway,
         json!({"/verdict/level": "warning", "/key_figures/2/value": "Direct writes"}),
@@ -66,11 +61,18 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     .await?;
 
     // The hub of eu still responds, but has nowhere to store writes.
-    sites.site_mut("eu").cluster.kill(0);
-    expect(gateway, json!({"/verdict/successor": "ap", "/regions/2/name": "eu", "/regions/2/level": "critical"})).await?;
+    sites.cluster_mut("eu").kill(0);
+    expect(
+        gateway,
+        json!({"/verdict/answer": "no", "/regions/1/name": "eu", "/regions/1/level": "critical"}),
+    )
+    .await?;
 
+    sites.repair()?;
+    sites.settle().await?;
+    expect(gateway, json!({"/verdict/successor": "eu"})).await?;
     sites.site_mut("us").process.kill();
-    let command = "meridian move failover --to ap --accept-loss any --dry-run";
+    let command = "meridian move failover --to eu --accept-loss any --dry-run";
     expect(
         gateway,
         json!({"/verdict/answer": "home-down", "/attention/0/command": command}),
@@ -78,9 +80,9 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     .await?;
 
     sites
-        .site("ap")
-        .run_move(&["failover", "--to", "ap", "--accept-loss", "any"])
+        .site("eu")
+        .run_move(&["failover", "--to", "eu", "--accept-loss", "any"])
         .await?
         .expect_success()?;
-    expect(gateway, json!({"/home": "ap", "/verdict/answer": "no", "/moves/0/kind": "failover", "/moves/0/from": "us"})).await
+    expect(gateway, json!({"/home": "eu", "/verdict/answer": "no", "/moves/0/kind": "failover", "/moves/0/from": "us"})).await
 }

@@ -1,44 +1,51 @@
 //! Restoring a backup, and the maintenance of etcd.
 
-use anyhow::{Context, Result, ensure};
+use std::{fs, path::Path};
+
+use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::AlarmRequest;
 use meridian_tests::{
-    deployment::{
-        Component::{Etcd, Gateway},
-        Deployment, Roles, poll,
-    },
+    cluster::Cluster,
+    installation::{ASYNCHRONOUS, Installation, Plan, REGIONS, Roles},
+    process::{clean_command, stdout_of},
     request,
-    sites::REGIONS,
+    wait::poll,
     watching::{self, WatchStream},
 };
 
-use crate::permit;
+use crate::with_roles;
 
 const BUMP: &[&str] = &["--bump-revision=1000000000", "--mark-compacted"];
 
-async fn run(
-    move_lines: &str,
-    test: impl AsyncFnOnce(&mut Deployment, Roles) -> Result<()>,
-) -> Result<()> {
-    let _permit = permit().await;
-    let mut sites = Deployment::start(1, move_lines, None).await?;
-    let roles = sites.settle().await?;
-    let result = test(&mut sites, roles).await;
-    result.with_context(|| sites.keep_logs())
+/// Restarts a cluster from `backup`, which is restored with `flags`. It keeps its cluster id.
+fn restore(cluster: &mut Cluster, backup: &Path, flags: &[&str]) -> Result<()> {
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0))?;
+    let (name, peer) = &cluster.members()[0];
+    let mut command = clean_command(&cluster.release().restore_tool());
+    command
+        .args(["snapshot", "restore"])
+        .arg(backup)
+        .args(flags);
+    command.args(["--name", name, "--initial-advertise-peer-urls", peer]);
+    command.arg(format!("--initial-cluster={name}={peer}"));
+    command.arg("--initial-cluster-token").arg(cluster.dir());
+    stdout_of(command.arg("--data-dir").arg(cluster.data_dir(0)))?;
+    cluster.restart(0)
 }
 
 #[tokio::test]
 async fn a_restored_cluster_is_adopted_with_or_without_a_pause_and_new_revisions() -> Result<()> {
-    run("durability = \"standby\"", async |sites, roles| {
+    with_roles(Plan::automatic()?, async |sites, roles| {
         let roles = restore_and_adopt(sites, roles, true, &[]).await?;
         let Roles { home, in_sync, .. } = restore_and_adopt(sites, roles, false, BUMP).await?;
-        sites.run_move(home, &["pause"]).await?;
-        sites.back_up(home)?;
-        sites.restore(home, BUMP)?;
+        sites.hubs[home].run(&["move", "pause"]).await?;
+        let backup = sites.clusters[home].snapshot()?;
+        restore(&mut sites.clusters[home], &backup, BUMP)?;
         let warns =
             |status: &serde_json::Value| status["problems"].to_string().contains("was not adopted");
-        sites
-            .wait_until(in_sync, "a standby reports the restore", warns)
+        sites.hubs[in_sync]
+            .wait_until("a standby reports the restore", warns)
             .await
             .map(drop)
     })
@@ -46,54 +53,65 @@ async fn a_restored_cluster_is_adopted_with_or_without_a_pause_and_new_revisions
 }
 
 async fn restore_and_adopt(
-    sites: &mut Deployment,
+    sites: &mut Installation,
     Roles { home, in_sync, .. }: Roles,
     pauses: bool,
     flags: &[&str],
 ) -> Result<Roles> {
-    sites.write(home, "k", "kept").await?;
-    sites.back_up(home)?;
+    sites.gateways[home].write("k", "kept").await?;
+    let backup = sites.clusters[home].snapshot()?;
     let mut watches = Vec::new();
     for region in 0..REGIONS.len() {
-        let client = sites.connect(region, Gateway)?;
+        let client = sites.gateways[region].connect()?;
         watches.push(
             WatchStream::start(&client, watching::of_key("lost"))
                 .await?
                 .0,
         );
     }
-    sites.write(home, "lost", "after the backup").await?;
+    sites.gateways[home]
+        .write("lost", "after the backup")
+        .await?;
     for watch in &mut watches {
         watch.events(1).await?;
     }
     sites.settle().await?;
     if pauses {
-        sites.run_move(in_sync, &["pause"]).await?;
+        sites.hubs[in_sync].run(&["move", "pause"]).await?;
     } else {
-        sites.server(home, Etcd).kill();
-        sites.write(in_sync, "lost", "after the failover").await?;
+        sites.clusters[home].kill(0);
+        sites.gateways[in_sync]
+            .write("lost", "after the failover")
+            .await?;
     }
-    sites.restore(home, flags)?;
+    restore(&mut sites.clusters[home], &backup, flags)?;
+    // A recovery is refused while a machine with later writes runs.
+    sites.hubs[in_sync].kill().await?;
     poll("the cluster is adopted", || {
-        sites.run_move(home, &["adopt", "--yes"])
+        sites.hubs[home].run(&["recover", "--yes"])
     })
     .await?;
-    sites.run_move(home, &["resume"]).await?;
+    sites.repair()?;
+    sites.hubs[in_sync].wait_for_stage("following").await?;
+    poll("the pause ends", || {
+        sites.hubs[home].run(&["move", "resume"])
+    })
+    .await?;
 
     for (region, mut watch) in watches.into_iter().enumerate() {
         while !watch.next().await?.canceled {}
-        sites.write(region, "after", "the restore").await?;
-        let client = sites.connect(region, Gateway)?;
+        sites.gateways[region].write("after", "the restore").await?;
+        let client = sites.gateways[region].connect()?;
         for (key, count) in [("k", 1), ("lost", 0)] {
             let read = || async { Ok(client.range(request::get(key)).await?) };
             ensure!(poll("a read", read).await?.count == count, "{key}");
         }
-        if region != home {
+        if region == in_sync {
             let has_diverged = |status: &serde_json::Value| !status["divergence"].is_null();
-            sites
-                .wait_until(region, "it diverges", has_diverged)
+            sites.hubs[region]
+                .wait_until("it diverges", has_diverged)
                 .await?;
-            let tail = sites.run_move(region, &["lost-tail"]).await?;
+            let tail = sites.hubs[region].run(&["lost-writes"]).await?;
             ensure!(tail.contains("after the backup"), "{tail}");
         }
     }
@@ -105,24 +123,25 @@ async fn restore_and_adopt(
 #[tokio::test]
 async fn maintenance_frees_a_full_home_without_a_failover() -> Result<()> {
     const QUOTA: usize = 8 << 20;
-    run("maintenance = true", async |sites, _| {
-        sites.run_move(0, &["pause"]).await?;
+    let plan = Plan::automatic()?
+        .set(ASYNCHRONOUS)
+        .set("move.maintenance = true");
+    with_roles(plan, async |sites, _| {
+        sites.hubs[0].run(&["move", "pause"]).await?;
         let home = sites.settle().await?.home;
-        let etcd = sites.server(home, Etcd);
-        etcd.kill();
-        etcd.command.arg(format!("--quota-backend-bytes={QUOTA}"));
-        etcd.start()?;
+        sites.clusters[home].add_flag(&format!("--quota-backend-bytes={QUOTA}"));
+        sites.clusters[home].restart(0)?;
         let before = sites.settle().await?;
-        sites.run_move(0, &["resume"]).await?;
+        sites.hubs[0].run(&["move", "resume"]).await?;
 
         // Each write is repeated until it succeeds, so this ends only if the history is removed.
         let value = "x".repeat(QUOTA / 16);
         for _ in 0..40 {
-            sites.write(home, "history", &value).await?;
+            sites.gateways[home].write("history", &value).await?;
         }
         // Live data fills the cluster until a client deletes it.
-        let client = sites.connect(home, Gateway)?;
-        let direct = sites.connect(home, Etcd)?;
+        let client = sites.gateways[home].connect()?;
+        let direct = sites.hubs[home].site_etcd()?;
         let mut count = 0;
         while direct
             .alarm(AlarmRequest::default())

@@ -3,9 +3,10 @@
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::{Campaign, env_number},
-    regions::{Watcher, compare, home_events},
+    installation::{Installation, Plan, REGIONS},
     request,
-    sites::{REGIONS, STAGE_TIMEOUT, Sites},
+    wait::TIMEOUT,
+    watcher::{Watcher, compare, home_events},
 };
 
 use crate::{
@@ -21,17 +22,17 @@ async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
     let _permit = permit().await;
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    without_faults(async |sites| {
+    without_faults(Plan::three_sites()?.managed(), async |sites| {
         switch_repeatedly(sites, fastrand::Rng::with_seed(campaign.seed)).await
     })
     .await
 }
 
-pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> Result<()> {
+async fn switch_repeatedly(sites: &Installation, mut rng: fastrand::Rng) -> Result<()> {
     let from = sites.write_marker("us").await?;
     let followers = start_watchers(sites, from);
     let writers = sites
-        .nodes
+        .gateways
         .iter()
         .map(|node| Writer::start(&node.region, &node.endpoint()));
     let writers: Vec<Writer> = writers.collect();
@@ -40,13 +41,8 @@ pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> 
     for turn in 0..env_number("MERIDIAN_MOVES").unwrap_or(MOVES) {
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
         let to = others[rng.usize(..others.len())];
-        let moved = sites
-            .site(home)
-            .run_move(&["switchover", "--to", to])
-            .await?;
-        let output = moved.expect_success().with_context(|| sites.log_tails())?;
-        println!("{turn}: {home} to {to}\n{output}");
-        sites.wait_settled(to).await?;
+        println!("{turn}: {home} to {to}");
+        sites.switch_over(home, to, &[]).await?;
         home = to;
         // Every gateway must write at the new home before the next move.
         for region in REGIONS {
@@ -72,9 +68,9 @@ pub(crate) async fn switch_repeatedly(sites: &Sites, mut rng: fastrand::Rng) -> 
 }
 
 /// The raft term in a forwarded and in a local response of every gateway.
-async fn raft_terms(sites: &Sites) -> Result<Vec<u64>> {
+async fn raft_terms(sites: &Installation) -> Result<Vec<u64>> {
     let mut terms = Vec::new();
-    for node in &sites.nodes {
+    for node in &sites.gateways {
         let client = node.connect()?;
         terms.push(client.status(Default::default()).await?.raft_term);
         let header = client.range(request::get("term")).await?.header;
@@ -84,8 +80,8 @@ async fn raft_terms(sites: &Sites) -> Result<Vec<u64>> {
 }
 
 /// The checks of a switchover show the target's last verification.
-async fn check_verification(sites: &Sites, home: &str) -> Result<()> {
-    let standby = sites.sites.iter().find(|site| site.region != home);
+async fn check_verification(sites: &Installation, home: &str) -> Result<()> {
+    let standby = sites.hubs.iter().find(|site| site.region != home);
     let standby = standby.context("two sites")?;
     let output = standby.run_verify().await?.expect_success()?;
     println!("{output}");
@@ -110,24 +106,24 @@ async fn check_verification(sites: &Sites, home: &str) -> Result<()> {
 
 /// Checks that each acknowledged write was applied once and reached every cluster and watcher.
 pub(crate) async fn check_history(
-    sites: &Sites,
+    sites: &Installation,
     home: &str,
     from: i64,
     followers: Vec<Watcher>,
     all: &[WriteReport],
 ) -> Result<()> {
     let until = sites.write_marker(home).await?;
-    sites.wait_for_revision(&REGIONS, until).await?;
-    let client = sites.site(home).cluster.connect(0)?;
-    for region in REGIONS {
-        let other = sites.site(region).cluster.connect(0)?;
+    sites.wait_for_revision(&sites.sites(), until).await?;
+    let client = sites.site(home).site_etcd()?;
+    for region in sites.sites() {
+        let other = sites.site(region).site_etcd()?;
         assert_equal(&client, &other, until)
             .await
             .with_context(|| format!("{home} and {region}"))?;
     }
     let truth = home_events(&client, PREFIX, from, last_of(all)).await?;
     for follower in followers {
-        follower.wait_for(last_of(all), STAGE_TIMEOUT).await?;
+        follower.wait_for(last_of(all), TIMEOUT).await?;
         let name = follower.name.clone();
         compare(&name, &follower.stop().await?, &truth)?;
     }

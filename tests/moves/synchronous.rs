@@ -7,49 +7,38 @@ use futures_util::{FutureExt, future::join_all};
 use meridian_etcd_api::etcdserverpb::{PutRequest, RangeRequest};
 use meridian_tests::{
     client::Client,
-    regions::{Watcher, compare, home_events},
+    installation::{ASYNCHRONOUS, Installation, Plan, SYNCHRONOUS},
     request,
-    sites::{Access, REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
-    wait::eventually,
+    wait::{TIMEOUT, eventually},
+    watcher::{Watcher, compare, home_events},
 };
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::{load::PREFIX, permit, run_without_faults, switchover::switch_repeatedly};
+use crate::{load::PREFIX, permit};
 
-const STANDBYS: [&str; 2] = ["eu", "ap"];
 const DURABILITY: &str = "meridian-durability";
 
 /// How long a call must stay without a response to count as held back.
 const HELD: Duration = Duration::from_millis(700);
 
-fn plan(durability: &str, access: Access) -> SitesPlan {
-    SitesPlan {
-        move_lines: format!("durability = {durability:?}"),
-        access,
-        ..SitesPlan::new(1)
+async fn start(durability: &str) -> Result<Installation> {
+    let mut sites = Installation::start(&Plan::two_sites()?.set(durability)).await?;
+    // A home that waits for a standby could not let the first one join.
+    for hub in &mut sites.hubs {
+        hub.restart_with("move.on_standby_loss = 'wait'").await?;
     }
-}
-
-/// With authentication, because the new home must let the mirrors log in before it has released anything.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn synchronous_switchovers_are_invisible_to_clients() -> Result<()> {
-    let _permit = permit().await;
-    let test = async |sites: &Sites| switch_repeatedly(sites, fastrand::Rng::with_seed(1)).await;
-    let plan = SitesPlan {
-        peer_ports: true,
-        ..plan("standby", Access::Users)
-    };
-    run_without_faults(plan, test).await
+    sites.settle().await?;
+    Ok(sites)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Sites::start(&plan("standby", Access::Open)).await?;
-    let hubs = sites.sites.iter().map(|site| site.endpoint());
+    let mut sites = start(SYNCHRONOUS).await?;
+    let hubs = sites.hubs.iter().map(|site| site.endpoint());
     let urls: Vec<_> = hubs
-        .chain(sites.nodes.iter().map(|node| node.endpoint()))
+        .chain(sites.gateways.iter().map(|node| node.endpoint()))
         .collect();
     let (key, home) = (format!("{PREFIX}key"), Client::connect(&urls[0])?);
     sites.write_marker("us").await?;
@@ -62,13 +51,11 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .map(|url| Watcher::start(url, url, PREFIX, stored))
         .collect();
     for watcher in &watchers {
-        watcher.wait_for(stored, STAGE_TIMEOUT).await?;
+        watcher.wait_for(stored, TIMEOUT).await?;
     }
 
-    // The standbys' hubs receive the deletion, but cannot store it.
-    for region in STANDBYS {
-        sites.site(region).cluster.pause(0)?;
-    }
+    // The standby's hub receives the deletion, but cannot store it.
+    sites.cluster("eu").pause(0)?;
     let (weak, deleted) = (home.with(DURABILITY, "home")?, key.clone());
     let deletion = tokio::spawn(async move { weak.remove(deleted).await });
     sites.wait_for_revision(&["us"], stored + 1).await?;
@@ -84,10 +71,7 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     // A restarted hub loads its replica from etcd, which has the deletion.
     sites.site_mut("us").process.kill();
     sites.site_mut("us").process.launch()?;
-    sites
-        .site("us")
-        .wait_for_stage("leading", STAGE_TIMEOUT)
-        .await?;
+    sites.site("us").wait_for_stage("leading").await?;
     let read = timeout(HELD, Client::connect(&urls[0])?.range(local_read(&key))).await;
     ensure!(
         !matches!(read, Ok(Ok(_))),
@@ -98,9 +82,9 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         "a watch delivered the deletion"
     );
 
-    // One standby is enough, even if its mirror has to start while nothing is released.
+    // The standby confirms, although its mirror has to start while nothing is released.
     sites.site_mut("eu").process.kill();
-    sites.site("eu").cluster.resume(0)?;
+    sites.cluster("eu").resume(0)?;
     sites.site_mut("eu").process.launch()?;
     sites.write_marker("us").await?;
     let home = Client::connect(&urls[0])?;
@@ -115,14 +99,14 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .run_move(&failover)
         .await?
         .expect_success()?;
-    sites.site("ap").cluster.resume(0)?;
-    // Query etcd directly, so that a failure shows whether etcd or the hub did not recover.
-    sites.wait_for_revision(&["ap"], stored).await?;
+    // The new home waits for a standby too.
+    sites.site("us").process.thaw()?;
+
     sites
         .write_marker("ap")
         .await
         .with_context(|| sites.log_tails())?;
-    let eu = sites.site("eu").cluster.connect(0)?;
+    let eu = sites.site("eu").site_etcd()?;
     ensure!(
         has_lease(&eu, granted).await? && !has_lease(&eu, lease).await?,
         "a grant or revocation was lost"
@@ -130,7 +114,7 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     let history = home_events(&eu, PREFIX, stored, last).await?;
     ensure!(history.len() == 3, "{history:?}");
     for watcher in watchers.into_iter().skip(1) {
-        watcher.wait_for(last, STAGE_TIMEOUT).await?;
+        watcher.wait_for(last, TIMEOUT).await?;
         compare(&watcher.name.clone(), &watcher.stop().await?, &history)?;
     }
     Ok(())
@@ -212,16 +196,14 @@ async fn has_lease(cluster: &Client, id: i64) -> Result<bool> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
     let _permit = permit().await;
-    let sites = Sites::start(&plan("home", Access::Open)).await?;
+    let sites = start(ASYNCHRONOUS).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("ap").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("ap").await?)
         .await?;
-    for region in STANDBYS {
-        sites.site(region).cluster.pause(0)?;
-    }
+    sites.cluster("eu").pause(0)?;
     // Through a gateway, and through a standby's hub.
-    let gateway = sites.nodes[2].connect()?.with(DURABILITY, "standby")?;
-    let hub = Client::connect(&sites.site("eu").endpoint())?.with(DURABILITY, "standby")?;
+    let gateway = sites.gateways[2].connect()?.with(DURABILITY, "standby")?;
+    let hub = sites.site("eu").connect()?.with(DURABILITY, "standby")?;
     for client in [&gateway, &hub] {
         let write = timeout(HELD, client.write("durable", "1")).await;
         ensure!(
@@ -240,14 +222,11 @@ async fn single_write_waits_for_a_standby_on_request() -> Result<()> {
         .context("a compaction was confirmed")?;
     ensure!(refused.message().contains(DURABILITY), "{refused}");
 
-    sites.site("eu").cluster.resume(0)?;
-    let eu = sites.site("eu").cluster.connect(0)?;
-    let revision = eventually(STAGE_TIMEOUT, "a durable write", || {
-        gateway.write("durable", "2")
-    })
-    .await?;
+    sites.cluster("eu").resume(0)?;
+    let eu = sites.site("eu").site_etcd()?;
+    let revision = eventually(TIMEOUT, "a durable write", || gateway.write("durable", "2")).await?;
     ensure!(eu.revision().await? >= revision);
-    let lease = eventually(STAGE_TIMEOUT, "a durable grant", || gateway.grant(600)).await?;
+    let lease = eventually(TIMEOUT, "a durable grant", || gateway.grant(600)).await?;
     ensure!(has_lease(&eu, lease).await?);
     Ok(())
 }

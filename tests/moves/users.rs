@@ -1,6 +1,6 @@
 //! Moves with authentication enabled: users, tokens, and watches that each have one stream.
 
-use std::process::Stdio;
+use std::{fs, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{
@@ -9,18 +9,13 @@ use meridian_etcd_api::{
 };
 use meridian_tests::{
     client::Client,
-    deployment::{
-        Component::{self, Etcd, Gateway},
-        Deployment, NODE_USER, Roles, poll,
-    },
     expect,
-    link::Node,
-    regions::{Watcher, compare, home_events},
+    installation::{Installation, Machine, NODE_USER, Plan, REGIONS, Roles},
     release::Release,
     request,
-    sites::{Access, REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
     users::{self, PASSWORD},
-    wait::within,
+    wait::{TIMEOUT, poll, within},
+    watcher::{Watcher, compare, home_events},
     watching::{self, WatchStream},
 };
 use tokio::{
@@ -29,24 +24,36 @@ use tokio::{
 };
 
 use crate::{
-    failover::check_watch_cancellation,
     load::{PREFIX, Writer},
-    permit, without_faults_with_auth,
+    permit, with_roles, without_faults,
 };
-
-const HUB: Component = Component::Hub(0);
 
 #[tokio::test]
 async fn users_and_tokens_follow_the_home() -> Result<()> {
-    let _permit = permit().await;
-    let mut sites = Deployment::start_with_users(1, "durability = \"standby\"", None).await?;
-    let result = check_users(&mut sites).await;
-    result.with_context(|| sites.keep_logs())
+    with_roles(Plan::three_sites()?.with_users(), check_users).await
 }
 
-async fn check_users(sites: &mut Deployment) -> Result<()> {
-    let Roles { home, in_sync, .. } = sites.settle().await?;
-    let (third, admin) = (3 - home - in_sync, sites.connect(home, Gateway)?);
+#[tokio::test]
+async fn hubs_are_prepared_for_authentication_that_is_enabled_directly_at_etcd() -> Result<()> {
+    let _permit = permit().await;
+    let sites = Installation::start(&Plan::one_site(&[])?).await?;
+    let etcd = sites.site("us").site_etcd()?;
+    poll("the hubs have a user before root exists", || async {
+        let name = "meridian:hub".to_owned();
+        ensure!(etcd.user_get(pb::AuthUserGetRequest { name }).await?.roles == ["root"]);
+        Ok(())
+    })
+    .await?;
+    let root = users::enable(sites.cluster("us")).await?;
+    let before = root.write("before", "").await?;
+    // The hub stores a token in etcd.
+    sites.site("us").run(&["token", "--gateway", "eu"]).await?;
+    ensure!(root.write("after", "").await? > before + 1);
+    Ok(())
+}
+
+async fn check_users(sites: &mut Installation, Roles { home, in_sync, .. }: Roles) -> Result<()> {
+    let (third, admin) = (3 - home - in_sync, sites.gateways[home].connect()?);
     for user in ["ann", "bob", "eve", "fired", "reset"] {
         users::add_reader(&admin, user, &["a", "b"]).await?;
     }
@@ -58,39 +65,39 @@ async fn check_users(sites: &mut Deployment) -> Result<()> {
     admin.user_add(without_password).await?;
 
     // Changes that bypass the hub, at the home and at a standby, while another standby is away.
-    sites.server(third, HUB).kill();
-    users::set_password(&sites.connect(home, Etcd)?, "eve", "direct").await?;
-    users::add(&sites.connect(in_sync, Etcd)?, "intruder", "root").await?;
+    sites.hubs[third].process.kill();
+    users::set_password(&sites.hubs[home].site_etcd()?, "eve", "direct").await?;
+    users::add(&sites.hubs[in_sync].site_etcd()?, "intruder", "root").await?;
     users::add(&admin, "late", "ann").await?;
     sites.repair()?;
     wait_for_equal_users(sites, home, ("eve", "direct")).await?;
 
     // The standbys do not have the nodes' new password yet, so they must not store it.
-    sites.set_node_password(home, "rotated")?;
-    users::set_password(&sites.connect(home, Etcd)?, NODE_USER, "rotated").await?;
+    let password = sites.hubs[home].dir.join("settings/home.password_file");
+    fs::write(&password, "rotated")?;
+    users::set_password(&sites.hubs[home].site_etcd()?, NODE_USER, "rotated").await?;
     let is_refused = |status: &serde_json::Value| {
         status["takeover"]["needs_operator"]
             .to_string()
             .contains("users")
     };
-    sites
-        .wait_until(in_sync, "the standby refuses to take over", is_refused)
+    sites.hubs[in_sync]
+        .wait_until("the standby refuses to take over", is_refused)
         .await?;
-    sites
-        .wait_until(home, "no standby is in sync", |status| {
+    sites.hubs[home]
+        .wait_until("no standby is in sync", |status| {
             status["failover"]["in_sync"].is_null()
         })
         .await?;
-    for region in [in_sync, third] {
-        sites.set_node_password(region, "rotated")?;
-    }
+    let setting = format!("home.password_file={}", password.display());
+    sites.hubs[home].run(&["config", "set", &setting]).await?;
     wait_for_equal_users(sites, home, (NODE_USER, "rotated")).await?;
     sites.settle().await?;
 
     // These clients never log in again, and continue at a gateway that has not seen their login.
-    let (mut holders, gateway) = (Vec::new(), sites.connect_anonymously(third, Gateway)?);
+    let (mut holders, gateway) = (Vec::new(), sites.gateways[third].connect_anonymously()?);
     for user in ["ann", "bob", "fired", "reset"] {
-        let token = users::token(&sites.connect_anonymously(home, Gateway)?, user).await?;
+        let token = users::token(&sites.gateways[home].connect_anonymously()?, user).await?;
         holders.push(gateway.with("token", &token)?);
     }
     users::reset_password(&admin, "reset").await?;
@@ -98,12 +105,11 @@ async fn check_users(sites: &mut Deployment) -> Result<()> {
     users::delete(&admin, "fired").await?;
     let mut expected = users::describe(&admin).await?;
     users::set_password(&admin, "bob", "new").await?;
-    for part in [HUB, Etcd] {
-        sites.server(home, part).kill();
-    }
-    let check = async |sites: &Deployment, expected: &[String]| {
-        sites.write(third, "a", "moved").await?;
-        let found = users::describe(&sites.connect(third, Gateway)?).await?;
+    sites.hubs[home].process.kill();
+    sites.clusters[home].kill(0);
+    let check = async |sites: &Installation, expected: &[String]| {
+        sites.gateways[third].write("a", "moved").await?;
+        let found = users::describe(&sites.gateways[third].connect()?).await?;
         expect::same("users", &found[..], expected)?;
         for (password, is_valid) in [("new", true), (PASSWORD, false)] {
             expect::same(
@@ -120,11 +126,13 @@ async fn check_users(sites: &mut Deployment) -> Result<()> {
         ensure!(renewals.next().await?.ttl > 0);
         ensure!(holders[0].range(request::get("b")).await.is_err());
         for ended in &holders[1..] {
-            let error = ended
-                .lease_grant(request::lease(60))
-                .await
-                .err()
-                .map(|status| status.code());
+            let error = poll("the new home decides on the token", || async {
+                match ended.lease_grant(request::lease(60)).await {
+                    Err(status) if status.code() == tonic::Code::Unavailable => Err(status.into()),
+                    result => Ok(result.err().map(|status| status.code())),
+                }
+            })
+            .await?;
             expect::same("an ended token", error, Some(tonic::Code::Unauthenticated))?;
         }
         anyhow::Ok(())
@@ -135,19 +143,24 @@ async fn check_users(sites: &mut Deployment) -> Result<()> {
 
     sites.repair()?;
     let second = sites.settle().await?.home;
-    users::add(&sites.connect(second, Etcd)?, "last", "ann").await?;
-    expected = users::describe(&sites.connect(second, Etcd)?).await?;
-    let args = ["switchover", "--to", REGIONS[home], "--allow-direct-writes"];
-    poll("a switchover succeeds", || sites.run_move(second, &args)).await?;
+    users::add(&sites.hubs[second].site_etcd()?, "last", "ann").await?;
+    expected = users::describe(&sites.hubs[second].site_etcd()?).await?;
+    let args = [
+        "move",
+        "switchover",
+        "--to",
+        REGIONS[home],
+        "--allow-direct-writes",
+    ];
+    poll("a switchover succeeds", || sites.hubs[second].run(&args)).await?;
     check(sites, &expected)
         .await
         .context("after the switchover")?;
 
     sites.settle().await?;
     admin.auth_disable(pb::AuthDisableRequest {}).await?;
-    for part in [HUB, Etcd] {
-        sites.server(home, part).kill();
-    }
+    sites.hubs[home].process.kill();
+    sites.clusters[home].kill(0);
     poll("anyone can write", || gateway.write("a", "open"))
         .await
         .map(drop)
@@ -155,13 +168,16 @@ async fn check_users(sites: &mut Deployment) -> Result<()> {
 
 /// Waits until all clusters have the home's users, and accept this login.
 async fn wait_for_equal_users(
-    sites: &Deployment,
+    sites: &Installation,
     home: usize,
     (user, password): (&str, &str),
 ) -> Result<()> {
     for (region, name) in REGIONS.iter().enumerate() {
         poll(&format!("{name} has the home's users"), || async {
-            let (home, standby) = (sites.connect(home, Etcd)?, sites.connect(region, Etcd)?);
+            let (home, standby) = (
+                sites.hubs[home].site_etcd()?,
+                sites.hubs[region].site_etcd()?,
+            );
             ensure!(users::accepts(&standby, user, password).await?);
             expect::same(
                 "users",
@@ -180,12 +196,15 @@ const MOVES: [(&str, &str); 2] = [("us", "eu"), ("eu", "ap")];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authenticated_watches_survive_switchovers() -> Result<()> {
     let _permit = permit().await;
-    without_faults_with_auth(check_watches).await
+    // Synchronous, because the new home must let the mirrors log in before it has released anything.
+    let mut plan = Plan::three_sites()?.with_users().set("move.lockout = true");
+    plan.peer_ports = true;
+    without_faults(plan, check_watches).await
 }
 
-async fn check_watches(sites: &Sites) -> Result<()> {
+async fn check_watches(sites: &Installation) -> Result<()> {
     let from = sites.write_marker("us").await?;
-    let nodes = sites.nodes.iter();
+    let nodes = sites.gateways.iter();
     let followers = nodes
         .clone()
         .map(|node| Watcher::on_one_stream(&node.region, &node.endpoint(), PREFIX, from));
@@ -193,21 +212,13 @@ async fn check_watches(sites: &Sites) -> Result<()> {
     let writers: Vec<Writer> = nodes
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
-    let (mut old, _) = WatchStream::start(&sites.nodes[2].connect()?, quiet()).await?;
-    users::add_reader(&sites.nodes[2].connect()?, "ann", &["a"]).await?;
-    let gateway = Client::connect(&format!("http://{}", sites.nodes[2].client))?;
+    let (mut old, _) = WatchStream::start(&sites.gateways[2].connect()?, quiet()).await?;
+    users::add_reader(&sites.gateways[2].connect()?, "ann", &["a"]).await?;
+    let gateway = sites.gateways[2].connect_anonymously()?;
     let ann = users::login(&gateway, "ann").await?;
     let (mut limited, _) = WatchStream::start(&ann, watching::of_key("a")).await?;
     for (home, to) in MOVES {
-        let moved = sites
-            .site(home)
-            .run_move(&["switchover", "--to", to])
-            .await?;
-        println!(
-            "{}",
-            moved.expect_success().with_context(|| sites.log_tails())?
-        );
-        sites.wait_settled(to).await?;
+        sites.switch_over(home, to, &[]).await?;
         for region in REGIONS {
             sites.write_marker(region).await?;
         }
@@ -219,12 +230,12 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         written += report.acknowledged.len();
         last = last.max(report.acknowledged.last().map_or(0, |write| write.revision));
     }
-    let home: Client = sites.site("ap").cluster.connect(0)?;
+    let home: Client = sites.site("ap").site_etcd()?;
     let truth = home_events(&home, PREFIX, from, last).await?;
     expect::same("revisions made", truth.len(), written)?;
     for follower in followers {
         let name = follower.name.clone();
-        let seen = follower.wait_for(last, STAGE_TIMEOUT).await;
+        let seen = follower.wait_for(last, TIMEOUT).await;
         let all = follower.stop().await.with_context(|| sites.log_tails())?;
         seen?;
         compare(&name, &all, &truth)?;
@@ -253,33 +264,18 @@ fn quiet() -> WatchCreateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_authenticated_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
-    let _permit = permit().await;
-    let plan = SitesPlan {
-        access: Access::Users,
-        ..SitesPlan::new(1)
-    };
-    check_watch_cancellation(Sites::start(&plan).await?).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_client_keeps_its_watches() -> Result<()> {
     let _permit = permit().await;
-    without_faults_with_auth(check_go_client).await
+    without_faults(Plan::two_sites()?.with_users(), check_go_client).await
 }
 
-async fn check_go_client(sites: &Sites) -> Result<()> {
-    let (node, from) = (&sites.nodes[1], sites.write_marker("us").await?);
-    let mut go = Go::start(node)?;
+async fn check_go_client(sites: &Installation) -> Result<()> {
+    let (node, from) = (&sites.gateways[1], sites.write_marker("us").await?);
+    let mut go = Go::start(sites, node)?;
     go.send(&format!("watch go/1 --rev={from}\n")).await?;
     node.connect()?.put(request::put("go/1", "before")).await?;
     expect::same("seen", go.next_event().await?, "go/1 before".to_owned())?;
-    let moved = sites
-        .site("us")
-        .run_move(&["switchover", "--to", "eu"])
-        .await?;
-    moved.expect_success().with_context(|| sites.log_tails())?;
-    sites.wait_settled("eu").await?;
+    sites.switch_over("us", "eu", &[]).await?;
     // The stream's token is from us.
     go.send(&format!("watch go/2 --rev={from}\n")).await?;
     node.connect()?.put(request::put("go/2", "after")).await?;
@@ -296,11 +292,15 @@ struct Go {
 }
 
 impl Go {
-    fn start(node: &Node) -> Result<Self> {
+    fn start(sites: &Installation, node: &Machine) -> Result<Self> {
+        let (ca, identity) = sites.credentials();
         let mut command = Command::new(&Release::newest()?.etcdctl);
         command
             .args(["watch", "-i", "--dial-timeout=30s", "--endpoints"])
-            .arg(node.client.to_string())
+            .arg(node.client_address().to_string())
+            .env("ETCDCTL_CACERT", ca)
+            .env("ETCDCTL_CERT", identity.cert)
+            .env("ETCDCTL_KEY", identity.key)
             .env("ETCDCTL_USER", format!("root:{PASSWORD}"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -323,7 +323,7 @@ impl Go {
     /// The next event: its kind, its key and its value are a line each.
     async fn next_event(&mut self) -> Result<String> {
         let mut line = async || {
-            let next = within(STAGE_TIMEOUT, "an event", self.lines.next_line()).await??;
+            let next = within(TIMEOUT, "an event", self.lines.next_line()).await??;
             next.context("etcdctl has ended")
         };
         let kind = line().await?;

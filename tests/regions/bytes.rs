@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    regions::{PREFIX, Regions, RegionsPlan},
+    installation::{Installation, Plan, TOLERANT},
     request,
     wan::Volume,
+    writers::PREFIX,
 };
 
 use crate::{STALL_TIMEOUT, verify_watchers, watch_all};
@@ -22,17 +23,17 @@ const PERIOD: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
-    let plan = RegionsPlan::new(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
-    let regions = Regions::start(&plan.with_link(meridian_tests::link::TOLERANT)).await?;
+    let plan = Plan::one_site(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
+    let regions = Installation::start(&plan.set(TOLERANT)).await?;
     for region in ["eu", "ap", "sa"] {
-        regions.wait_settled(region).await?;
+        regions.wait_for_delegate(region).await?;
     }
     let (watchers, from) = watch_all(&regions).await?;
     check_one_copy(&regions).await?;
     verify_watchers(&regions, watchers, from).await.map(drop)
 }
 
-async fn check_one_copy(regions: &Regions) -> Result<()> {
+async fn check_one_copy(regions: &Installation) -> Result<()> {
     let (idle, idle_time) = measure(regions, 0).await?;
     let (busy, busy_time) = measure(regions, REVISIONS).await?;
     let mut log = Vec::new();
@@ -61,8 +62,8 @@ async fn check_one_copy(regions: &Regions) -> Result<()> {
 }
 
 /// Writes `revisions` during one period. Returns the traffic to each region and the elapsed time.
-async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
-    let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r).0).into();
+async fn measure(regions: &Installation, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
+    let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r)).into();
     let (started, home, mut last) = (Instant::now(), regions.home()?, 0);
     let mut clock = tokio::time::interval(PERIOD / u32::try_from(revisions.max(1))?);
     for n in 0..revisions {
@@ -75,11 +76,11 @@ async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Dura
             .await?;
         last = put.header.context("a header")?.revision;
     }
-    for n in 0..regions.nodes.len() {
-        regions.wait_for_revision(n, last, STALL_TIMEOUT).await?;
+    for n in 0..regions.gateways.len() {
+        regions.wait_for_replica(n, last, STALL_TIMEOUT).await?;
     }
     tokio::time::sleep_until((started + PERIOD + Duration::from_millis(500)).into()).await;
-    let after = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r).0);
+    let after = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r));
     let sent = after.into_iter().zip(before);
     let sent = sent.map(|(after, before)| after - before).collect();
     Ok((sent, started.elapsed()))

@@ -12,8 +12,7 @@ use meridian_etcd_api::{
 use meridian_tests::{
     client::Client,
     expect,
-    link::TOLERANT,
-    regions::{Regions, RegionsPlan},
+    installation::{Installation, Plan, TOLERANT},
     request,
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
@@ -23,17 +22,13 @@ use tonic::{Code, Status};
 use crate::STALL_TIMEOUT;
 
 /// Starts a region with two nodes, and connects to the one that is not the delegate.
-async fn start(link: &str) -> Result<(Regions, Client)> {
+async fn start(link: &str) -> Result<(Installation, Client)> {
     let far = Conditions::half_of(Duration::from_millis(80));
-    let regions = Regions::start(
-        &RegionsPlan::new(&[("eu", 2)])?
-            .with_wan(far)
-            .with_link(link),
-    )
-    .await?;
-    regions.wait_settled("eu").await?;
+    let regions =
+        Installation::start(&Plan::one_site(&[("eu", 2)])?.with_wan(far).set(link)).await?;
+    regions.wait_for_delegate("eu").await?;
     let member = regions.member("eu").await?;
-    let client = regions.nodes[member].connect()?;
+    let client = regions.gateways[member].connect()?;
     Ok((regions, client))
 }
 
@@ -48,10 +43,10 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
     let (mut regions, client) = start(TOLERANT).await?;
     let home = regions.home()?;
     // Only responses are dropped, so the write succeeds but its outcome is unknown.
-    for node in &regions.nodes {
-        node.wans[0].set_directions(
-            node.conditions(),
-            node.conditions().with_gate(Gate::Blackhole),
+    for node in &regions.gateways {
+        node.wan().set_uplink_directions(
+            node.wan().conditions,
+            node.wan().conditions.with_gate(Gate::Blackhole),
         );
     }
     let call = tokio::spawn(async move { client.put(request::put("once", "x")).await });
@@ -66,20 +61,20 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
     restore_wan(&regions);
     regions.hubs[0].process.launch()?;
     regions.hubs[0].process.ready().await?;
-    regions.wait_settled("eu").await?;
+    regions.wait_for_delegate("eu").await?;
     expect::same("the key's version", version().await?, 1)
 }
 
-fn restore_wan(regions: &Regions) {
-    let nodes = regions.nodes.iter();
-    nodes.for_each(|node| node.wans[0].set(node.conditions()));
+fn restore_wan(regions: &Installation) {
+    let nodes = regions.gateways.iter();
+    nodes.for_each(|node| node.wan().restore_uplink());
 }
 
 /// Kills the only hub and waits until `node` has noticed.
-async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
+async fn kill_hub(regions: &mut Installation, node: usize) -> Result<()> {
     regions.hubs[0].process.kill();
     eventually(TIMEOUT, "the node notices", || async {
-        let link = regions.nodes[node].process.link().await?;
+        let link = regions.gateways[node].process.link().await?;
         ensure!(link.at("hub").is_none(), "{link}");
         anyhow::Ok(())
     })
@@ -90,7 +85,7 @@ async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
 async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     let (mut regions, _) = start("").await?;
     let member = regions.member("eu").await?;
-    let client = regions.nodes[member].connect()?;
+    let client = regions.gateways[member].connect()?;
     kill_hub(&mut regions, member).await?;
     let started = Instant::now();
     let refused = client.put(request::put("never", "x")).await;
@@ -109,7 +104,7 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     };
     client.range(local).await?;
     // A waiting call succeeds if the hub returns in time.
-    regions.nodes[member].gate_wan(Gate::Blackhole);
+    regions.gateways[member].wan().gate_uplink(Gate::Blackhole);
     regions.hubs[0].process.launch()?;
     regions.hubs[0].process.ready().await?;
     let call = tokio::spawn(async move { client.put(request::put("later", "x")).await });
@@ -124,9 +119,9 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
 async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
     let (regions, client) = start("").await?;
     regions
-        .nodes
+        .gateways
         .iter()
-        .for_each(|node| node.gate_wan(Gate::Blackhole));
+        .for_each(|node| node.wan().gate_uplink(Gate::Blackhole));
     let with_timeout = client.with("grpc-timeout", "700m")?;
     let started = Instant::now();
     let status = with_timeout.put(request::put("late", "x")).await.err();
@@ -205,7 +200,7 @@ async fn a_lease_is_kept_alive_through_the_link() -> Result<()> {
         let passed = i64::try_from(sent.elapsed().as_secs())? + 2;
         ensure!(left + passed >= TTL, "{left} s are left at the home");
         if !killed && started.elapsed() > Duration::from_secs(2) {
-            regions.nodes[delegate].process.kill();
+            regions.gateways[delegate].process.kill();
             killed = true;
         }
         tokio::time::sleep(Duration::from_millis(300)).await;

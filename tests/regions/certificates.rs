@@ -1,44 +1,14 @@
 //! Nodes with an untrusted, expired or mismatched certificate are rejected, and the log states why.
 
+use std::fs;
+
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    link::{Node, NodePlan},
+    installation::{Installation, Machine, Plan},
     pki::{Authority, Identity, NodeCertificate},
-    regions::{Regions, RegionsPlan},
+    plain_http,
     wait::{TIMEOUT, eventually},
 };
-
-struct Fixture {
-    regions: Regions,
-}
-
-impl Fixture {
-    async fn open() -> Result<Self> {
-        let regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
-        Ok(Self { regions })
-    }
-
-    fn add_node(&mut self, identity: Identity) -> Result<usize> {
-        let plan = NodePlan {
-            identity: Some(identity),
-            ..self.regions.node_plan("eu")
-        };
-        self.regions.add_with(&plan)
-    }
-
-    fn node(&self, n: usize) -> &Node {
-        &self.regions.nodes[n]
-    }
-
-    /// Expects a log line at the hub that contains all `words`, and that the node does not become ready.
-    async fn expect_rejection(&self, n: usize, fragments: &[&str]) -> Result<()> {
-        let hub = &self.regions.hubs[0].process;
-        wait_for_log("the hub", || hub.log(), fragments).await?;
-        let ready = meridian_tests::plain_http::get(self.node(n).process.admin, "/readyz").await?;
-        ensure!(!ready.status.is_success(), "the node is ready");
-        Ok(())
-    }
-}
 
 async fn wait_for_log(who: &str, log: impl Fn() -> String, fragments: &[&str]) -> Result<()> {
     let what = format!("{who} logs {fragments:?}");
@@ -52,45 +22,51 @@ async fn wait_for_log(who: &str, log: impl Fn() -> String, fragments: &[&str]) -
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_authority_is_refused() -> Result<()> {
-    let mut fixture = Fixture::open().await?;
-    let stranger = Authority::new(fixture.regions.dir(), "stranger")?;
-    let identity = stranger.issue_node(&NodeCertificate::node("eu", "gw-0"))?;
-    let node = fixture.add_node(identity)?;
-    fixture
-        .expect_rejection(node, &["meridian://eu/gw-0", "unknown authority"])
-        .await
+/// Starts a gateway in `eu` that has joined, but presents another certificate on its links.
+async fn start_with(
+    regions: &mut Installation,
+    authority: &Authority,
+    certificate: &NodeCertificate,
+) -> Result<Machine> {
+    let Identity { cert, key } = authority.issue_node(certificate)?;
+    let mut gateway = regions
+        .new_gateway("eu", Some(&certificate.name), &[])
+        .await?;
+    gateway.set(&format!("[link]\ncert = {cert:?}\nkey = {key:?}"))?;
+    gateway.start()?;
+    Ok(gateway)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused() -> Result<()> {
-    let mut fixture = Fixture::open().await?;
-    let old = NodeCertificate {
-        expiry_year: Some(2020),
-        ..NodeCertificate::node("eu", "gw-0")
-    };
-    let identity = fixture.regions.authority.issue_node(&old)?;
-    let node = fixture.add_node(identity)?;
-    fixture
-        .expect_rejection(node, &["meridian://eu/gw-0", "expired", "2020-01-01"])
-        .await
-}
+async fn foreign_expired_and_mismatched_certificates_are_refused() -> Result<()> {
+    let mut regions = Installation::start(&Plan::one_site(&[])?).await?;
+    let own = Authority::of_hub(&regions.hubs[0].dir, regions.dir())?;
+    let stranger = Authority::new(regions.dir(), "stranger")?;
+    for (authority, name, expiry_year, reason) in [
+        (&stranger, "foreign", None, &["unknown authority"][..]),
+        (&own, "old", Some(2020), &["expired", "2020-01-01"]),
+    ] {
+        let certificate = NodeCertificate {
+            expiry_year,
+            ..NodeCertificate::node("eu", name)
+        };
+        let gateway = start_with(&mut regions, authority, &certificate).await?;
+        let uri = format!("meridian://eu/{name}");
+        wait_for_log(
+            "the hub",
+            || regions.hubs[0].log(),
+            &[&[uri.as_str()], reason].concat(),
+        )
+        .await?;
+        let ready = plain_http::get(gateway.admin(), "/readyz").await?;
+        ensure!(!ready.status.is_success(), "{name} is ready");
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_cannot_claim_another_region() -> Result<()> {
-    let mut fixture = Fixture::open().await?;
-    let other = NodeCertificate::node("ap", "gw-0");
-    let identity = fixture.regions.authority.issue_node(&other)?;
-    let node = fixture.add_node(identity)?;
-    eventually(TIMEOUT, "the node exits", || {
-        let ended = fixture.regions.nodes[node].process.has_exited();
-        std::future::ready(if ended { Ok(()) } else { Err("it runs") })
-    })
-    .await?;
-    let log = fixture.node(node).process.log();
+    let mut gateway = start_with(&mut regions, &own, &NodeCertificate::node("ap", "gw")).await?;
+    gateway.wait_exit().await?;
+    let log = gateway.log();
     ensure!(
-        log.contains("ap/gw-0") && log.contains("eu/gw-0"),
+        log.contains("ap/gw") && log.contains("eu/gw"),
         "the error does not contain both names: {log}"
     );
     Ok(())
@@ -98,22 +74,18 @@ async fn a_node_cannot_claim_another_region() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
-    let mut fixture = Fixture::open().await?;
-    let node = fixture.regions.add("eu")?;
-    fixture.regions.nodes[node].process.ready().await?;
-    // Replace the trusted authority.
-    let ca = fixture.regions.authority.file();
-    let trusted = std::fs::read(&ca)?;
-    let stranger = Authority::new(fixture.regions.dir(), "stranger")?;
-    std::fs::copy(stranger.file(), &ca)?;
-    let late = fixture.regions.add("eu")?;
+    let mut regions = Installation::start(&Plan::one_site(&[])?).await?;
+    let ca = Authority::new(regions.dir(), "stranger")?.file();
+    let node = regions
+        .add_gateway("eu", &format!("link.ca = {ca:?}"))
+        .await?;
     wait_for_log(
-        "the late node",
-        || fixture.node(late).process.log(),
-        &["us/hub-0", "unknown authority"],
+        "the node",
+        || regions.gateways[node].log(),
+        &["us/us-1", "unknown authority"],
     )
     .await?;
     // The node reloads the file and connects without a restart.
-    std::fs::write(&ca, trusted)?;
-    fixture.regions.nodes[late].process.ready().await
+    fs::copy(regions.credentials().0, ca)?;
+    regions.ready().await
 }

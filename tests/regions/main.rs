@@ -5,8 +5,6 @@ mod bytes;
 mod calls;
 mod certificates;
 mod joining;
-mod kernel_bytes;
-mod moved;
 mod neighbours;
 mod packet_loss;
 mod recovery;
@@ -15,15 +13,19 @@ mod rights;
 use std::time::Duration;
 
 use anyhow::Result;
-use meridian_tests::regions::{PREFIX, Regions, Watcher, Writers};
+use meridian_tests::{
+    installation::{Installation, compare_replicas},
+    watcher::{Watcher, compare, home_events},
+    writers::{PREFIX, Writers},
+};
 
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a watcher on every node. Returns them with their start revision.
-pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> {
+pub(crate) async fn watch_all(regions: &Installation) -> Result<(Vec<Watcher>, i64)> {
     let from = write_marker(regions).await?;
     let watchers = regions
-        .nodes
+        .gateways
         .iter()
         .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from));
     let watchers: Vec<Watcher> = watchers.collect();
@@ -34,17 +36,16 @@ pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> 
 }
 
 /// Writes to the home and returns the new revision.
-pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
-    Writers::write_marker(&regions.cluster.endpoints()).await
+pub(crate) async fn write_marker(regions: &Installation) -> Result<i64> {
+    Writers::write_marker(&regions.clusters[0].endpoints()).await
 }
 
 /// Checks that every watcher saw each event once and in order, and that every replica matches the home.
 pub(crate) async fn verify_watchers(
-    regions: &Regions,
+    regions: &Installation,
     watchers: Vec<Watcher>,
     from: i64,
 ) -> Result<usize> {
-    use meridian_tests::regions::{compare, compare_replicas, home_events};
     let until = write_marker(regions).await?;
     for watcher in &watchers {
         watcher.wait_for(until, STALL_TIMEOUT).await?;

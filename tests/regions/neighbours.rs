@@ -1,41 +1,40 @@
 //! Gateways start from their neighbours while the region is cut off.
 
-use std::{fs, time::Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 use meridian_tests::{
     consul::Consul,
     expect::same,
-    link::NodePlan,
+    installation::{Installation, Plan, RELAY_PORT, compare_replicas},
     ports,
-    regions::{Regions, RegionsPlan, compare_replicas},
     request::get,
     users,
     wait::{TIMEOUT, eventually},
-    wan::{Conditions, Gate},
+    wan::Gate,
     watching::{WatchStream, of_key},
 };
 use tonic::Response;
 
 use crate::STALL_TIMEOUT;
 
-async fn stale_read(regions: &Regions, node: usize) -> Result<Response<RangeResponse>> {
+async fn stale_read(regions: &Installation, node: usize) -> Result<Response<RangeResponse>> {
     let request = RangeRequest {
         serializable: true,
         ..get("key")
     };
-    let client = regions.nodes[node]
-        .connect()?
+    let client = regions.gateways[node]
+        .connect_anonymously()?
         .with("grpc-timeout", "500m")?;
     Ok(client.unary("/etcdserverpb.KV/Range", request).await?)
 }
 
 /// Waits until the first node has a link to the last one.
-pub(crate) async fn wait_for_link(regions: &Regions) -> Result<()> {
-    let last = &regions.nodes.last().context("no nodes")?.process.name;
+pub(crate) async fn wait_for_link(regions: &Installation) -> Result<()> {
+    let last = &regions.gateways.last().context("no nodes")?.process.name;
     eventually(TIMEOUT, "the nodes are neighbours", || async {
-        let link = regions.nodes[0].process.link().await?;
+        let link = regions.gateways[0].process.link().await?;
         let all = link.at("neighbours").and_then(|all| all.as_array());
         ensure!(
             all.is_some_and(|all| all.iter().any(|name| name == last)),
@@ -48,12 +47,12 @@ pub(crate) async fn wait_for_link(regions: &Regions) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Result<()> {
-    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
+    let mut regions = Installation::start(&Plan::one_site(&[("eu", 2)])?).await?;
     let home = regions.home()?;
-    let written = regions.nodes[0].connect()?.write("key", "old").await?;
-    regions.wait_for_revision(1, written, TIMEOUT).await?;
+    let written = regions.gateways[0].connect()?.write("key", "old").await?;
+    regions.wait_for_replica(1, written, TIMEOUT).await?;
     wait_for_link(&regions).await?;
-    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Cut));
+    (regions.gateways.iter()).for_each(|node| node.wan().gate_uplink(Gate::Cut));
     let cut = Instant::now();
     let cluster = home.range(get("key")).await?.header.context("no header")?;
 
@@ -61,15 +60,14 @@ async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Resu
     let mut watches = Vec::new();
     for node in [0, 1, 2] {
         if node == 2 {
-            let seed = regions.nodes[0].lan.address();
-            regions.add_with(&NodePlan {
-                link: format!("neighbours = [\"{seed}\"]"),
-                conditions: Conditions::default().with_gate(Gate::Cut),
-                ..regions.node_plan("eu")
-            })?;
+            let seed = regions.gateways[0].address;
+            let gateway = regions.new_gateway("eu", None, &[]).await?;
+            gateway.set(&format!("link.neighbours = ['{seed}:{RELAY_PORT}']"))?;
+            gateway.wan().gate_uplink(Gate::Cut);
+            regions.add(gateway).await?;
         } else {
-            regions.nodes[node].process.kill();
-            regions.nodes[node].process.launch()?;
+            regions.gateways[node].process.kill();
+            regions.gateways[node].process.launch()?;
         }
         let started = Instant::now();
         let (age, response) = eventually(TIMEOUT, "a stale read", || async {
@@ -87,7 +85,7 @@ async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Resu
             header.context("no header")?.cluster_id,
             cluster.cluster_id,
         )?;
-        let mut watch = WatchStream::open(&regions.nodes[node].connect()?);
+        let mut watch = WatchStream::open(&regions.gateways[node].connect()?);
         let request = WatchCreateRequest {
             start_revision: written + 1,
             ..of_key("key")
@@ -97,7 +95,7 @@ async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Resu
     }
 
     home.write("key", "new").await?;
-    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Open));
+    (regions.gateways.iter()).for_each(|node| node.wan().gate_uplink(Gate::Open));
     for watch in &mut watches {
         let event = watch.events(1).await?.remove(0);
         same("event", &event.kv.context("no key")?.value, "new")?;
@@ -108,24 +106,14 @@ async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Resu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_that_starts_in_a_cut_serves_nobody_whom_its_neighbour_would_refuse() -> Result<()>
 {
-    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
+    let mut regions = Installation::start(&Plan::one_site(&[])?.with_users()).await?;
     let login = users::login_config(regions.dir(), "password", users::PASSWORD)?;
     regions.home()?.write("key", "secret").await?;
-    users::enable(&regions.cluster).await?;
-    let hub = &mut regions.hubs[0].process;
-    hub.kill();
-    let config = fs::read_to_string(hub.file())?;
-    fs::write(
-        hub.file(),
-        config.replace("[home]", &format!("[home]\n{login}")),
-    )?;
-    hub.launch()?;
+
     let consuls = ports::free::<2>()?.map(|address| Consul { address });
     for Consul { address } in consuls {
-        regions.add_with(&NodePlan {
-            etcd: format!("[gateway.consul]\nhttp = \"{address}\"\nallow_open = true\n{login}"),
-            ..regions.node_plan("eu")
-        })?;
+        let consul = format!("[gateway.consul]\nhttp = '{address}'\nallow_open = true\n{login}");
+        regions.add_gateway("eu", &consul).await?;
     }
     let path = "/v1/kv/up?stale";
     eventually(TIMEOUT, "a write", || consuls[0].put("/v1/kv/up", "")).await?;
@@ -133,9 +121,9 @@ async fn gateway_that_starts_in_a_cut_serves_nobody_whom_its_neighbour_would_ref
         eventually(TIMEOUT, "a read", || consul.get(path)).await?;
     }
     wait_for_link(&regions).await?;
-    (regions.nodes.iter()).for_each(|node| node.gate_wan(Gate::Cut));
+    (regions.gateways.iter()).for_each(|node| node.wan().gate_uplink(Gate::Cut));
 
-    let node = &mut regions.nodes[1].process;
+    let node = &mut regions.gateways[1].process;
     node.kill();
     node.launch()?;
     eventually(TIMEOUT, "a read with the same user", || {
@@ -144,11 +132,9 @@ async fn gateway_that_starts_in_a_cut_serves_nobody_whom_its_neighbour_would_ref
     .await?;
     ensure!(stale_read(&regions, 1).await.is_err(), "anonymous read");
 
-    let node = &mut regions.nodes[1].process;
-    node.kill();
-    let config = fs::read_to_string(node.file())?;
-    fs::write(node.file(), config.replace("\"root\"", "\"other\""))?;
-    node.launch()?;
+    let node = &mut regions.gateways[1];
+    node.set("gateway.consul.user = 'other'")?;
+    node.restart().await?;
     eventually(TIMEOUT, "the replica is copied", || async {
         same("mode", &node.status().await?["mode"], "forwarding")
     })

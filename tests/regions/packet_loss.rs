@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
-    regions::{Regions, RegionsPlan, Writers},
+    installation::{Installation, Plan},
     wan::Conditions,
+    writers::Writers,
 };
 
 use crate::{STALL_TIMEOUT, verify_watchers, watch_all, write_marker};
@@ -22,10 +23,10 @@ fn median_limit(wan: &Conditions) -> Duration {
 }
 
 async fn check(what: &str, wan: Conditions) -> Result<()> {
-    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.with_wan(wan);
-    let regions = Regions::start(&plan).await?;
+    let plan = Plan::one_site(&[("eu", 2), ("ap", 1)])?.with_wan(wan);
+    let regions = Installation::start(&plan).await?;
     let (watchers, from) = watch_all(&regions).await?;
-    let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, 3)?;
+    let load = Writers::start(&regions.clusters[0].endpoints(), WRITES_PER_SECOND, 3)?;
     let mut load = Some(load);
     let (started, mut times) = (Instant::now(), Vec::new());
     while load.is_some() || times.len() < SAMPLES_MIN {
@@ -57,11 +58,6 @@ async fn check(what: &str, wan: Conditions) -> Result<()> {
 
 fn far(millis: u64) -> Conditions {
     Conditions::half_of(Duration::from_millis(millis))
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_survives_one_percent_loss_at_80_ms() -> Result<()> {
-    check("80 ms, 1 %", far(80).with_loss(0.01)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,19 +1,14 @@
-//! Node certificates from `meridian pki`: revocation, and restriction to key prefixes.
-
-use std::{fs, path::Path};
+//! The rights of nodes: removal, and restriction to key prefixes.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::{etcdserverpb as pb, v3electionpb::LeaderRequest};
 use meridian_tests::{
     expect::{refused, revision, same},
-    gateway::{binary, run_cli},
-    link::NodePlan,
-    pki::{Authority, Identity},
-    process::clean_command,
-    regions::{Regions, RegionsPlan},
+    gateway::run_cli,
+    installation::{Installation, Plan, Role},
     request::{self, get, list, op_put, op_range, op_txn, put, txn},
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually, poll},
     wan::Gate,
     watching::{WatchStream, of_prefix},
 };
@@ -21,52 +16,15 @@ use tonic::{Code, Status};
 
 use crate::STALL_TIMEOUT;
 
-fn pki(dir: &Path, arguments: &str) -> Result<()> {
-    let mut command = clean_command(&binary());
-    command
-        .current_dir(dir)
-        .arg("pki")
-        .args(arguments.split(' '));
-    let output = command.args(["--dir", "."]).output()?;
-    ensure!(output.status.success(), "{output:?}");
-    Ok(())
+async fn start() -> Result<Installation> {
+    Installation::start(&Plan::one_site(&[])?).await
 }
 
-/// Starts a hub with a certificate authority and a revocation list from `meridian pki`.
-async fn start() -> Result<Regions> {
-    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
-    let dir = regions.dir().to_owned();
-    let hub = &mut regions.hubs[0].process;
-    hub.kill();
-    pki(&dir, "init --hub us/hub-0")?;
-    let issued = Authority::issued_files(&dir, "link-ca");
-    let identity = issued.identity("us", "hub-0");
-    fs::copy(dir.join("ca.crt"), issued.ca)?;
-    fs::copy(dir.join("us/hub-0.crt"), identity.cert)?;
-    fs::copy(dir.join("us/hub-0.key"), identity.key)?;
-    let config = fs::read_to_string(hub.file())?;
-    fs::write(
-        hub.file(),
-        config.replace("[link]\n", "[link]\ncrl = \"ca.crl\"\n"),
-    )?;
-    hub.launch()?;
-    hub.ready().await?;
-    Ok(regions)
-}
-
-async fn add(regions: &mut Regions, flags: &str) -> Result<usize> {
-    let (plan, dir) = (regions.node_plan("eu"), regions.dir());
-    let name = &plan.name;
-    pki(
-        dir,
-        format!("issue --region eu --name {name} {flags}").trim(),
-    )?;
-    let identity = Some(Identity {
-        cert: dir.join(format!("eu/{name}.crt")),
-        key: dir.join(format!("eu/{name}.key")),
-    });
-    let node = regions.add_with(&NodePlan { identity, ..plan })?;
-    regions.nodes[node].process.ready().await?;
+/// Adds a gateway in `eu`, with these options of `meridian token`.
+async fn add(regions: &mut Installation, options: &[&str]) -> Result<usize> {
+    let gateway = regions.new_gateway("eu", None, options).await?;
+    let node = regions.add(gateway).await?;
+    regions.ready().await?;
     Ok(node)
 }
 
@@ -79,27 +37,34 @@ fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
+async fn removal_closes_open_links_and_rejects_new_ones() -> Result<()> {
     let mut regions = start().await?;
-    let kept = add(&mut regions, "").await?;
-    add(&mut regions, "").await?;
-    pki(regions.dir(), "revoke eu/gw-1.crt")?;
-    // A later revocation keeps the earlier one.
-    pki(regions.dir(), "issue --region eu --name unused")?;
-    pki(regions.dir(), "revoke eu/unused.crt")?;
-    for event in ["link closed: certificate revoked", "it is revoked"] {
+    let kept = add(&mut regions, &[]).await?;
+    // A thief keeps a machine from following the installation, which would stop it.
+    let stolen = add(&mut regions, &[]).await?;
+    regions.gateways[stolen].detach(|_| ()).await?;
+    regions.ready().await?;
+    // A later removal keeps the earlier one.
+    regions.new_gateway("eu", None, &[]).await?;
+    for id in ["eu/eu-2", "eu/eu-3"] {
+        regions.hubs[0].run(&["remove", id]).await?;
+    }
+    for event in [
+        "link closed: certificate revoked",
+        "not part of this installation",
+    ] {
         eventually(TIMEOUT, event, || async {
             let log = regions.hubs[0].process.log();
             ensure!(
                 log.lines()
-                    .any(|line| line.contains(event) && line.contains("eu/gw-1")),
+                    .any(|line| line.contains(event) && line.contains("eu/eu-2")),
                 "{log}"
             );
             Ok(())
         })
         .await?;
     }
-    regions.nodes[kept]
+    regions.gateways[kept]
         .connect()?
         .put(put("key", "value"))
         .await?;
@@ -109,9 +74,17 @@ async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
     let mut regions = start().await?;
-    add(&mut regions, "").await?;
-    let trusted = add(&mut regions, "--hub").await?;
-    same("the delegate", regions.wait_settled("eu").await?, trusted)
+    add(&mut regions, &[]).await?;
+    let hub = regions.join("us/us-1", Role::Site, "eu").await?;
+    poll("the gateway reads from the hub of its region", || async {
+        let link = regions.gateways[0].process.link().await?;
+        same(
+            "the delegate",
+            (link.delegate()?, link.source()?),
+            (&*hub, "delegate"),
+        )
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,9 +99,9 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         })
         .await?;
     }
-    let delegate = add(&mut regions, "--prefix eu/").await?;
-    let member = add(&mut regions, "--prefix eu/").await?;
-    let admin = regions.nodes[member].process.admin.to_string();
+    let delegate = add(&mut regions, &["--prefix=eu/"]).await?;
+    let member = add(&mut regions, &["--prefix=eu/"]).await?;
+    let admin = regions.gateways[member].process.admin.to_string();
     for (prefix, code) in [("eu/", 0), ("us/", 1), ("", 1)] {
         let (status, output) = run_cli(&["history", "--prefix", prefix, "--admin", &admin], &[])?;
         ensure!(
@@ -146,10 +119,11 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
 
     let (eu, us) = (Bytes::from("eu/"), Bytes::from("us/"));
     for node in [delegate, member] {
-        regions.wait_for_revision(node, last, STALL_TIMEOUT).await?;
-        let status = regions.nodes[node].process.status().await?;
-        same("keys in the replica", &status["keys"], 2)?;
-        let client = regions.nodes[node].connect()?;
+        regions.wait_for_replica(node, last, STALL_TIMEOUT).await?;
+        let status = regions.gateways[node].process.status().await?;
+        // The third is the topology record, which every node needs.
+        same("keys in the replica", &status["keys"], 3)?;
+        let client = regions.gateways[node].connect()?;
         same(
             "keys",
             client.range(list(&eu)).await?.kvs,
@@ -223,14 +197,14 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
             ["eu/old"],
         )?;
     }
-    regions.nodes[member]
+    regions.gateways[member]
         .connect()?
         .put(put("eu/own", "5"))
         .await?;
 
     // An unrestricted gateway must not copy the restricted delegate's partial replica.
-    let unrestricted = add(&mut regions, "").await?;
-    let client = regions.nodes[unrestricted].connect()?;
+    let unrestricted = add(&mut regions, &[]).await?;
+    let client = regions.gateways[unrestricted].connect()?;
     same(
         "keys outside the prefix",
         client.range(list(&us)).await?.count,
@@ -242,22 +216,22 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
 async fn a_node_reaches_the_hub_through_a_neighbour_with_its_own_rights() -> Result<()> {
     let mut regions = start().await?;
     regions.home()?.write("us/old", "1").await?;
-    add(&mut regions, "--prefix eu/").await?;
-    let node = add(&mut regions, "").await?;
+    add(&mut regions, &["--prefix=eu/"]).await?;
+    let node = add(&mut regions, &[]).await?;
     crate::neighbours::wait_for_link(&regions).await?;
-    let client = regions.nodes[node].connect()?;
+    let client = regions.gateways[node].connect()?;
     let mut watch = WatchStream::open(&client);
     watch.create_and_confirm(of_prefix(&"us/".into())).await?;
     let wait_for_path = async |via: Option<&str>| {
         eventually(TIMEOUT, "the node changes its path", || async {
-            let link = regions.nodes[node].process.link().await?;
+            let link = regions.gateways[node].process.link().await?;
             link.hub()?;
             same("via", link.at("via").and_then(|via| via.as_str()), via)
         })
         .await
     };
-    for (gate, via) in [(Gate::Cut, Some("eu/gw-0")), (Gate::Open, None)] {
-        regions.nodes[node].gate_wan(gate);
+    for (gate, via) in [(Gate::Cut, Some("eu/eu-1")), (Gate::Open, None)] {
+        regions.gateways[node].wan().gate_uplink(gate);
         let started = std::time::Instant::now();
         wait_for_path(via).await?;
         println!("via {via:?} after {:?}", started.elapsed());
@@ -269,10 +243,10 @@ async fn a_node_reaches_the_hub_through_a_neighbour_with_its_own_rights() -> Res
     }
 
     // It also starts through the tunnel, and does not copy the neighbour's partial replica.
-    regions.nodes[node].gate_wan(Gate::Cut);
-    regions.nodes[node].process.kill();
-    regions.nodes[node].process.launch()?;
-    regions.nodes[node].process.ready().await?;
-    let client = regions.nodes[node].connect()?;
+    regions.gateways[node].wan().gate_uplink(Gate::Cut);
+    regions.gateways[node].process.kill();
+    regions.gateways[node].process.launch()?;
+    regions.gateways[node].process.ready().await?;
+    let client = regions.gateways[node].connect()?;
     same("keys", client.range(list(&"us/".into())).await?.count, 2)
 }

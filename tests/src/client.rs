@@ -48,8 +48,16 @@ pub struct Client {
 
 impl Client {
     /// Returns a client that connects on its first call. It logs in if `url` contains `user:password@`.
+    ///
+    /// If `url` ends with `#PATH`, the client presents `PATH.crt` and `PATH.key`, and trusts the `ca.crt` next to them.
     pub fn connect(url: &str) -> Result<Self> {
         let (url, login) = Login::from_url(url);
+        if let Some((server, path)) = url.split_once('#') {
+            let [cert, key] = ["crt", "key"].map(|kind| Path::new(path).with_extension(kind));
+            let ca = cert.with_file_name("ca.crt");
+            let client = Self::connect_tls(server, &ca, Some(&Identity { cert, key }))?;
+            return Ok(Self { login, ..client });
+        }
         let endpoint = Endpoint::from_shared(url).context("invalid endpoint URL")?;
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self {
@@ -142,9 +150,13 @@ impl Client {
     }
 
     /// Logs in again if the server rejected the token. Returns whether it did.
-    async fn renew_rejected_token(&self, error: Option<&Status>) -> Result<bool, Status> {
+    async fn renew_rejected_token(
+        &self,
+        error: Option<&Status>,
+        had_token: bool,
+    ) -> Result<bool, Status> {
         match &self.login {
-            Some(login) if error.is_some_and(is_token_error) => {
+            Some(login) if error.is_some_and(|error| is_token_error(error, had_token)) => {
                 login.renew(self).await?;
                 Ok(true)
             }
@@ -166,10 +178,14 @@ impl Client {
         A: Message + Default + Send + Sync + 'static,
     {
         loop {
+            let had_token = self.metadata().contains_key("token");
             let codec = ProstCodec::<Q, A>::default();
             let response = self.unary_with_codec(path, message.clone(), codec).await;
             // This can repeat, because the home may move between the login and the call.
-            if !self.renew_rejected_token(response.as_ref().err()).await? {
+            if !self
+                .renew_rejected_token(response.as_ref().err(), had_token)
+                .await?
+            {
                 return response;
             }
         }
@@ -356,7 +372,16 @@ impl Login {
 }
 
 /// Whether the server rejected the token, and therefore did not execute the call.
-fn is_token_error(status: &Status) -> bool {
+fn is_token_error(status: &Status, had_token: bool) -> bool {
+    // An etcd that requires certificates takes one without a name for an unknown user.
+    let unknown = [EtcdError::PERMISSION_DENIED, EtcdError::USER_NOT_FOUND];
+    if !had_token
+        && unknown
+            .iter()
+            .any(|error| error.message() == status.message())
+    {
+        return true;
+    }
     let stale = [
         EtcdError::USER_EMPTY,
         EtcdError::INVALID_AUTH_TOKEN,

@@ -9,7 +9,6 @@ use std::{
 };
 
 use anyhow::Result;
-use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_testkit::{
     ports,
     process::{Process, clean_command},
@@ -177,14 +176,16 @@ pub struct Dev {
     /// The gateway in the remote region.
     pub eu: SocketAddr,
     process: Process,
-    command: Command,
     dir: TempDir,
 }
 
 impl Dev {
+    /// The flag that keeps a busy machine from causing a failover.
+    pub const TOLERANT: &str = "--home-lease=30s";
+
     /// Starts it with this round-trip time between the regions, and waits until both are ready.
     pub async fn start(round_trip: Duration) -> Result<Self> {
-        Self::start_with(round_trip, &[]).await
+        Self::start_with(round_trip, &[Self::TOLERANT.to_owned()]).await
     }
 
     /// Like [`Self::start`], with additional flags.
@@ -202,23 +203,18 @@ impl Dev {
             us,
             eu,
             process: spawn(&mut command, dir.path())?,
-            command,
             dir,
         };
         dev.ready().await?;
         Ok(dev)
     }
 
-    /// Waits until both regions serve serializable reads.
-    pub async fn ready(&mut self) -> Result<()> {
+    /// Waits until both regions serve linearizable reads.
+    async fn ready(&mut self) -> Result<()> {
         for address in [self.us, self.eu] {
             let read = || async move {
-                let request = RangeRequest {
-                    serializable: true,
-                    ..request::get("health")
-                };
                 Client::connect(&format!("http://{address}"))?
-                    .range(request)
+                    .range(request::get("health"))
                     .await?;
                 Ok(())
             };
@@ -234,13 +230,6 @@ impl Dev {
 
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
-    }
-
-    /// Kills the process and starts it with the same data and ports, without waiting for it.
-    pub fn restart(&mut self) -> Result<()> {
-        self.process.kill();
-        self.process = spawn(&mut self.command, self.dir.path())?;
-        Ok(())
     }
 }
 

@@ -377,20 +377,13 @@ impl Target {
     }
 
     pub async fn open_session(&self) -> Result<ZooKeeper> {
-        let stream = TcpStream::connect(self.zookeeper.context("no ZooKeeper port")?).await?;
-        stream.set_nodelay(true)?;
-        let request = ConnectRequest {
-            timeout_ms: 30_000,
-            password: vec![0; 16].into(),
-            ..Default::default()
-        };
-        Ok(ZooKeeper::connect(stream, request, false).await?)
+        open_session(self.zookeeper.context("no ZooKeeper port")?).await
     }
 
     /// Asks for the A records of `name` over UDP. Returns whether the response is complete.
     pub async fn resolve(&self, name: &str) -> Result<bool> {
         let (socket, mut query, mut header) = (
-            UdpSocket::bind("127.0.0.1:0").await?,
+            UdpSocket::bind("0.0.0.0:0").await?,
             DnsMessage::query(),
             [0; 12],
         );
@@ -578,6 +571,18 @@ fn small_puts(numbers: std::ops::Range<usize>, lease: i64) -> pb::TxnRequest {
         )
     };
     request::txn(numbers.map(put).map(request::op_put_request).collect())
+}
+
+/// Opens a ZooKeeper session.
+pub async fn open_session(address: SocketAddr) -> Result<ZooKeeper> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let request = ConnectRequest {
+        timeout_ms: 30_000,
+        password: vec![0; 16].into(),
+        ..Default::default()
+    };
+    Ok(ZooKeeper::connect(stream, request, false).await?)
 }
 
 /// Creates a persistent znode that everyone may use.

@@ -43,10 +43,6 @@ impl LeasedKeys {
     /// Writes through the first of `clients`. All of them renew every session, so that these outlive the loss of one.
     pub async fn start(clients: &[Client], events: usize, sessions: usize) -> Result<Self> {
         let (writer, state) = (&clients[0], Arc::<Mutex<Sessions>>::default());
-        let put = |key: String, lease| PutRequest {
-            lease,
-            ..request::put(format!("{PREFIX}{key}"), vec![b'x'; 200])
-        };
         let write_events = |first: usize| async move {
             let lease = writer.grant(EVENT_TTL_S).await?;
             let numbers = Vec::from_iter(first..events.min(first + EVENTS_PER_LEASE));
@@ -65,21 +61,33 @@ impl LeasedKeys {
         for client in clients {
             renewals.spawn(renew(client.clone(), state.clone()));
         }
-        let open_session = async |n: usize| {
-            let sent = Instant::now();
-            let lease = writer.grant(SESSION_TTL.as_secs().cast_signed()).await?;
-            lock(&state).renewed.insert(lease, sent);
-            writer.put(put(format!("sessions/{n}"), lease)).await?;
-            anyhow::Ok(())
-        };
-        let opened = stream::iter(0..sessions).map(open_session);
-        opened.buffer_unordered(64).try_collect::<()>().await?;
-        Ok(Self {
+        let mut keys = Self {
             events,
-            revision: writer.revision().await?,
+            revision: 0,
             sessions: state,
             _renewals: renewals,
-        })
+        };
+        keys.open_sessions(writer, sessions).await?;
+        Ok(keys)
+    }
+
+    /// Opens sessions until there are `total`. [`Self::check`] then ignores earlier changes of keys.
+    pub async fn open_sessions(&mut self, writer: &Client, total: usize) -> Result<()> {
+        let state = &self.sessions;
+        let open_session = async |_| {
+            let sent = Instant::now();
+            let lease = writer.grant(SESSION_TTL.as_secs().cast_signed()).await?;
+            lock(state).renewed.insert(lease, sent);
+            writer
+                .put(put(format!("sessions/{lease:x}"), lease))
+                .await?;
+            anyhow::Ok(())
+        };
+        let open = lock(state).renewed.len();
+        let opened = stream::iter(open..total).map(open_session);
+        opened.buffer_unordered(64).try_collect::<()>().await?;
+        self.revision = writer.revision().await?;
+        Ok(())
     }
 
     /// Checks that no key has changed and that no lease has ended early. Returns how many sessions have expired
@@ -107,6 +115,13 @@ impl LeasedKeys {
         let state = lock(&self.sessions);
         ensure!(state.violation.is_none(), "{:?}", state.violation);
         Ok(state.expired)
+    }
+}
+
+fn put(key: String, lease: i64) -> PutRequest {
+    PutRequest {
+        lease,
+        ..request::put(format!("{PREFIX}{key}"), vec![b'x'; 200])
     }
 }
 

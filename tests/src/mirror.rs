@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::{
     cluster::Cluster,
     gateway::binary,
-    link::NodeProcess,
+    node::NodeProcess,
     plain_http, ports,
     process::clean_command,
     wait::eventually,

@@ -1,4 +1,4 @@
-//! Two network namespaces connected by a veth pair, for measuring traffic with the kernel's counters.
+//! Two network namespaces connected by a veth pair.
 //!
 //! The link has no delay or loss, because netem is often unavailable. Use [`crate::wan`] for those.
 
@@ -6,7 +6,6 @@ use std::{
     fs::File,
     future::Future,
     net::Ipv4Addr,
-    ops::Sub,
     os::fd::AsFd,
     path::Path,
     process::Command,
@@ -16,28 +15,6 @@ use std::{
 
 use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
-/// Counters of an interface. Byte counts include the Ethernet, IP and UDP headers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InterfaceStats {
-    pub sent_bytes: u64,
-    pub sent_packets: u64,
-    pub received_bytes: u64,
-    pub received_packets: u64,
-}
-
-impl Sub for InterfaceStats {
-    type Output = Self;
-
-    fn sub(self, earlier: Self) -> Self {
-        Self {
-            sent_bytes: self.sent_bytes - earlier.sent_bytes,
-            sent_packets: self.sent_packets - earlier.sent_packets,
-            received_bytes: self.received_bytes - earlier.received_bytes,
-            received_packets: self.received_packets - earlier.received_packets,
-        }
-    }
-}
 
 /// A network namespace, deleted on drop.
 #[derive(Debug)]
@@ -134,25 +111,6 @@ impl Namespace {
     fn ip(&self, args: &[&str]) -> Result<String> {
         ip(&[["-n", &self.name].as_slice(), args].concat())
     }
-
-    pub fn stats(&self) -> Result<InterfaceStats> {
-        let stats = self.ip(&["-s", "-j", "link", "show", "dev", &self.interface])?;
-        let stats: serde_json::Value =
-            serde_json::from_str(&stats).context("invalid JSON from ip")?;
-        let number = |direction: &str, what: &str| {
-            let pointer = format!("/0/stats64/{direction}/{what}");
-            stats
-                .pointer(&pointer)
-                .and_then(serde_json::Value::as_u64)
-                .with_context(|| format!("{pointer} of {stats}"))
-        };
-        Ok(InterfaceStats {
-            sent_bytes: number("tx", "bytes")?,
-            sent_packets: number("tx", "packets")?,
-            received_bytes: number("rx", "bytes")?,
-            received_packets: number("rx", "packets")?,
-        })
-    }
 }
 
 impl Drop for Namespace {
@@ -171,58 +129,6 @@ fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
     runtime.enable_all().build().context("start a runtime")
 }
 
-pub(crate) fn ip(args: &[&str]) -> Result<String> {
+fn ip(args: &[&str]) -> Result<String> {
     crate::process::stdout_of(Command::new("ip").args(args))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{
-        net::UdpSocket,
-        sync::{
-            Arc,
-            atomic::{AtomicBool, Ordering},
-        },
-    };
-
-    use anyhow::{Result, ensure};
-
-    use super::VethPair;
-    use crate::wait::{TIMEOUT, eventually};
-
-    #[tokio::test]
-    async fn kernel_counts_the_datagrams() -> Result<()> {
-        let Some(pair) = VethPair::create()? else {
-            return Ok(());
-        };
-        let (near, far) = (pair.near.address, pair.far.address);
-        let arrived = Arc::new(AtomicBool::new(false));
-        let before = pair.far.stats()?;
-        let done = arrived.clone();
-        let received = pair.far.inside(move || async move {
-            let socket = UdpSocket::bind((far, 7_379))?;
-            socket.set_read_timeout(Some(TIMEOUT))?;
-            for _ in 0..5 {
-                ensure!(socket.recv(&mut [0; 2_000])? == 100, "unexpected length");
-            }
-            done.store(true, Ordering::Relaxed);
-            Ok(())
-        });
-        let sent = pair.near.inside(move || async move {
-            let socket = UdpSocket::bind((near, 0))?;
-            eventually(TIMEOUT, "datagrams arrive", || async {
-                socket.send_to(&[0; 100], (far, 7_379))?;
-                ensure!(arrived.load(Ordering::Relaxed), "none has arrived");
-                anyhow::Ok(())
-            })
-            .await
-        });
-        let (received, sent) = tokio::join!(received, sent);
-        received.and(sent)?;
-        let after = pair.far.stats()?;
-        // Ethernet 14, IP 20, UDP 8, payload 100.
-        let bytes = after.received_bytes - before.received_bytes;
-        ensure!(bytes >= 5 * 142, "{before:?} {after:?}");
-        Ok(())
-    }
 }

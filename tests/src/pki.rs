@@ -7,15 +7,12 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_delegate::{Congestion, LinkConfig, link::WINDOW_BYTES};
-use meridian_revlog::topology::{KEY, KeyVersion, Topology};
 pub use meridian_testkit::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,
 };
-
-use crate::{client::Client, request};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 /// The contents of a link certificate.
 #[derive(Clone, Debug)]
@@ -66,26 +63,6 @@ impl NodeCertificate {
     }
 }
 
-/// Paths of the files that an [`Authority`] has written.
-#[derive(Clone, Debug)]
-pub struct IssuedFiles {
-    pub ca: PathBuf,
-    stem: PathBuf,
-}
-
-impl IssuedFiles {
-    pub fn identity(&self, region: &str, name: &str) -> Identity {
-        let path = |extension: &str| {
-            let stem = self.stem.display();
-            PathBuf::from(format!("{stem}-{region}-{name}.{extension}"))
-        };
-        Identity {
-            cert: path("crt"),
-            key: path("key"),
-        }
-    }
-}
-
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -115,12 +92,27 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Returns the paths of the files that the authority `name` has written to `dir`.
-    pub fn issued_files(dir: &Path, name: &str) -> IssuedFiles {
-        IssuedFiles {
-            ca: dir.join(format!("{name}.crt")),
-            stem: dir.join(name),
-        }
+    /// Returns the authority with which the first hub of an installation certifies nodes. New files go to `dir`.
+    pub fn of_hub(hub: &Path, dir: &Path) -> Result<Self> {
+        let key = KeyPair::from_pem(&fs::read_to_string(hub.join("ca.key"))?)?;
+        let der = CertificateDer::from_pem_file(hub.join("ca.crt"))?;
+        let (_, root) = x509_parser::parse_x509_certificate(&der)?;
+        let name = root
+            .subject()
+            .iter_common_name()
+            .next()
+            .context("no common name")?;
+        let mut params = CertificateParams::default();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name.as_str()?);
+        let authority = Self {
+            issuer: CertifiedIssuer::self_signed(params, key)?,
+            dir: dir.to_owned(),
+            name: "hub".to_owned(),
+        };
+        fs::copy(hub.join("ca.crt"), authority.file())?;
+        Ok(authority)
     }
 
     /// Returns the path of the CA certificate.
@@ -187,32 +179,6 @@ impl Authority {
     pub fn issue_node(&self, node: &NodeCertificate) -> Result<Identity> {
         let file = format!("{}-{}", node.region, node.name);
         self.sign(&file, node.params()?)
-    }
-
-    /// Writes a topology record to `etcd`, signed by a hub of the home that it names.
-    pub async fn put_topology(&self, etcd: &Client, record: &str) -> Result<()> {
-        let record = Topology::parse(record.as_bytes())?;
-        let Identity { cert, key } =
-            self.issue_node(&NodeCertificate::hub(&record.home, "signer"))?;
-        let link = LinkConfig {
-            ca: self.file(),
-            crl: None,
-            members: None,
-            cert,
-            key,
-            window_bytes: WINDOW_BYTES,
-            congestion: Congestion::default(),
-            failure_grace: std::time::Duration::ZERO,
-        };
-        let found = etcd.range(request::get(KEY)).await?;
-        let next = found.header.context("no header")?.revision + 1;
-        let key = KeyVersion {
-            create_revision: found.kvs.first().map_or(next, |kv| kv.create_revision),
-            version: found.kvs.first().map_or(1, |kv| kv.version + 1),
-        };
-        let signed = link.trust()?.sign(record, key)?;
-        etcd.put(request::put(KEY, signed.to_bytes())).await?;
-        Ok(())
     }
 
     fn sign(&self, name: &str, params: CertificateParams) -> Result<Identity> {

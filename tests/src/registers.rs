@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -18,13 +19,17 @@ use meridian_etcd_api::etcdserverpb::{
     compare::{CompareResult, TargetUnion},
     response_op::Response,
 };
+use meridian_gateway_zookeeper::{
+    client::Client as ZooKeeper,
+    proto::{Error, Request, Stat},
+};
 use tonic::{Code, Status};
 
 pub use crate::linearize::Histories;
 use crate::{
     client::Client,
     consul::Consul,
-    expect,
+    expect, hostile,
     linearize::{Action, Operation, Value, violations},
     request,
 };
@@ -36,7 +41,7 @@ pub const PREFIX: &str = "register/";
 /// State that the clients of one test share.
 #[derive(Debug)]
 pub struct Registers {
-    /// Endpoints, assigned to clients round-robin. `consul://ADDRESS` selects Consul's KV API.
+    /// Endpoints, assigned to clients round-robin. `consul://ADDRESS` and `zookeeper://ADDRESS` select those protocols.
     pub urls: Vec<String>,
     pub seed: u64,
     /// Number of registers.
@@ -91,10 +96,15 @@ impl Registers {
 enum Connection {
     Etcd(Client),
     Consul(Consul),
+    /// The first operation opens the session.
+    ZooKeeper(SocketAddr, Option<ZooKeeper>),
 }
 
 impl Connection {
     fn open(url: &str) -> Result<Self> {
+        if let Some(address) = url.strip_prefix("zookeeper://") {
+            return Ok(Self::ZooKeeper(address.parse()?, None));
+        }
         Ok(match url.strip_prefix("consul://") {
             Some(address) => Self::Consul(Consul {
                 address: address.parse()?,
@@ -138,7 +148,14 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
         let called = registers.tick();
         let key = format!("{}{register}", registers.prefix);
         let call = async {
-            match &connection {
+            match &mut connection {
+                Connection::ZooKeeper(address, session) => {
+                    let session = match session {
+                        Some(session) => session,
+                        None => session.insert(open_znodes(*address, &registers).await?),
+                    };
+                    perform_zookeeper(session, znode(&key), intent, &mut indexes).await
+                }
                 Connection::Etcd(client) => perform(client, key.into(), intent).await,
                 Connection::Consul(consul) => {
                     perform_consul(consul, &key, intent, &mut indexes).await
@@ -257,6 +274,79 @@ async fn perform_consul(
         }
     };
     parse().ok_or_else(|| Status::data_loss(format!("unexpected response: {response:?}")))
+}
+
+fn znode(key: &str) -> String {
+    format!("/{}", key.replace('/', "-"))
+}
+
+/// Opens a session, and creates the registers that are missing. An empty znode is an empty register.
+async fn open_znodes(address: SocketAddr, registers: &Registers) -> Result<ZooKeeper, Status> {
+    let open = async {
+        let mut session = hostile::open_session(address).await?;
+        let paths = (0..registers.keys).map(|n| znode(&format!("{}{n}", registers.prefix)));
+        for response in session
+            .pipeline(&Vec::from_iter(paths.map(hostile::create)))
+            .await?
+        {
+            ensure!([0, Error::NodeExists as i32].contains(&response.header.error));
+        }
+        Ok(session)
+    };
+    open.await
+        .map_err(|error| Status::unavailable(error.to_string()))
+}
+
+/// Like [`perform_consul`], with the versions of a znode. A read is linearizable because it follows `sync`.
+async fn perform_zookeeper(
+    session: &mut ZooKeeper,
+    path: String,
+    intent: Action,
+    versions: &mut HashMap<Option<Value>, u64>,
+) -> Result<Action, Status> {
+    let set = |new: Value, version| Request::SetData {
+        path: path.clone(),
+        data: Some(new.to_string().into()),
+        version,
+    };
+    let requests = match intent {
+        Action::Write(new) => vec![set(new, -1)],
+        Action::Swap { expected, new, .. } if versions.contains_key(&expected) => {
+            vec![set(new, versions[&expected] as i32)]
+        }
+        Action::Read(_) | Action::Swap { .. } => vec![
+            Request::Sync { path: path.clone() },
+            Request::GetData { path, watch: false },
+        ],
+    };
+    let responses = session.pipeline(&requests).await;
+    let responses = responses.map_err(|error| Status::unavailable(error.to_string()))?;
+    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    let unexpected = || Status::data_loss(format!("unexpected response: {responses:?}"));
+    match (intent, &errors[..]) {
+        (_, [0, 0]) => {
+            let (data, stat): (Option<Bytes>, Stat) =
+                responses[1].parse().map_err(|_| unexpected())?;
+            let found = data.map(|data| value(&data)).transpose();
+            let found = found.map_err(|_| unexpected())?;
+            versions.insert(found, stat.version as u64);
+            Ok(Action::Read(found))
+        }
+        (Action::Write(_), [0]) => Ok(intent),
+        (Action::Swap { expected, new, .. }, &[error])
+            if error == 0 || error == Error::BadVersion as i32 =>
+        {
+            Ok(Action::Swap {
+                expected,
+                new,
+                succeeded: Some(error == 0),
+            })
+        }
+        _ if errors.contains(&(Error::SessionExpired as i32)) => {
+            Err(Status::unavailable("the session has expired"))
+        }
+        _ => Err(unexpected()),
+    }
 }
 
 fn found_value(response: &RangeResponse) -> Result<Option<Value>, Status> {

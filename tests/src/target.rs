@@ -8,7 +8,7 @@ use crate::{
     client::Client,
     cluster::{Cluster, EtcdConfig, PROGRESS_INTERVAL},
     gateway::{Dev, Gateway, GatewayPlan},
-    regions::{Regions, RegionsPlan},
+    installation::{Installation, Plan, TOLERANT},
     release::Release,
     wan::Conditions,
 };
@@ -23,17 +23,15 @@ pub enum Kind {
     Gateway(&'static Release),
     /// A gateway behind a delegate, a WAN and a hub.
     Region(&'static Release),
-    /// The home region of `meridian dev`.
-    DevUs,
     /// The remote region of `meridian dev`.
     DevEu,
 }
 
 impl Kind {
-    /// Returns every kind that can run with the installed releases.
+    /// Returns every kind that can run with the tested releases.
     pub fn all() -> Result<Vec<Self>> {
-        let mut kinds = vec![Self::Region(Release::newest()?), Self::DevEu, Self::DevUs];
-        for release in Release::installed()? {
+        let mut kinds = vec![Self::Region(Release::newest()?), Self::DevEu];
+        for release in Release::tested()? {
             kinds.extend([Self::Gateway(release), Self::Etcd(release)]);
         }
         Ok(kinds)
@@ -44,7 +42,6 @@ impl Kind {
             Self::Etcd(release) => format!("etcd-{}", release.version),
             Self::Gateway(release) => format!("gateway-{}", release.version),
             Self::Region(release) => format!("region-{}", release.version),
-            Self::DevUs => "dev-us".to_owned(),
             Self::DevEu => "dev-eu".to_owned(),
         }
     }
@@ -53,7 +50,7 @@ impl Kind {
     pub fn release(self) -> Option<&'static Release> {
         match self {
             Self::Etcd(release) | Self::Gateway(release) | Self::Region(release) => Some(release),
-            Self::DevUs | Self::DevEu => None,
+            Self::DevEu => None,
         }
     }
 }
@@ -62,6 +59,7 @@ impl Kind {
 #[derive(Debug)]
 pub struct Target {
     pub kind: Kind,
+
     address: SocketAddr,
     processes: Processes,
 }
@@ -70,7 +68,7 @@ pub struct Target {
 enum Processes {
     Etcd(Box<Cluster>),
     Gateway(Box<Gateway>, Box<Cluster>),
-    Region(Box<Regions>),
+    Region(Box<Installation>),
     Dev(Box<Dev>),
 }
 
@@ -82,6 +80,7 @@ impl Target {
     /// Starts a target whose etcd cluster has this many members.
     pub async fn with_members(kind: Kind, members: usize) -> Result<Self> {
         let etcd = format!("progress_notify_interval = \"{PROGRESS_INTERVAL:?}\"");
+
         let (address, processes) = match kind {
             Kind::Etcd(release) => {
                 let cluster = Cluster::start(&EtcdConfig::new(release, members)).await?;
@@ -100,25 +99,30 @@ impl Target {
                 )
             }
             Kind::Region(release) => {
-                let plan = RegionsPlan::new(&[("eu", 2)])?
+                let plan = Plan::one_site(&[])?
+                    .with_etcd(EtcdConfig::new(release, members))
                     .with_wan(Conditions::half_of(ROUND_TRIP))
-                    .with_link(crate::link::TOLERANT);
-                let regions = Regions::start(&RegionsPlan {
-                    release,
-                    members,
-                    etcd,
-                    ..plan
-                })
-                .await?;
-                regions.wait_settled("eu").await?;
-                let address = regions.nodes[regions.member("eu").await?].client;
+                    .set(TOLERANT)
+                    .set(&format!("gateway.etcd.{etcd}"));
+                let mut regions = Installation::start(&plan).await?;
+                // The same clients talk to all targets, so a proxy adds TLS for them.
+                let mut proxies = Vec::new();
+                for _ in 0..2 {
+                    let gateway = regions.new_gateway("eu", None, &[]).await?;
+                    let proxy = regions.plaintext(gateway.client_address()).await?;
+                    gateway.set(&format!("gateway.etcd.advertise = ['http://{proxy}']"))?;
+                    regions.add(gateway).await?;
+                    proxies.push(proxy);
+                }
+                regions.ready().await?;
+                regions.wait_for_delegate("eu").await?;
+                let address = proxies[regions.member("eu").await?];
                 (address, Processes::Region(regions.into()))
             }
-            Kind::DevUs | Kind::DevEu => {
+            Kind::DevEu => {
                 let flag = format!("--progress-notify-interval={PROGRESS_INTERVAL:?}");
-                let dev = Dev::start_with(ROUND_TRIP, &[flag]).await?;
-                let address = if kind == Kind::DevUs { dev.us } else { dev.eu };
-                (address, Processes::Dev(dev.into()))
+                let dev = Dev::start_with(ROUND_TRIP, &[flag, Dev::TOLERANT.to_owned()]).await?;
+                (dev.eu, Processes::Dev(dev.into()))
             }
         };
         Ok(Self {
@@ -149,7 +153,7 @@ impl Target {
     pub fn cluster(&mut self) -> Result<&mut Cluster> {
         match &mut self.processes {
             Processes::Etcd(cluster) | Processes::Gateway(_, cluster) => Ok(cluster),
-            Processes::Region(regions) => Ok(&mut regions.cluster),
+            Processes::Region(regions) => Ok(&mut regions.clusters[0]),
             Processes::Dev(_) => bail!("the embedded home is not an etcd cluster"),
         }
     }

@@ -2,7 +2,7 @@
 
 use meridian_testkit::wait::POLL_INTERVAL;
 pub use meridian_testkit::wait::{TIMEOUT, eventually, within};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
 /// Repeats an idempotent call while it fails with UNAVAILABLE, for at most [`TIMEOUT`].
@@ -19,4 +19,19 @@ where
             result => return result,
         }
     }
+}
+
+/// Like [`eventually`] for [`TIMEOUT`], with fewer attempts. Frequent polling of many processes would be most of a test's load.
+pub async fn poll<T, F: Future<Output = anyhow::Result<T>>>(
+    what: &str,
+    check: impl Fn() -> F,
+) -> anyhow::Result<T> {
+    eventually(TIMEOUT, what, || async {
+        let result = check().await;
+        if result.is_err() {
+            tokio::time::sleep(Duration::from_millis(150)).await;
+        }
+        result
+    })
+    .await
 }

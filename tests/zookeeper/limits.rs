@@ -192,7 +192,7 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
     let (ann, login) = (ca.issue_user("ann")?, etcd.dir().join("login"));
     std::fs::write(&login, SUPERUSER)?;
     let line = format!(
-        "zookeeper import --from {address} --to {target} --from-ca {0} --to-ca {0} --cert {1} --key {2} --to-auth-file {3}",
+        "import zookeeper --from {address} --to {target} --from-ca {0} --to-ca {0} --cert {1} --key {2} --to-auth-file {3}",
         ca.file().display(),
         ann.cert.display(),
         ann.key.display(),

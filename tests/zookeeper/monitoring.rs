@@ -120,7 +120,10 @@ async fn full_home_appears_in_the_status_and_reads_continue() -> Result<()> {
     assert!(writer.call(large).await.is_err());
     run(&mut reader, &[sync(), watch("/")]).await?;
     eventually(TIMEOUT, "the status names the error", || async {
-        let (_, page) = run_cli(&["status", "--admin", &gateway.admin.to_string()], &[])?;
+        let (_, page) = run_cli(
+            &["status", "--details", "--admin", &gateway.admin.to_string()],
+            &[],
+        )?;
         ensure!(
             ["ZooKeeper writes fail", ", connections 1,", ", watches 1,"]
                 .iter()

@@ -1,57 +1,56 @@
 //! Sessions and zxids when the home moves.
 
-use std::time::Instant;
+use std::{net::SocketAddr, time::Instant};
 
 use anyhow::Result;
 use meridian_gateway_zookeeper::proto::{Error, EventType, Request, Stat, WatchLists};
 use meridian_testkit::ports;
-use meridian_tests::{
-    deployment::{Component, Deployment, Roles},
-    link::{Node, NodePlan},
-    sites::{REGIONS, STAGE_TIMEOUT, Sites, SitesPlan},
-};
+use meridian_tests::installation::{Installation, Plan, SITES};
 
 use crate::fixture::*;
 
+/// Adds a gateway, and returns its ZooKeeper port.
+pub(crate) async fn add_gateway(
+    sites: &mut Installation,
+    region: &str,
+    max_session_timeout: &str,
+) -> Result<SocketAddr> {
+    let [address] = ports::free()?;
+    let settings = format!(
+        "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{max_session_timeout}'"
+    );
+    sites.add_gateway(region, &settings).await?;
+    sites.ready().await?;
+    Ok(address)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_survive_moves_unless_they_saw_lost_writes() -> Result<()> {
-    let (mut sites, [address]) = (Sites::start(&SitesPlan::new(1)).await?, ports::free()?);
-    let hubs = Vec::from_iter(sites.sites.iter().map(|site| site.listen));
-    let plan = NodePlan {
-        replica: format!(
-            "[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"20s\""
-        ),
-        ..NodePlan::new("sa", "gw-0")
-    };
-    let _gateway = Node::launch(&plan, &hubs, &sites.authority, sites.dir())?;
+    let mut sites = Installation::start(&Plan::two_sites()?.without_gateways()).await?;
+    let address = add_gateway(&mut sites, "sa", "20s").await?;
     let mut holder = connect(address).await?;
     run(&mut holder, &[create("/kept", EPHEMERAL)]).await?;
 
     sites
-        .site("us")
-        .run_move(&["switchover", "--to", "eu", "--allow-direct-writes"])
-        .await?
-        .expect_success()?;
+        .switch_over("us", "eu", &["--allow-direct-writes"])
+        .await?;
     run(&mut holder, &[get("/kept"), create("/second", EPHEMERAL)]).await?;
     sites
-        .wait_for_revision(&REGIONS, sites.write_marker("eu").await?)
+        .wait_for_revision(&sites.sites(), sites.write_marker("eu").await?)
         .await?;
 
     // No standby receives the next write.
     sites.site_mut("us").process.kill();
-    sites.site_mut("ap").process.kill();
+
     let mut loser = connect(address).await?;
     run(&mut loser, &[create("/lost", EPHEMERAL)]).await?;
     sites.site_mut("eu").process.kill();
-    sites.site_mut("ap").process.launch()?;
-    sites
-        .site("ap")
-        .wait_for_stage("following", STAGE_TIMEOUT)
-        .await?;
+    sites.site_mut("us").process.launch()?;
+    sites.site("us").wait_for_stage("following").await?;
     let failover = Instant::now();
     sites
-        .site("ap")
-        .run_move(&["failover", "--to", "ap", "--accept-loss", "any"])
+        .site("us")
+        .run_move(&["failover", "--to", "us", "--accept-loss", "any"])
         .await?
         .expect_success()?;
 
@@ -102,33 +101,21 @@ async fn synchronous_failover_has_no_grace_period() -> Result<()> {
 }
 
 async fn hold_lock_during_failover(durability: &str, max_session_timeout: &str) -> Result<()> {
-    let mut sites = Deployment::start(1, &format!("durability = {durability:?}"), None).await?;
-    let Roles { home, in_sync, .. } = sites.settle().await?;
-    let [address] = ports::free()?;
-    let gateway = sites.server(in_sync, Component::Gateway);
-    gateway.command.envs([
-        (
-            "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
-            &*address.to_string(),
-        ),
-        (
-            "MERIDIAN__GATEWAY__ZOOKEEPER__MAX_SESSION_TIMEOUT",
-            max_session_timeout,
-        ),
-    ]);
-    gateway.restart().await?;
+    let plan = Plan::automatic()?.managed().without_gateways();
+    let mut sites =
+        Installation::start(&plan.set(&format!("move.durability = {durability:?}"))).await?;
+    let in_sync = sites.settle().await?.in_sync;
+    let address = add_gateway(&mut sites, SITES[in_sync], max_session_timeout).await?;
     let mut writer = connect(address).await?;
     let mut holder = open(address, &new_session(6_000), false).await?;
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
     let session = holder.session.clone();
     drop(holder);
-    sites.settle().await?;
-    for part in sites.hubs().chain([Component::Etcd]) {
-        sites.server(home, part).kill();
-    }
+    let home = sites.settle().await?.home;
+    sites.hubs[home].process.kill();
 
     let write = async {
-        sites.write(in_sync, "after", "x").await?;
+        sites.gateways[0].write("after", "x").await?;
         run(
             &mut writer,
             &[create("/brief", PERSISTENT), delete("/brief")],

@@ -1,4 +1,4 @@
-//! `meridian zookeeper import`, zkCli and kazoo.
+//! `meridian import zookeeper`, zkCli and kazoo.
 
 use std::{fs, process::Command};
 
@@ -51,7 +51,7 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
     fs::write(&file, SUPERUSER)?;
     let import = |flags: &str, exit_code, text: &str| {
         let line = format!(
-            "zookeeper import --from {} --to {address} --to-auth-file FILE {flags}",
+            "import zookeeper --from {} --to {address} --to-auth-file FILE {flags}",
             zookeeper.address
         );
         let line = line.replace("FILE", &file.to_string_lossy());

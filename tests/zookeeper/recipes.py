@@ -133,6 +133,8 @@ class Queue:
                 self.interrupted.append(client)
 
         client.add_listener(on_state)
+        # Another client has created the queue, perhaps in the other region.
+        client.retry(client.sync, "/")
         while True:
             watch_until(client, lambda watch: client.get_children("/queue", watch))
             getting = True

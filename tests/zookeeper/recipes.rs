@@ -6,15 +6,11 @@
 use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use meridian_testkit::{
-    ports,
-    wait::{TIMEOUT, eventually, within},
-};
+use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use meridian_tests::{
     campaign::Campaign,
-    link::{Node, NodePlan},
-    sites::{REGIONS, Sites, SitesPlan, cluster_revision},
-    wan::{Conditions, Gate},
+    installation::{Installation, Plan},
+    wan::Conditions,
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -27,41 +23,15 @@ async fn recipes_never_have_two_holders_or_a_forgotten_waiter() -> Result<()> {
         return Ok(());
     }
     let conditions = Conditions::half_of(Duration::from_millis(80));
-    let move_lines = "max_pause = \"15s\"".to_owned();
-    let mut sites = Sites::start(&SitesPlan {
-        conditions,
-        move_lines,
-        ..SitesPlan::new(1)
-    })
-    .await?;
-    sites.nodes.clear();
+    let plan = Plan::two_sites()?.without_gateways().with_wan(conditions);
+    let mut sites = Installation::start(&plan).await?;
     let mut python = Command::new("/usr/bin/python3");
     python.args([
         "zookeeper/recipes.py",
         &Campaign::from_env().seed.to_string(),
     ]);
-    for (region, name) in [
-        ("us", "zk-0"),
-        ("us", "zk-1"),
-        ("eu", "zk-2"),
-        ("eu", "zk-3"),
-    ] {
-        let [address] = ports::free()?;
-        let hubs = sites.sites.iter().map(|site| {
-            if site.region == region {
-                site.listen
-            } else {
-                site.wan.address()
-            }
-        });
-        let replica =
-            format!("[gateway.zookeeper]\nlisten = \"{address}\"\nmax_session_timeout = \"8s\"");
-        let plan = NodePlan {
-            replica,
-            ..NodePlan::new(region, name)
-        };
-        let node = Node::launch(&plan, &Vec::from_iter(hubs), &sites.authority, sites.dir())?;
-        sites.nodes.push(node);
+    for region in ["us", "us", "eu", "eu"] {
+        let address = crate::moves::add_gateway(&mut sites, region, "8s").await?;
         python.arg(address.to_string());
     }
 
@@ -87,15 +57,15 @@ async fn recipes_never_have_two_holders_or_a_forgotten_waiter() -> Result<()> {
     Ok(())
 }
 
-async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
+async fn inject(sites: &mut Installation, request: &str) -> Result<()> {
     let (fault, target) = request.split_once(' ').context("no target")?;
     let gateway = target.parse::<usize>();
     match fault {
-        "kill" => sites.nodes[gateway?].process.kill(),
-        "freeze" => sites.nodes[gateway?].process.freeze()?,
-        "thaw" => sites.nodes[gateway?].process.thaw()?,
+        "kill" => sites.gateways[gateway?].process.kill(),
+        "freeze" => sites.gateways[gateway?].process.freeze()?,
+        "thaw" => sites.gateways[gateway?].process.thaw()?,
         "start" => {
-            let process = &mut sites.nodes[gateway?].process;
+            let process = &mut sites.gateways[gateway?].process;
             process.launch()?;
             process.ready().await?;
         }
@@ -103,7 +73,7 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
             let home = sites.site(if target == "us" { "eu" } else { "us" });
             // A busy machine can make a switchover roll back.
             eventually(TIMEOUT, "the home moves", || async {
-                if sites.site(target).status().await?["stage"] != "leading" {
+                if sites.site(target).site_status().await?["stage"] != "leading" {
                     home.run_move(&["switchover", "--to", target, "--allow-direct-writes"])
                         .await?
                         .expect_success()?;
@@ -115,12 +85,11 @@ async fn inject(sites: &mut Sites, request: &str) -> Result<()> {
         }
         "isolate" => {
             sites
-                .wait_for_revision(
-                    &REGIONS,
-                    cluster_revision(&sites.site(target).cluster).await?,
-                )
+                .wait_for_revision(&sites.sites(), sites.revision(target).await?)
                 .await?;
-            sites.site(target).gate(Gate::Blackhole);
+            for other in sites.machines().iter().filter(|one| one.region != target) {
+                sites.site(target).wan().cut(other.wan(), true);
+            }
         }
         "kill-hub" => sites.site_mut(target).process.kill(),
         "failover" => {

@@ -61,7 +61,7 @@ fn create_own_node(dir: &Path, module: &str, address: SocketAddr) -> Result<Stri
 fn import(dir: &Path, from: SocketAddr, to: SocketAddr, option: &str, expected: i32) -> Result<()> {
     fs::write(dir.join("super"), SUPERUSER)?;
     let line =
-        format!("zookeeper import --from {from} --to {to} --to-auth-file DIR/super {option}");
+        format!("import zookeeper --from {from} --to {to} --to-auth-file DIR/super {option}");
     let line = line.replace("DIR", &dir.to_string_lossy());
     let (code, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
     ensure!(code == Some(expected), "{line}: {output}");

@@ -4,7 +4,7 @@ use std::env;
 
 use anyhow::Result;
 
-use crate::{process, test, workspace::Workspace};
+use crate::{build, process, workspace::Workspace};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
@@ -29,7 +29,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let mut command = workspace.program(workspace.binary(profile, "meridian-bench"));
     command
         .current_dir(env::current_dir()?)
-        .env(test::BINARY_VARIABLE, &meridian)
+        .env(build::BINARY_VARIABLE, &meridian)
         .args([&options.name, "--meridian-bin"])
         .arg(&meridian)
         .args(options.arguments.iter().filter(|word| *word != "--"));

@@ -1,4 +1,5 @@
-//! Long test campaigns. CI runs the same tests, but only briefly. The tests read their settings from the environment.
+//! Long test campaigns. `cargo xtask test-release` runs the same tests, but only briefly. The tests read their
+//! settings from the environment.
 
 use std::{
     path::PathBuf,
@@ -9,8 +10,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use crate::{
+    build,
     process::{self, OnTimeout},
-    setup, test,
+    setup,
     workspace::Workspace,
 };
 
@@ -21,22 +23,25 @@ const GRACE_MINUTES: u64 = 20;
 pub(crate) enum Campaign {
     /// Run the differential and linearizability tests with many seeds.
     Soak(Options),
-    /// Inject faults into three sites that fail over automatically, and check the clients' histories.
+    /// Inject faults into an installation from `init` and `join`, and check its safety and its progress.
     Faults {
         #[command(flatten)]
         options: Options,
         /// The sites' `move.durability`. Use `home` to check that the campaign detects lost writes.
         #[arg(long, default_value = "standby", value_parser = ["standby", "home"])]
         durability: String,
-    },
-    /// Set up two sites and a witness with `init` and `join`, and lose the home repeatedly without an operator.
-    Unattended {
-        /// How often the home is killed or cut off.
-        #[arg(long, default_value_t = 30)]
-        losses: u32,
-        /// Seed of the random choices.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
+        /// Use three sites of one machine, instead of two sites of three and a witness.
+        #[arg(long)]
+        three_sites: bool,
+        /// Number of keys. Half of them have a lease.
+        #[arg(long, default_value_t = 200_000)]
+        keys: u32,
+        /// Number of leases of 10 s that are being renewed. Two cores cannot carry 5,000.
+        #[arg(long, default_value_t = 500)]
+        sessions: u32,
+        /// The `meridian` to test. Defaults to a new release build.
+        #[arg(long)]
+        binary: Option<PathBuf>,
     },
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),
@@ -71,6 +76,24 @@ pub(crate) enum Campaign {
         #[arg(long)]
         bug: Option<String>,
     },
+    /// Crash an installation at every step, lose every subset of its machines, and inject seeded faults, on virtual time.
+    InstallationSim {
+        /// Number of seeds.
+        #[arg(long, default_value_t = 200)]
+        seeds: u64,
+        /// First seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
+    /// Run archivers and restores with seeded faults, and three weeks of retention, on virtual time.
+    ArchiveSim {
+        /// Number of seeds.
+        #[arg(long, default_value_t = 1000)]
+        seeds: u64,
+        /// First seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Run the scenarios of docs/failures.md and print the observations.
     Failures {
         /// Run only scenarios whose name contains one of these words.
@@ -93,6 +116,17 @@ pub(crate) enum Campaign {
         #[arg(long)]
         binary: Option<PathBuf>,
     },
+    /// Lose and remove every subset of an installation's machines, and follow the verdict's advice.
+    Losses {
+        /// Run only these shapes or cases, such as `1+1+1`, `3/leave` or `3+1+witness/lose/a1c1`.
+        cases: Vec<String>,
+        /// Number of installations to run in parallel.
+        #[arg(long, default_value_t = 2)]
+        jobs: usize,
+        /// The `meridian` to test, such as a release build. Defaults to the debug build.
+        #[arg(long)]
+        binary: Option<PathBuf>,
+    },
     /// Cut and split three regions of five gateways while 1,000 Consul service instances come and go.
     ConsulCut(Options),
 }
@@ -101,16 +135,15 @@ pub(crate) enum Campaign {
 pub(crate) struct Options {
     /// How long to run. The last round always runs to its end.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    minutes: u64,
+    pub(crate) minutes: u64,
     /// First seed. Each round uses the next one.
     #[arg(long)]
-    seed: u64,
+    pub(crate) seed: u64,
 }
 
 // Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
 const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults sites::";
-const UNATTENDED: &str = "--workspace --test faults unattended::";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
@@ -118,16 +151,25 @@ const MOVES: &str = "--workspace --test moves killing_any_process";
 const ARCHIVE: &str = "--workspace --test moves archive::bucket";
 const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const KUBERNETES: &str = "--workspace --test moves kubernetes::";
+const LOSSES: &str = "--workspace --test faults losses::";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
+const INSTALLATION_SIM: &str = "--package meridian-installation --lib";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul instances_through_cuts";
+const ARCHIVE_SIM: &str = "--release --package meridian-archive --lib simulation::";
 const FAILOVER_SIM: &str = "--release --package meridian-site --lib seeded_";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
 impl Campaign {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
-        if !matches!(self, Self::Sim { .. } | Self::FailoverSim { .. }) {
-            test::build(workspace)?;
+        if !matches!(
+            self,
+            Self::Sim { .. }
+                | Self::ArchiveSim { .. }
+                | Self::FailoverSim { .. }
+                | Self::Faults { .. }
+        ) {
+            build::run(workspace)?;
         }
         let once =
             |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
@@ -136,12 +178,24 @@ impl Campaign {
             Self::Faults {
                 options: Options { minutes, seed },
                 durability,
-            } => once(
-                FAULTS,
-                format!("SEED={seed} MINUTES={minutes} DURABILITY={durability}"),
-            ),
-            Self::Unattended { losses, seed } => {
-                once(UNATTENDED, format!("SEED={seed} LOSSES={losses}"))
+                three_sites,
+                keys,
+                sessions,
+                binary,
+            } => {
+                let binary = match binary {
+                    Some(binary) => binary,
+                    None => {
+                        let build = "build --release --locked --package meridian-cli";
+                        process::run(&mut workspace.cargo(build.split(' ')))?;
+                        workspace.binary("release", "meridian")
+                    }
+                };
+                let settings = format!(
+                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} \
+                     THREE_SITES={three_sites} KEYS={keys} SESSIONS={sessions}"
+                );
+                run_ignored(command(workspace, FAULTS, &settings)?, Some(binary))
             }
             Self::RelayFaults(options) => {
                 let networks = [
@@ -186,6 +240,14 @@ impl Campaign {
                     ),
                 )
             }),
+            Self::InstallationSim { seeds, seed } => once(
+                INSTALLATION_SIM,
+                format!("EVERY_CASE=1 SEEDS={seeds} SEED={seed}"),
+            ),
+            Self::ArchiveSim { seeds, seed } => once(
+                ARCHIVE_SIM,
+                format!("SEEDS={seeds} SEED={seed} RETENTION_S=604800"),
+            ),
             Self::Failures { names, jobs } => once(
                 FAILURES,
                 format!("SCENARIOS={} JOBS={jobs}", names.join(",")),
@@ -200,15 +262,16 @@ impl Campaign {
                 if !prefix.join("bin/kube-apiserver").is_file() {
                     setup::conda_install(&prefix, "kubernetes-server=1.34")?;
                 }
-                let mut command = command(
-                    workspace,
-                    KUBERNETES,
-                    &format!("EVENTS={events} KILLS={kills}"),
-                )?;
-                if let Some(binary) = binary {
-                    command.env(test::BINARY_VARIABLE, std::path::absolute(binary)?);
-                }
-                process::run(command.arg("--ignored"))
+                let settings = format!("EVENTS={events} KILLS={kills}");
+                run_ignored(command(workspace, KUBERNETES, &settings)?, binary)
+            }
+            Self::Losses {
+                cases,
+                jobs,
+                binary,
+            } => {
+                let settings = format!("CASES={} JOBS={jobs}", cases.join(","));
+                run_ignored(command(workspace, LOSSES, &settings)?, binary)
             }
             Self::ConsulCut(Options { minutes, seed }) => {
                 once(CONSUL_CUT, format!("SEED={seed} MINUTES={minutes}"))
@@ -251,6 +314,14 @@ impl Options {
     }
 }
 
+/// Runs the ignored tests of `command`, with `binary` in place of the debug build.
+fn run_ignored(mut command: Command, binary: Option<PathBuf>) -> Result<()> {
+    if let Some(binary) = binary {
+        command.env(build::BINARY_VARIABLE, std::path::absolute(binary)?);
+    }
+    process::run(command.arg("--ignored"))
+}
+
 /// Builds a `cargo test` command. Each `NAME=value` in `settings` becomes the variable `MERIDIAN_NAME`.
 fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command> {
     let cargo = |flag| {
@@ -265,7 +336,10 @@ fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command
     let selected = process::output(&mut cargo("--list"))?;
     ensure!(selected.contains(": test"), "no test matches `{tests}`");
     let mut command = cargo("--nocapture");
-    command.env(test::BINARY_VARIABLE, workspace.binary("debug", "meridian"));
+    command.env(
+        build::BINARY_VARIABLE,
+        workspace.binary("debug", "meridian"),
+    );
     for (name, value) in settings.split(' ').filter_map(|pair| pair.split_once('=')) {
         command.env(format!("MERIDIAN_{name}"), value);
     }

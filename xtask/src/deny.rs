@@ -1,11 +1,12 @@
 //! `cargo xtask deny`: checks the licences, sources and security advisories of all dependencies.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::{
     process::{self, OnTimeout},
+    setup,
     workspace::Workspace,
 };
 
@@ -19,7 +20,7 @@ pub(crate) fn run(
     workspace: &Workspace,
     offline: impl FnOnce(anyhow::Error) -> Result<()>,
 ) -> Result<()> {
-    let program = install(workspace).context("install cargo-deny")?;
+    let program = setup::cargo_tool(workspace, "cargo-deny", VERSION)?;
     let mut check = workspace.program(&program);
     check.args(["--locked", "check", "licenses", "sources"]);
     let mut fetch = workspace.program(&program);
@@ -29,25 +30,4 @@ pub(crate) fn run(
         Err(error) => offline(error.context("cannot download the RustSec advisory database"))?,
     }
     process::run(&mut check)
-}
-
-fn install(workspace: &Workspace) -> Result<PathBuf> {
-    let root = workspace.tools().join(format!("cargo-deny-{VERSION}"));
-    let program = process::on_path("cargo-deny").unwrap_or(root.join("bin/cargo-deny"));
-    if program.exists() {
-        return Ok(program);
-    }
-    // conda-forge has a binary; compiling takes ten minutes on two cores.
-    if crate::setup::conda_install(&root, &format!("cargo-deny={VERSION}")).is_err() {
-        let mut compile = workspace.cargo([
-            "install",
-            "cargo-deny",
-            "--locked",
-            "--debug",
-            "--version",
-            VERSION,
-        ]);
-        process::run(compile.arg("--root").arg(&root))?;
-    }
-    Ok(program)
 }

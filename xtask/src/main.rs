@@ -7,10 +7,13 @@
 
 mod bench;
 mod browser;
+mod build;
 mod campaign;
+mod check;
 mod deny;
 mod dist;
 mod fuzz;
+mod nextest;
 mod process;
 mod setup;
 mod test;
@@ -36,8 +39,12 @@ struct Cli {
 enum Command {
     /// Install the servers and clients that the tests need.
     Setup(setup::Options),
-    /// Run all checks and tests, as CI does.
-    Test(test::Options),
+    /// Run the tests of changed crates that need no server, the simulations and one installation.
+    Check(check::Options),
+    /// Run the linters and tests, as CI does.
+    Test,
+    /// Run `test` with older etcd releases too, and test the fault campaigns, the alerts and Kubernetes.
+    TestRelease,
     /// Build the binaries, packages, image and Helm chart of a release.
     Dist(dist::Options),
     /// Install and run what `dist` has built. Needs root.
@@ -72,7 +79,9 @@ fn run(cli: Cli) -> Result<()> {
     let workspace = Workspace::open()?;
     match cli.command {
         Command::Setup(options) => setup::run(&workspace, &options),
-        Command::Test(options) => test::run(&workspace, &options),
+        Command::Check(options) => check::run(&workspace, &options),
+        Command::Test => test::run(&workspace),
+        Command::TestRelease => test::run_release(&workspace),
         Command::Dist(options) => dist::run(&workspace, &options),
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
         Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),

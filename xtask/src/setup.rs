@@ -5,7 +5,12 @@
 
 mod debian;
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use meridian_testkit::{prerequisite::is_ci, release};
@@ -155,6 +160,31 @@ impl Tool {
     }
 }
 
+/// Returns the path of a cargo subcommand, and installs it if it is not in PATH.
+pub(crate) fn cargo_tool(workspace: &Workspace, name: &str, version: &str) -> Result<PathBuf> {
+    let root = workspace.tools().join(format!("{name}-{version}"));
+    let program = process::on_path(name).unwrap_or(root.join("bin").join(name));
+    // conda-forge has a binary; compiling takes ten minutes on two cores.
+    if !program.exists() && conda_install(&root, &format!("{name}={version}")).is_err() {
+        let mut compile =
+            workspace.cargo(["install", name, "--locked", "--debug", "--version", version]);
+        process::run(compile.arg("--root").arg(&root))
+            .with_context(|| format!("cannot install {name}"))?;
+    }
+    Ok(program)
+}
+
+/// Installs Prometheus, which only the tests of the alerts need.
+pub(crate) fn prometheus() -> Result<()> {
+    if ["prometheus", "promtool"]
+        .into_iter()
+        .all(|name| process::on_path(name).is_some())
+    {
+        return Ok(());
+    }
+    debian::install(&["prometheus"]).context("put prometheus and promtool in PATH")
+}
+
 /// Installs a package from conda-forge into `prefix`.
 pub(crate) fn conda_install(prefix: &Path, package: &str) -> Result<()> {
     let program = process::on_path("micromamba").context("micromamba is not installed")?;
@@ -177,7 +207,7 @@ fn has_built_etcd(tools: &Path) -> bool {
 }
 
 /// Returns the directory with etcd's static programs, and builds them if necessary. `arch` is Go's name of a foreign architecture.
-pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<std::path::PathBuf> {
+pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<PathBuf> {
     let name = arch.map_or(format!("etcd-{ETCD_VERSION}"), |arch| {
         format!("{arch}-etcd-{ETCD_VERSION}")
     });

@@ -96,13 +96,11 @@ function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, 
   return h(`article.card.region.${role}.${level}`, { "aria-label": `Region ${name}` },
     h("div.row", h("h3", name), h("span.badge", role), standby?.in_sync && h("span.badge", "in sync"),
       standby && h("div.buttons",
-        standby.can_drill && button("Drill…", "drill", name),
         standby.is_site && overview.home_hub && [button("Run checks", "check", name), button("Switch over…", "switchover", name)])),
     h("p.status", withCode(state)),
     h("dl",
       field("Hubs", count(nodes.filter((node) => node.is_hub))),
       field("Gateways", count(nodes.filter((node) => node.is_gateway))),
-      field("Last drill", standby?.last_drill),
       field("Verified", standby?.last_verification),
       field(`If ${name} is lost`, if_lost),
       field("Staleness", amount(staleness_ms))));
@@ -346,12 +344,6 @@ const ACTIONS = {
       `Writes pause briefly in all regions, and none is lost. Region ${overview.home} becomes a standby.`,
       overview.home_hub, `meridian move switchover --to ${region}`);
     if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offerAction(`Switch over to ${region}`, switchoverPath(region), region);
-  },
-  async drill(region) {
-    const opened = openOperation(`Drill a takeover by ${region}`,
-      "A drill promotes a temporary copy of the standby, and changes neither the standby nor the home. The node needs etcd, etcdutl and temporary space for twice the database.",
-      overview.regions.find(({ name }) => name === region).standby.node, "meridian move drill --config FILE");
-    if (await opened) offerAction("Start the drill", "drill");
   },
   async account() {
     if (!session.operator) return logIn();

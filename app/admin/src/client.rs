@@ -42,6 +42,10 @@ struct TimedOut;
 )]
 struct Denied;
 
+#[derive(Debug, thiserror::Error)]
+#[error("its admin port is unknown (pass the node's --dir as its user, or --admin)")]
+struct NotFound;
+
 /// Returns the document at `path`.
 pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
     let request = async {
@@ -53,7 +57,7 @@ pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
     response
         .unwrap_or_else(|_| Err(TimedOut.into()))
         .map_err(|error| {
-            let hint = match error.is::<Denied>() {
+            let hint = match error.is::<Denied>() || error.is::<NotFound>() {
                 true => "",
                 false => "; check that the node is running, that this is its admin.listen, and that it runs the same release",
             };
@@ -141,8 +145,8 @@ async fn exchange(
     Err(match status {
         StatusCode::UNAUTHORIZED => error.context(Denied),
         StatusCode::METHOD_NOT_ALLOWED => error.context(
-            "this node does not support the command (point --admin at a site's hub, or for \
-             `mirror verify` at the node that runs the mirror)",
+            "this node does not support the command (use a machine of a site, or for `mirror verify` the \
+             node that runs the mirror)",
         ),
         _ => error,
     })
@@ -163,12 +167,43 @@ pub fn is_inconclusive(error: &anyhow::Error) -> bool {
     error.is::<TimedOut>() || error.is::<Denied>() || error.is::<NoResponse>()
 }
 
+/// Where `meridian init` and `join` set a node up, unless `--dir` is given.
+pub const DEFAULT_DIR: &str = "/var/lib/meridian";
+
+// Selects a node on this machine. A doc comment would appear in `--help`.
+#[allow(missing_docs, reason = "see above")]
+#[derive(Args, Clone, Debug, Default)]
+pub struct NodeDir {
+    /// The node's directory [default: /var/lib/meridian, or /etc/meridian if only that has a meridian.toml]
+    #[arg(long, value_name = "DIR", env = "MERIDIAN_DIR")]
+    dir: Option<PathBuf>,
+}
+
+impl NodeDir {
+    /// Returns the node's configuration file, which need not exist.
+    pub fn config(&self) -> PathBuf {
+        let [installed, packaged] = [
+            self.dir.as_deref().unwrap_or(DEFAULT_DIR.as_ref()),
+            "/etc/meridian".as_ref(),
+        ]
+        .map(|dir| dir.join("meridian.toml"));
+        let is_absent = self.dir.is_none() && matches!(installed.try_exists(), Ok(false));
+        if is_absent && packaged.exists() {
+            packaged
+        } else {
+            installed
+        }
+    }
+}
+
 // The address of an admin port and the credentials for it. A doc comment would appear in `--help`.
 #[allow(missing_docs, reason = "see above")]
 #[derive(Args, Clone, Debug, Default)]
 pub struct AdminClient {
-    /// Admin port of the node: HOST:PORT, a URL or unix:PATH. HOST:PORT uses TLS unless it is a
-    /// loopback address [default: admin.listen of the given configuration, or 127.0.0.1:19379]
+    #[command(flatten)]
+    pub dir: NodeDir,
+    /// Admin port of another node than that of --dir: HOST:PORT, a URL or unix:PATH. HOST:PORT uses TLS
+    /// unless it is a loopback address
     #[arg(long, value_name = "ADDRESS", env = "MERIDIAN_ADMIN")]
     admin: Option<AdminTarget>,
     /// File with an operator token; not needed as the node's user on its machine
@@ -232,12 +267,10 @@ struct Channel {
 }
 
 impl AdminClient {
-    /// Returns a client without credentials.
-    pub fn new(target: AdminTarget) -> Self {
-        Self {
-            admin: Some(target),
-            ..Self::default()
-        }
+    /// Returns the configuration file of the selected node. `None` with `--admin`, and if this user cannot read the default one.
+    pub fn config(&self) -> Option<PathBuf> {
+        let file = self.admin.is_none().then(|| self.dir.config())?;
+        (self.dir.dir.is_some() || std::fs::File::open(&file).is_ok()).then_some(file)
     }
 
     /// Unless `--admin` was given, selects the node on this machine that has this configuration.
@@ -264,13 +297,15 @@ impl AdminClient {
         })
     }
 
-    fn target(&self) -> AdminTarget {
-        let default = || {
-            "127.0.0.1:19379"
-                .parse()
-                .expect("the constant is an address")
-        };
-        self.admin.clone().unwrap_or_else(default)
+    fn target(&self) -> Result<AdminTarget> {
+        match (&self.admin, self.config()) {
+            (Some(given), _) => Ok(given.clone()),
+            (None, Some(file)) => {
+                let conf = meridian_conf::load(&file).map_err(|error| anyhow!("{error}"));
+                self.or_configured(&conf.context(NotFound)?.admin)?.target()
+            }
+            (None, None) => "127.0.0.1:19379".parse(),
+        }
     }
 
     async fn connect(&self) -> Result<Channel> {
@@ -280,7 +315,7 @@ impl AdminClient {
             .map(first_token)
             .transpose()
             .context(Denied)?;
-        let (scheme, endpoint) = match self.target() {
+        let (scheme, endpoint) = match self.target()? {
             AdminTarget::Url(url) => (Some(url.scheme()), url.address().clone()),
             AdminTarget::HostPort(address) => (None, address),
             AdminTarget::Unix(path) => {
@@ -344,9 +379,10 @@ impl AdminClient {
 impl fmt::Display for AdminClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.target() {
-            AdminTarget::Url(url) => url.fmt(f),
-            AdminTarget::HostPort(address) => address.fmt(f),
-            AdminTarget::Unix(path) => write!(f, "unix:{}", path.display()),
+            Ok(AdminTarget::Url(url)) => url.fmt(f),
+            Ok(AdminTarget::HostPort(address)) => address.fmt(f),
+            Ok(AdminTarget::Unix(path)) => write!(f, "unix:{}", path.display()),
+            Err(_) => f.write_str("the local node"),
         }
     }
 }

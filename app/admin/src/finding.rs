@@ -113,9 +113,9 @@ impl Finding {
         self
     }
 
-    /// Suggests a command of `meridian`, and a section of the docs.
-    pub(crate) fn advise(mut self, arguments: Option<&str>, help: &str) -> Self {
-        self.command = arguments.map(|arguments| format!("meridian {arguments}"));
+    /// Suggests a command, and a section of the docs.
+    pub(crate) fn advise(mut self, command: Option<&str>, help: &str) -> Self {
+        self.command = command.map(str::to_owned);
         self.help = Some(help.to_owned());
         self
     }

@@ -15,5 +15,5 @@ mod status;
 pub mod verification;
 
 pub use finding::{Check, Finding, Level};
-pub use observation::{Observation, ObservedNode};
+pub use observation::{ListedMachine, Observation, ObservedNode};
 pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, describe_mirror};

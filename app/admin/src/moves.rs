@@ -7,8 +7,8 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_runtime::TaskGroup;
 use meridian_site::{
-    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveRequest, Progress, Rebuilder,
-    Site, SiteHandle,
+    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveRequest, Progress, Site,
+    SiteHandle,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -43,10 +43,6 @@ pub struct Failover {
     /// limits, write 1000revs,30s. "any" accepts every loss, even an unknown one
     #[arg(long, value_name = "LOSS", value_parser = parse_loss)]
     accept_loss: Option<AcceptedLoss>,
-    /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too.
-    /// Also proceed although a verification has found differences
-    #[arg(long)]
-    force: bool,
     /// Run the checks only; change nothing
     #[arg(long)]
     dry_run: bool,
@@ -64,6 +60,17 @@ pub enum Query {
     Adopt {
         dry_run: bool,
     },
+}
+
+impl Query {
+    /// Returns the site that has to run the command, unless any can.
+    pub fn site(self, home: Option<String>) -> Option<String> {
+        match self {
+            Self::Switchover(_) => home,
+            Self::Failover(args) => Some(args.to),
+            Self::Acknowledge | Self::LostTail | Self::Pause(_) | Self::Adopt { .. } => None,
+        }
+    }
 }
 
 impl FromStr for Query {
@@ -84,7 +91,6 @@ impl FromStr for Query {
                 }
                 Some(("accept_loss", loss)) => failover.accept_loss = Some(parse_loss(loss)?),
                 None if part == "allow_direct_writes" => switchover.allow_direct_writes = true,
-                None if part == "force" => failover.force = true,
                 None if part == "dry_run" => (switchover.dry_run, failover.dry_run) = (true, true),
                 _ => return Err(format!("unknown option {part:?}")),
             }
@@ -108,33 +114,34 @@ impl FromStr for Query {
 
 impl fmt::Display for Query {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let flags = match self {
+        let dry_run = match self {
             Self::Switchover(args) => {
                 write!(f, "switchover&to={}", args.to)?;
                 if let Some(pause) = args.max_pause {
                     write!(f, "&max_pause={}ms", pause.as_millis())?;
                 }
-                [
-                    ("allow_direct_writes", args.allow_direct_writes),
-                    ("dry_run", args.dry_run),
-                ]
+                if args.allow_direct_writes {
+                    f.write_str("&allow_direct_writes")?;
+                }
+                args.dry_run
             }
             Self::Failover(args) => {
                 write!(f, "failover&to={}", args.to)?;
                 if let Some(loss) = args.accept_loss {
                     write!(f, "&accept_loss={}", format_loss(loss))?;
                 }
-                [("force", args.force), ("dry_run", args.dry_run)]
+                args.dry_run
             }
             Self::Acknowledge => return f.write_str("acknowledge"),
             Self::LostTail => return f.write_str("lost-tail"),
             Self::Pause(true) => return f.write_str("pause"),
             Self::Pause(false) => return f.write_str("resume"),
-            Self::Adopt { dry_run: true } => return f.write_str("adopt&dry_run"),
-            Self::Adopt { dry_run: false } => return f.write_str("adopt"),
+            Self::Adopt { dry_run } => {
+                f.write_str("adopt")?;
+                *dry_run
+            }
         };
-        let mut set = flags.iter().filter(|(_, is_set)| *is_set);
-        set.try_for_each(|(name, _)| write!(f, "&{name}"))
+        f.write_str(if dry_run { "&dry_run" } else { "" })
     }
 }
 
@@ -273,7 +280,7 @@ pub fn serve(
     let (output, lines) = mpsc::channel(LINES_MAX);
     let mut progress = match query.parse()? {
         Query::Pause(_) if hub.config().is_alone() => {
-            return Err("this hub has no [move], so nothing is automatic".to_owned());
+            return Err("there is no other site, so nothing is automatic".to_owned());
         }
         Query::Pause(is_paused) => {
             let hub = hub.clone();
@@ -296,11 +303,11 @@ pub fn serve(
             let (here, to) = (&hub.config().region, args.to);
             if to != *here {
                 return Err(format!(
-                    "this hub is in {here}. Point --admin at {to}'s hub"
+                    "this hub is in {here}. Run the command on a machine of {to}"
                 ));
             }
-            let (accept_loss, force) = (args.accept_loss, args.force);
-            driver(hub)?.start_move(MoveRequest::Failover { accept_loss, force }, args.dry_run)
+            let accept_loss = args.accept_loss;
+            driver(hub)?.start_move(MoveRequest::Failover { accept_loss }, args.dry_run)
         }
         Query::LostTail => {
             let task = send_lost_tail(Some(driver(hub)?), Vec::new(), output);
@@ -322,16 +329,17 @@ pub fn serve(
     Ok(lines)
 }
 
-/// Handles a query about what repairs on this node have saved. Returns `None` for any other query.
+/// Handles a query about what repairs on this node have `saved`. Returns `None` for any other query.
 pub fn serve_saved(
     query: &str,
-    rebuilder: &Arc<Rebuilder>,
+    saved: Vec<LostTail>,
+    acknowledge: impl FnOnce() -> anyhow::Result<usize> + Send + 'static,
     tasks: &TaskGroup,
 ) -> Option<mpsc::Receiver<String>> {
-    let ((output, lines), stop, rebuilder) =
-        (mpsc::channel(LINES_MAX), tasks.token(), rebuilder.clone());
-    let (query, saved) = (query.parse::<Query>().ok()?, rebuilder.saved_tails());
+    let (output, lines) = mpsc::channel(LINES_MAX);
+    let query = query.parse::<Query>().ok()?;
     if query == Query::LostTail && !saved.is_empty() {
+        let stop = tasks.token();
         tasks.spawn("lost-tail", async move {
             stop.run_until_cancelled(send_lost_tail(None, saved, output))
                 .await;
@@ -340,10 +348,10 @@ pub fn serve_saved(
     }
     (query == Query::Acknowledge).then(|| {
         tasks.spawn("acknowledge", async move {
-            let line = match rebuilder.acknowledge().await {
+            let line = match acknowledge() {
                 Ok(acknowledged) => Line::Acknowledged { acknowledged },
                 Err(error) => Line::Progress(Progress::Failed {
-                    why: error.to_string(),
+                    why: format!("{error:#}"),
                     what_to_do: "Fix that and retry".to_owned(),
                     elapsed_ms: 0,
                 }),
@@ -397,7 +405,7 @@ mod tests {
     fn queries_round_trip_and_invalid_ones_are_rejected() {
         for text in [
             "switchover&to=eu&max_pause=700ms&allow_direct_writes&dry_run",
-            "failover&to=eu&accept_loss=7revs,30ms&force",
+            "failover&to=eu&accept_loss=7revs,30ms",
             "failover&to=eu&accept_loss=any&dry_run",
             "lost-tail",
         ] {
@@ -407,6 +415,7 @@ mod tests {
             "",
             "failover",
             "failover&to=eu&dryrun",
+            "failover&to=eu&force",
             "switchover&to=eu&max_pause=18446744073709551615s",
             "failover&to=eu&accept_loss=7",
         ] {

@@ -33,6 +33,26 @@ pub struct Observation {
     pub incomplete: Option<String>,
     /// The nodes, sorted by name.
     pub nodes: Vec<ObservedNode>,
+    /// The machines in the observer's record of the installation.
+    #[serde(default)]
+    pub machines: Vec<ListedMachine>,
+}
+
+/// A machine of the installation, whether or not it runs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ListedMachine {
+    /// `region/name`.
+    pub name: String,
+    /// Its region.
+    pub region: String,
+    /// `site`, `gateway` or `witness`.
+    pub role: String,
+    /// The DNS name or IP address at which others reach it.
+    pub host: String,
+    /// Whether it runs a member of the arbiter.
+    pub in_arbiter: bool,
+    /// Whether it has ever run.
+    pub has_started: bool,
 }
 
 /// A node and its last status.
@@ -105,6 +125,38 @@ impl Observation {
                 Err(reason) => entry.missing = Some(printable_truncated(&reason)),
             }
         }
+    }
+
+    /// Sets the machines of the installation, and drops the missing nodes that were removed from it.
+    pub fn set_machines(&mut self, machines: Vec<ListedMachine>) {
+        self.nodes.retain(|node| {
+            node.missing.is_none() || machines.iter().any(|one| one.name == node.name)
+        });
+        self.machines = machines;
+    }
+
+    /// The machines without a status document, each with whether it runs, if that is known. A witness has no link,
+    /// so the hubs report it.
+    pub(crate) fn unobserved(&self) -> impl Iterator<Item = (&ListedMachine, Option<bool>)> {
+        let is_absent = |machine: &&ListedMachine| {
+            self.nodes
+                .binary_search_by(|node| node.name.cmp(&machine.name))
+                .is_err()
+        };
+        self.machines.iter().filter(is_absent).map(|machine| {
+            let reports = self
+                .trusted()
+                .filter_map(|hub| hub.status.witnesses.as_ref());
+            let runs = match &*machine.role {
+                "witness" => reports.map(|seen| seen.contains(&machine.name)).max(),
+                "site" => self
+                    .trusted()
+                    .any(|node| node.has_hub_right)
+                    .then_some(false),
+                _ => self.incomplete.is_none().then_some(false),
+            };
+            (machine, runs)
+        })
     }
 
     /// The nodes that responded to the last query.

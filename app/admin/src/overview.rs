@@ -1,12 +1,13 @@
 //! Judges an installation: whether it would survive the loss of a region, and what needs attention.
 //!
-//! `installation` combines the documents of an [`Observation`]. `verdict`, `findings` and `regions` derive the
-//! `model` from that. There is no I/O here.
+//! `installation` combines the documents of an [`Observation`]. `verdict`, `recovery`, `findings` and `regions`
+//! derive the `model` from that. There is no I/O here.
 
 mod archive;
 mod findings;
 mod installation;
 mod model;
+mod recovery;
 mod regions;
 mod verdict;
 
@@ -20,7 +21,7 @@ use crate::{Finding, HostReport, Level, Observation, history};
 
 const ATTENTION_MAX: usize = 50;
 
-/// Builds what the status page and `meridian top` show.
+/// Builds what the status page and `meridian status` show.
 pub fn assess(observation: &Observation) -> Overview {
     let installation = Installation::new(observation);
     let (verdict, mut findings) = judge(&installation, None);
@@ -118,7 +119,8 @@ fn judge(
         verdict.level = Level::Warning;
         verdict.detail += &format!(" But this needs attention: {node}{}", found.text);
     }
-    (verdict, advice.into_iter().chain(findings).collect())
+    let recoveries = recovery::of_protection(installation).into_iter();
+    (verdict, recoveries.chain(advice).chain(findings).collect())
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use meridian_archive::ArchiveStatus;
 use meridian_delegate::{LinkRole, LinkStatus};
 use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
 use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
-use meridian_mirror::status::{MirrorStatus, State};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::RejectedRecords;
-use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover, drill::Record};
+use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover};
+use meridian_standby::status::{MirrorStatus, State};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -56,14 +56,16 @@ pub struct NodeStatus {
     pub takeover: Option<Takeover>,
     /// Present with `[archive]`.
     pub archive: Option<ArchiveStatus>,
-    /// Whether this node can run a drill and store its result.
-    pub can_drill: bool,
-    /// The last successful drill.
-    pub last_drill: Option<Record>,
+    /// The usage of the first quotas.
+    pub quotas: Vec<meridian_engine::quota::QuotaStatus>,
     /// One message for each of the node's logins that etcd rejects.
     pub rejected_logins: Vec<String>,
     /// The problems of the node's managed etcd members, a repair in progress, and lost writes to acknowledge.
     pub repairs: Vec<String>,
+    /// The files of lost writes and the kept data directories that no operator has acknowledged.
+    pub unacknowledged: Vec<String>,
+    /// On a hub of an installation, the witnesses that are in contact with it.
+    pub witnesses: Option<Vec<String>>,
     /// Topology records that this node has ignored.
     pub rejected_topology_records: Option<RejectedRecords>,
     /// The checks of the node's machine.
@@ -88,6 +90,8 @@ pub enum Role {
     Gateway,
     /// It runs a `[mirror]`, and serves no clients.
     Mirror,
+    /// It runs only a member of the arbiter.
+    Witness,
     /// It serves only other nodes.
     #[default]
     Hub,
@@ -158,10 +162,11 @@ impl NodeStatus {
                 _ if self.lacks_hub() => {
                     "No hub is reachable: check the home's hub and the network path to it"
                 }
-                Some(link) if link.role != LinkRole::Hub => "Run `meridian top`",
-                Some(_) | None => {
-                    "If its etcd has lost quorum for good, run `meridian move survey`"
+                Some(link) if link.role != LinkRole::Hub => "Run `meridian status` on a machine of a site",
+                Some(_) if self.site.as_ref().is_some_and(|site| !site.is_alone) => {
+                    "If its etcd has lost quorum for good and no standby can take over, run `meridian recover`"
                 }
+                Some(_) | None => "If its etcd has lost quorum for good, promote a standby or restore a backup",
             };
             format!("the home is unavailable: {error}. {advice}")
         });
@@ -183,7 +188,9 @@ impl NodeStatus {
                 .flat_map(|archive| archive.problems.clone()),
         );
         all.extend(self.link.iter().flat_map(|link| &link.via).map(|via| {
-            format!("this node reaches its hub only through {via}. Check link.hubs and the network path to the hubs")
+            format!(
+                "this node reaches its hub only through {via}. Check the network path to the hubs"
+            )
         }));
         if self.engine.home_has_leader {
             all.extend(member_problems("home", &self.engine.home));

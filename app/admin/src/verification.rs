@@ -1,7 +1,7 @@
 //! The JSON lines in which a node streams a verification to `meridian mirror verify`.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
-use meridian_mirror::verify::{Progress, Report, VerifyError};
+use meridian_standby::verify::{Progress, Report, VerifyError};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,7 +44,6 @@ mod tests {
         for json in [
             r#"{"line":"started","home":9,"standby":8,"keys":7}"#,
             r#"{"line":"restarted","side":"standby","revision":8}"#,
-            r#"{"line":"hash","step":"compacting"}"#,
         ] {
             let line: Line = serde_json::from_str(json).unwrap();
             assert_eq!(line.to_json(), format!("{json}\n"));

@@ -1,9 +1,14 @@
 //! What all commands share: exit codes, output, the async runtime, signals and the configuration.
 
-use std::{io::Write, path::Path, sync::OnceLock, time::Duration};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    sync::OnceLock,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
-use meridian_admin::printable::printable_lines;
+use meridian_admin::{client::NodeDir, printable::printable_lines};
 use meridian_conf::Conf;
 use meridian_runtime::TaskGroup;
 use serde::Serialize;
@@ -27,6 +32,22 @@ pub(crate) enum Exit {
 pub(crate) enum Format {
     Text,
     Json,
+}
+
+// Selects the node of a command that does not need it to be running.
+#[derive(clap::Args)]
+pub(crate) struct NodeFile {
+    #[command(flatten)]
+    dir: NodeDir,
+    /// Configuration file of a gateway or mirror, instead of --dir
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+impl NodeFile {
+    pub(crate) fn path(&self) -> PathBuf {
+        self.config.clone().unwrap_or_else(|| self.dir.config())
+    }
 }
 
 static FORMAT: OnceLock<Format> = OnceLock::new();

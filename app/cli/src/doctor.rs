@@ -28,11 +28,11 @@ Exit codes: 0 no errors, 1 errors found, 2 invalid configuration.
 
 Examples:
   # Check everything; the node does not have to be running
-  meridian doctor --config /etc/meridian/meridian.toml
+  meridian doctor
   # Check what a running node and its peers report
   meridian doctor --admin 127.0.0.1:19379")]
 pub(crate) struct Options {
-    /// The node's configuration file. Without it, hubs and etcd members are not probed
+    /// Configuration file of a gateway or mirror, instead of --dir
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Also list each check that passed
@@ -46,7 +46,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
-    let (mut findings, invalid) = match options.config.as_deref().map(meridian_conf::load) {
+    let config = options.config.clone().or_else(|| options.admin.config());
+    let (mut findings, invalid) = match config.as_deref().map(meridian_conf::load) {
         None => (check_remote(&options.admin).await, Vec::new()),
         Some(Ok(conf)) => (
             check_local(&conf, &options.admin, tasks).await,
@@ -61,7 +62,7 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
             .iter()
             .map(|problem| Check::Configuration.error(problem, fix)),
     );
-    if options.config.is_some() && invalid.is_empty() {
+    if config.is_some() && invalid.is_empty() {
         findings.push(Check::Configuration.ok("the configuration is valid"));
     }
     findings.sort();
@@ -90,13 +91,13 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
     match client::get_json(admin, "/status-all.json").await {
         Err(error) => vec![Check::Health.error(
             format!("{error:#}"),
-            "Pass --config FILE to check a node that is not running.",
+            "To check a node that is not running, pass its --dir or --config.",
         )],
         Ok(observation) => {
             let skipped = Check::Ports.finding(
                 Level::Unknown,
                 "hubs, etcd and the arbiter were not probed",
-                "Pass --config FILE.",
+                "Run `meridian doctor` on the node's machine, as its user.",
             );
             [review(&observation, None), vec![skipped]].concat()
         }
@@ -119,8 +120,6 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
         Ok(admin) => match client::get_json::<Observation>(&admin, "/status-all.json").await {
             Ok(found) if found.observer == name => observation = found,
             Err(error) if client::is_inconclusive(&error) => findings.push(inconclusive(error)),
-            // A witness has no admin port. The hubs report whether its member works.
-            Ok(_) | Err(_) if conf.roles == meridian_conf::Roles::Witness => {}
             Ok(_) | Err(_) => {
                 is_stopped = true;
                 findings.push(Check::Health.warning(

@@ -1,4 +1,4 @@
-//! `meridian generate`: shell completions and man pages.
+//! `meridian generate`: shell completions, man pages and ZooKeeper's digests.
 
 use std::{fs, path::PathBuf};
 
@@ -20,6 +20,11 @@ pub(crate) enum Command {
         /// Output directory
         dir: PathBuf,
     },
+    /// Print gateway.zookeeper.super_digest for a login
+    ZookeeperDigest {
+        /// File that contains USER:PASSWORD
+        file: PathBuf,
+    },
 }
 
 pub(crate) fn execute(command: Command, mut root: clap::Command) -> Result<Exit> {
@@ -29,6 +34,7 @@ pub(crate) fn execute(command: Command, mut root: clap::Command) -> Result<Exit>
             clap_complete::generate(shell, &mut root, "meridian", &mut script);
             show(String::from_utf8(script)?.trim_end());
         }
+        Command::ZookeeperDigest { file } => crate::import::zookeeper::show_digest(&file)?,
         Command::Man { dir } => fs::create_dir_all(&dir)
             .and_then(|()| clap_mangen::generate_to(root, &dir))
             .with_context(|| format!("cannot write to {}", dir.display()))?,

@@ -1,11 +1,32 @@
-//! What the imports from Consul and ZooKeeper share.
+//! `meridian import`: copies data from Consul or ZooKeeper.
+
+mod consul;
+pub(crate) mod zookeeper;
 
 use std::time::{Duration, Instant};
 
-use crate::command::{show_error, show_note};
+use anyhow::Result;
+use clap::Subcommand;
+
+use crate::command::{Exit, show_error, show_note};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const PROBLEMS_SHOWN_MAX: usize = 50;
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Copy KV entries, prepared queries, ACLs and external services to a gateway, and compare both sides
+    Consul(consul::Import),
+    /// Copy a ZooKeeper tree to a gateway, and compare both trees
+    Zookeeper(zookeeper::Import),
+}
+
+pub(crate) async fn run(command: &Command) -> Result<Exit> {
+    match command {
+        Command::Consul(import) => consul::run(import).await,
+        Command::Zookeeper(import) => import.run().await.map(|()| Exit::Success),
+    }
+}
 
 /// Prints the progress and the first problems of one pass over the data.
 pub(crate) struct Progress {

@@ -217,7 +217,7 @@ pub(crate) async fn undo(options: UndoOptions) -> Result<Exit> {
     };
     let goal = match (plan.to, time) {
         (Some(to), Some(time)) => format!("To return to revision {to} ({time})"),
-        (Some(to), None) => format!("To return to revision {to}"),
+        (Some(to), None) => format!("To return to revision {to} (made at an unknown time)"),
         (None, _) => "To revert".to_owned(),
     };
     report(

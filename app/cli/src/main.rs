@@ -1,29 +1,31 @@
 //! The `meridian` binary. It parses the command line; `meridian_node` runs a node.
 
+mod archive;
 mod command;
-mod consul;
+mod config;
 mod dev;
 mod doctor;
 mod generate;
 mod import;
 mod keys;
-mod local_reads;
 mod logging;
+mod lost_writes;
 mod mirror;
 mod moving;
-mod pki;
+mod recover;
 mod restore;
 mod run;
 mod setup;
 mod status;
-mod top;
-mod zookeeper;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, process::ExitCode};
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{
+    CommandFactory, Parser, Subcommand,
+    error::{ContextKind, ErrorKind},
+};
 
-use command::{Exit, Format, block_on, report, show_error, with_config};
+use command::{Exit, Format, block_on, show_error};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -59,9 +61,8 @@ Examples:
   # Check a configuration file, then run it
   meridian config check conf/examples/gateway.toml
   meridian run --config conf/examples/gateway.toml
-  # Show the status of a node and of its mirror
-  meridian status --admin 127.0.0.1:19379
-  meridian mirror status --watch
+  # Watch all machines
+  meridian status --watch
 
 Exit codes: 0 success, 1 failure, 2 invalid configuration or arguments, 130 stopped by a second \
 signal.";
@@ -72,53 +73,106 @@ enum Command {
     Setup(setup::Command),
     /// Run a node
     Run(run::Options),
-    /// Run an embedded home and three regions in one process, to try things out
+    /// Run three sites with automatic failover in one process, to try things out
     Dev(dev::Options),
-    /// Create and revoke certificates for the links between nodes
-    Pki(pki::Options),
-    /// Check configuration files
+    /// Show or change the settings of all machines
     #[command(subcommand)]
-    Config(ConfigCommand),
+    Config(config::Command),
     /// Check a node and its peers, and suggest fixes
     Doctor(doctor::Options),
-    /// Show the status of a running node
+    /// Show whether the service would survive the loss of a region, and list the machines
     Status(status::Options),
-    /// Watch whether the service would survive the loss of a region
-    Top(top::Options),
     /// Show who changed a key or prefix, when and how
     History(keys::HistoryOptions),
     /// Return keys to an earlier state while clients run
     Undo(keys::UndoOptions),
-    /// Answer linearizable reads of some prefixes in every region, without a round trip
-    LocalReads(local_reads::Options),
-    /// Create, monitor, verify or promote a standby cluster
+    /// Create, verify or promote the standby cluster of a mirror
     Mirror(mirror::Options),
-    /// Move the home region, or recover from losing it
+    /// Move the home to another region
     Move(moving::Options),
-    /// Import data from Consul
-    #[command(subcommand)]
-    Consul(consul::Command),
+    /// Bring this machine's site back when it cannot recover by itself
+    Recover(recover::Options),
+    /// List writes that exist only on a former home
+    LostWrites(lost_writes::Options),
     /// Restore etcd's data from an archive, at any revision or time
     Restore(restore::Options),
-    /// Import data from ZooKeeper
+    /// Import data from Consul or ZooKeeper
     #[command(subcommand)]
-    Zookeeper(zookeeper::Command),
-    /// Generate shell completions or man pages
+    Import(import::Command),
+    /// Generate shell completions, man pages or a ZooKeeper digest
     #[command(subcommand)]
     Generate(generate::Command),
 }
 
-#[derive(Subcommand)]
-enum ConfigCommand {
-    /// Validate a configuration and print it with defaults and environment overrides applied
-    Check {
-        /// The configuration file
-        file: PathBuf,
-    },
+/// Commands of earlier releases, and what replaces them.
+const REMOVED: &[(&str, &str)] = &[
+    (
+        "pki",
+        "`meridian init --region REGION` and `meridian join TOKEN`, which create and renew the certificates of machines. \
+         `meridian token --gateway REGION --prefix PREFIX` restricts one, `meridian remove REGION/NAME` revokes one, and \
+         `meridian credentials NAME` creates a client's",
+    ),
+    (
+        "local-reads",
+        "`meridian config set local_reads.prefixes=PREFIX,PREFIX`",
+    ),
+    ("top", "`meridian status --watch`"),
+    ("nodes", "`meridian status`"),
+    ("status --all", "`meridian status`"),
+    ("mirror status", "`meridian status`"),
+    (
+        "mirror verify --hashkv",
+        "`meridian mirror verify`, which compares every key",
+    ),
+    (
+        "move drill",
+        "`meridian move switchover --to REGION`, with --dry-run for its checks only",
+    ),
+    ("move lost-tail", "`meridian lost-writes`"),
+    ("consul", "`meridian import consul`"),
+    ("zookeeper digest", "`meridian generate zookeeper-digest`"),
+    ("zookeeper", "`meridian import zookeeper`"),
+    (
+        "dev --failover",
+        "`meridian dev`, which always has automatic failover",
+    ),
+    (
+        "dev --tour",
+        "`meridian dev`, and the commands that it prints",
+    ),
+    (
+        "dev --demo-services",
+        "`meridian dev`, and register services as in docs/prepared-queries.md",
+    ),
+    ("move adopt", "`meridian recover`"),
+    ("move rebuild", meridian_site::REBUILD_COMMANDS),
+    ("move repair", "`meridian recover`"),
+    ("move survey", "`meridian recover --dry-run`"),
+    ("move failover --force", "`meridian recover`"),
+];
+
+fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
+    Arguments::try_parse_from(words).map_err(|error| {
+        let is_given = |part| words.iter().any(|word| word == part);
+        let rejected = error
+            .get(ContextKind::InvalidSubcommand)
+            .or(error.get(ContextKind::InvalidArg));
+        let is_rejected = |part| rejected.is_some_and(|word| word.to_string() == part);
+        let removed = REMOVED
+            .iter()
+            .find(|(old, _)| old.split(' ').all(is_given) && old.split(' ').any(is_rejected));
+        match (removed, error.kind()) {
+            (
+                Some((old, new)),
+                kind @ (ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument),
+            ) => clap::Error::raw(kind, format!("`meridian {old}` was removed. Use {new}\n")),
+            _ => error,
+        }
+    })
 }
 
 fn main() -> ExitCode {
-    if let Err(error) = meridian_node::etcd::exec_if_child() {
+    if let Err(error) = meridian_installation::etcd::exec_if_child() {
         show_error(&format!("cannot run etcd: {error}"));
         return ExitCode::FAILURE;
     }
@@ -127,11 +181,11 @@ fn main() -> ExitCode {
         command,
         output,
         json,
-    } = Arguments::parse();
+    } = parse(&Vec::from_iter(std::env::args_os())).unwrap_or_else(|error| error.exit());
     command::set_format(if json { Format::Json } else { output });
     // Make new files private, including those of child processes such as etcdutl: snapshots, exports and
-    // state files hold cluster data. Certificates and man pages are public.
-    if !matches!(command, Command::Pki(_) | Command::Generate(_)) {
+    // state files hold cluster data. Man pages are public.
+    if !matches!(command, Command::Generate(_)) {
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let exit = match command {
@@ -139,25 +193,18 @@ fn main() -> ExitCode {
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
-        Command::Pki(options) => pki::execute(options),
-        Command::Config(ConfigCommand::Check { file }) => with_config(&file, async |conf, _| {
-            report(
-                conf.effective.trim_end(),
-                conf.effective.parse::<toml::Table>()?,
-            );
-            Ok(Exit::Success)
-        }),
+        Command::Config(command) => config::execute(command),
         Command::Status(options) => block_on(async |_| status::run(&options).await),
         Command::History(options) => block_on(async |_| keys::history(options).await),
         Command::Undo(options) => block_on(async |_| keys::undo(options).await),
-        Command::LocalReads(options) => block_on(async |_| local_reads::run(options).await),
+
         Command::Mirror(options) => mirror::execute(options),
-        Command::Top(options) => block_on(async |_| top::run(&options).await),
         Command::Move(options) => moving::execute(options),
+        Command::Recover(options) => recover::execute(&options),
         Command::Restore(options) => restore::execute(&options),
         Command::Generate(command) => generate::execute(command, Arguments::command()),
-        Command::Consul(command) => block_on(async |_| consul::run(command).await),
-        Command::Zookeeper(command) => block_on(async |_| zookeeper::run(command).await),
+        Command::Import(command) => block_on(async |_| import::run(&command).await),
+        Command::LostWrites(options) => block_on(async |_| lost_writes::run(&options).await),
     };
     let exit = exit.unwrap_or_else(|error| {
         show_error(&format!("{error:#}"));

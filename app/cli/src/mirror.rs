@@ -1,9 +1,8 @@
-//! `meridian mirror`: creates, inspects, verifies and promotes a standby.
+//! `meridian mirror`: creates, verifies and promotes a standby.
 
-pub(crate) mod bootstrap;
+mod bootstrap;
 pub(crate) mod dry_run;
 mod promote;
-pub(crate) mod status;
 mod verify;
 
 use anyhow::Result;
@@ -11,12 +10,15 @@ use clap::{Args, Subcommand};
 
 use crate::command::Exit;
 
+/// Only a node that runs a mirror serves this document.
+const PATH: &str = "/mirror.json";
+
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
   meridian mirror bootstrap --config standby.toml --dry-run \\
       --member s1=http://127.0.0.1:2390
-  meridian mirror status --watch
+  meridian status --watch
   # Compare the standby with the home
   meridian mirror verify
   # Let the standby take over, after stopping the mirror
@@ -30,8 +32,6 @@ pub(crate) struct Options {
 enum Command {
     /// Create a standby from a snapshot of the home cluster
     Bootstrap(bootstrap::Options),
-    /// Show the state and lag of a running mirror
-    Status(status::Options),
     /// Compare the standby with the home while writes continue
     Verify(verify::Options),
     /// Make a standby independent by restoring its leases' original TTLs. Stop the mirror first
@@ -41,7 +41,6 @@ enum Command {
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     match options.command {
         Command::Bootstrap(options) => bootstrap::execute(&options),
-        Command::Status(options) => status::execute(&options),
         Command::Verify(options) => verify::execute(&options),
         Command::Promote(options) => promote::execute(&options),
     }

@@ -1,24 +1,27 @@
 //! `meridian run`: runs a node until a signal arrives or a task fails.
 
-use std::path::{Path, PathBuf};
+use std::{
+    env, fs::File, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc,
+    time::Duration,
+};
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use futures_util::future::OptionFuture;
 use meridian_conf::{Conf, Roles};
-use meridian_node::{
-    Node, Ports,
-    installation::{Agent, Directory},
-    systemd,
-};
+use meridian_installation::{Directory, Editor, LocalRecord};
+use meridian_node::{ConfiguredNode, Node, Ports, Witness, installation, systemd};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    command::{Exit, Signals, read_config, show_error, with_config},
+    command::{Exit, NodeFile, Signals, block_on, read_config, show_error, with_config},
     logging,
     mirror::dry_run::show_startup_plan,
-    setup::DEFAULT_DIR,
 };
+
+/// How long a node waits for a command that has locked its directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -27,95 +30,158 @@ MERIDIAN_LOG overrides the log level.
 
 SIGTERM or SIGINT drains and stops the node; a second signal stops it at once.")]
 pub(crate) struct Options {
-    /// The configuration file [default: /var/lib/meridian/meridian.toml if it exists, else /etc/meridian/meridian.toml]
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Run the node that `meridian init` or `join` has set up in this directory, unless --config is given
-    #[arg(long, value_name = "DIR", env = "MERIDIAN_DIR")]
-    dir: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeFile,
     /// Show what the configured mirror would do at start; change nothing
     #[arg(long)]
     dry_run: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let installed = options
-        .dir
-        .as_deref()
-        .unwrap_or(Path::new(DEFAULT_DIR))
-        .join(Directory::CONFIG);
-    let file = options.config.clone().unwrap_or_else(|| {
-        match options.dir.is_some() || installed.exists() {
-            true => installed,
-            false => "/etc/meridian/meridian.toml".into(),
-        }
-    });
-    with_config(&file, async |conf, tasks| {
-        logging::install(conf.log.format, &conf.log.level)?;
-        let dir = match &conf.node.installation {
-            _ if options.dry_run => return show_startup_plan(conf, tasks).await,
-            None => return run(conf, None).await,
-            Some(dir) => dir,
-        };
-        match Agent::open(dir, &file).await {
-            Ok(agent) => match read_config(&file) {
-                Some(conf) => run(&conf, Some(agent)).await,
-                None => Ok(Exit::InvalidConfig),
-            },
-            // A service manager must not restart a removed node.
-            Err(error) if error.is::<meridian_node::installation::Refusal>() => {
-                show_error(&error.to_string());
-                Ok(Exit::InvalidConfig)
+    let file = options.node.path();
+    let Some(path) = meridian_conf::installation_of(&file).filter(|_| !options.dry_run) else {
+        return with_config(&file, async |conf, tasks| {
+            logging::install(conf.log.format, &conf.log.level)?;
+            match options.dry_run {
+                true => show_startup_plan(conf, tasks).await,
+                false => run(&file, conf, None).await?.finish(),
             }
-            Err(error) => Err(error),
+        });
+    };
+    block_on(async |_| {
+        let dir = Directory::new(&path)?;
+        let _lock = lock(&dir).await?;
+        let editor = Editor::new(dir, ConfiguredNode::stopped(&file));
+        editor.prepare_start().await?;
+        let result = start_installed(&file, &path).await;
+        let failure = match &result {
+            Ok(End::Exit(Exit::InvalidConfig)) => {
+                "the configuration is invalid. See the node's log".to_owned()
+            }
+            Ok(_) => return result,
+            Err(error) => format!("{error:#}"),
+        };
+        if !editor.find_other_settings(failure.clone()).await? {
+            return result;
         }
-    })
+        tracing::error!(failure, "cannot start; trying other settings");
+        Ok(End::Restart)
+    })?
+    .finish()
 }
 
-async fn run(conf: &Conf, agent: Option<Agent>) -> Result<Exit> {
+/// What follows when a node has stopped.
+enum End {
+    Exit(Exit),
+    /// The program starts again in the same process, so that no service manager is needed.
+    Restart,
+}
+
+impl End {
+    fn finish(self) -> Result<Exit> {
+        if let Self::Exit(exit) = self {
+            return Ok(exit);
+        }
+        // If an upgrade has replaced the file, only the link leads to this release.
+        let program = env::current_exe().ok().filter(|path| path.exists());
+        let mut arguments = env::args_os();
+        let error = Command::new(program.unwrap_or("/proc/self/exe".into()))
+            .arg0(arguments.next().unwrap_or_default())
+            .args(arguments)
+            .exec();
+        Err(error).context("cannot restart. Start the node again")
+    }
+}
+
+async fn lock(dir: &Directory) -> Result<File> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        if let Some(lock) = dir.try_lock()? {
+            return Ok(lock);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "another node runs in {}. Stop it, or choose another --dir",
+            dir.path("").display()
+        );
+        sleep(LOCK_TIMEOUT / 100).await;
+    }
+}
+
+async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
+    let invalid = Ok(End::Exit(Exit::InvalidConfig));
+    let Some(Conf { log, .. }) = read_config(file) else {
+        return invalid;
+    };
+    logging::install(log.format, &log.level)?;
+    match LocalRecord::open(dir).await {
+        Ok(local) => match read_config(file) {
+            Some(conf) => run(file, &conf, Some(local)).await,
+            None => invalid,
+        },
+        // A service manager must not restart a removed node.
+        Err(error) if error.is::<meridian_installation::Refusal>() => {
+            show_error(&error.to_string());
+            invalid
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Result<End> {
     let mut signals = Signals::listen()?;
     let ports = (conf.roles != Roles::Witness).then(|| Ports::open(conf));
     let ports = ports.transpose()?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let etcd = meridian_node::etcd::start(conf).await?;
-    let node = ports.map(|ports| Node::start(conf, ports, metrics, &root, &etcd));
+    let driver = installation::start_driver(conf, local).await?;
+    let witness = ports
+        .is_none()
+        .then(|| Witness::start(conf, &driver, metrics.clone(), &root));
+    let witness = witness.transpose()?;
+    let node = ports.map(|ports| Node::start(conf, ports, metrics, &root, Some(&driver)));
     let node = OptionFuture::from(node).await.transpose()?;
 
-    let removed = async {
-        match &agent {
-            Some(agent) => agent.run(conf, node.as_ref(), &etcd, &root).await,
-            None => std::future::pending().await,
-        }
+    let removed = driver.run(installation::settings(file, conf, node.as_ref()), &root);
+    let outdated =
+        driver.follow_settings(ConfiguredNode::running(file, conf, node.as_ref()), &root);
+    let fail = |error| {
+        tracing::error!("{error:#}");
+        End::Exit(Exit::Failure)
     };
-    let failed = tokio::select! {
-        result = removed => result.inspect_err(|error| tracing::error!("{error:#}")).is_err(),
+    let end = tokio::select! {
+        result = removed => result.map_or_else(fail, |()| End::Exit(Exit::Success)),
+        result = outdated => result.map_or_else(fail, |()| End::Restart),
         signal = signals.next() => {
             tracing::info!(signal, "shutting down; a second signal stops at once");
-            false
+            End::Exit(Exit::Success)
         }
-        failure = async { tokio::select! { one = root.failed() => one, one = etcd.failed() => one } } => {
+        failure = async { tokio::select! { one = root.failed() => one, one = driver.failed() => one } } => {
             tracing::error!(%failure, "shutting down after a failure");
-            true
+            End::Exit(Exit::Failure)
         }
-        never = systemd::report_readiness(|| node.as_ref()?.not_ready()) => match never {},
+        never = systemd::report_readiness(|| node.as_ref().map_or_else(|| witness.as_ref()?.not_ready(), Node::not_ready)) => match never {},
     };
-    systemd::report_stopping();
     let stop = async {
         let is_clean = OptionFuture::from(node.map(Node::stop)).await;
-        if let Some(agent) = &agent {
-            agent.leave_clusters(&etcd).await;
-        }
-        etcd.stop().await;
+        driver.stop().await;
+        OptionFuture::from(witness.map(Witness::stop)).await;
         is_clean.unwrap_or(true)
     };
+    let mut stopping = std::pin::pin!(stop);
+    let exit = match end {
+        End::Exit(exit) => exit,
+        End::Restart => tokio::select! {
+            _ = &mut stopping => return Ok(End::Restart),
+            _ = signals.next() => Exit::Success,
+        },
+    };
+    systemd::report_stopping();
     tokio::select! {
-        is_clean = stop => {
-            Ok(if failed || !is_clean { Exit::Failure } else { Exit::Success })
-        }
+        is_clean = stopping => Ok(End::Exit(if is_clean { exit } else { Exit::Failure })),
         signal = signals.next() => {
             tracing::warn!(signal, "stopping at once");
-            Ok(Exit::Interrupted)
+            Ok(End::Exit(Exit::Interrupted))
         }
     }
 }

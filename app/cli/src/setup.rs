@@ -1,7 +1,9 @@
-//! The commands that create and change an installation: `init`, `token`, `join`, `nodes`, `credentials`, `leave` and
+//! The commands that create and change an installation: `init`, `token`, `join`, `credentials`, `leave` and
 //! `remove`.
 
+mod archive;
 mod machine;
+mod token;
 
 use std::{
     fs,
@@ -11,16 +13,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::{ArgGroup, Args, Subcommand};
-use meridian_node::installation::{Directory, Key, Machine, Refusal, Request, Role, Token};
+use clap::{Args, Subcommand};
+use meridian_admin::client::DEFAULT_DIR;
+use meridian_installation::{Directory, Key, Machine, Refusal, Request, Role};
 use serde_json::json;
 
-use crate::{
-    command::{Exit, block_on, report, show_warning},
-    pki::name,
-};
-
-pub(crate) const DEFAULT_DIR: &str = "/var/lib/meridian";
+use crate::command::{Exit, block_on, report, show_warning};
 
 /// How long a command waits for a hub. That includes the start of the first one.
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,25 +37,14 @@ pub(crate) enum Command {
         #[command(flatten)]
         dir: Dir,
         #[command(flatten)]
-        options: machine::Init,
+        options: Box<machine::Init>,
     },
-    /// Create tokens with which other machines join
-    #[command(group(ArgGroup::new("roles").required(true).multiple(true)))]
+    /// Create, list or revoke the tokens with which other machines join
     Token {
         #[command(flatten)]
         dir: Dir,
-        /// A machine of a site: it stores the data, serves clients and can become the home (repeatable)
-        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
-        site: Vec<String>,
-        /// A machine that only votes in automatic failovers (repeatable)
-        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
-        witness: Vec<String>,
-        /// A machine that only serves clients (repeatable)
-        #[arg(long, value_name = "REGION", value_parser = name, group = "roles")]
-        gateway: Vec<String>,
-        /// How long the tokens are valid, at most 24h
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
-        ttl: Duration,
+        #[command(flatten)]
+        options: token::Options,
     },
     /// Add this machine to an installation
     Join {
@@ -66,8 +53,6 @@ pub(crate) enum Command {
         #[command(flatten)]
         options: machine::Join,
     },
-    /// List the machines of the installation
-    Nodes(Dir),
     /// Create a client's certificate and key, and list the endpoints to use
     Credentials {
         #[command(flatten)]
@@ -94,7 +79,7 @@ pub(crate) enum Command {
         /// The machine
         #[arg(value_name = "REGION/NAME")]
         id: String,
-        /// Also revoke all client certificates that the machine has issued
+        /// Also revoke all client certificates that the machine has issued, and all reusable tokens
         #[arg(long)]
         revoke_clients: bool,
     },
@@ -109,21 +94,9 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
         Command::Join { dir, options } => {
             machine::join(&open(&dir)?, &options, || become_owner(&dir.dir))?
         }
-        Command::Token {
-            dir,
-            site,
-            witness,
-            gateway,
-            ttl,
-        } => {
-            let roles = [
-                (Role::Site, site),
-                (Role::Witness, witness),
-                (Role::Gateway, gateway),
-            ];
-            block_on(async |_| token(&open(&dir)?, &roles, ttl).await)?;
+        Command::Token { dir, options } => {
+            block_on(async |_| token::run(&open(&dir)?, &options).await)?
         }
-        Command::Nodes(dir) => nodes(&open(&dir)?)?,
         Command::Credentials {
             dir,
             name,
@@ -148,6 +121,16 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
                 revokes_clients: revoke_clients,
             };
             let reply = block_on(async |_| Ok(open(&dir)?.call(&request, HUB_TIMEOUT).await?))?;
+            if reply
+                .record
+                .iter()
+                .flat_map(|record| &record.invitations)
+                .any(|token| token.is_reusable)
+            {
+                show_warning(
+                    "reusable tokens stay valid. If the machine was stolen, revoke those that it had: see `meridian token --list`",
+                );
+            }
             show_removed(&id, reply.record);
         }
     }
@@ -171,72 +154,9 @@ pub(crate) fn become_owner(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn token(dir: &Directory, roles: &[(Role, Vec<String>)], ttl: Duration) -> Result<()> {
-    ensure!(
-        ttl <= Token::LIFETIME_MAX,
-        "--ttl is longer than 24h. Create tokens shortly before you use them"
-    );
-    let (record, mut all) = (dir.record()?.0, Vec::new());
-    for (role, regions) in roles {
-        for region in regions {
-            all.push(Token::new(&record, dir.root()?, (*role, region), ttl)?);
-        }
-    }
-    let (tokens, invitations): (Vec<_>, _) = all.into_iter().unzip();
-    dir.call(&Request::Invite(invitations), HUB_TIMEOUT).await?;
-    let commands = String::from_iter(
-        tokens
-            .iter()
-            .map(|token| format!("\nmeridian join {token}")),
-    );
-    let tokens = Vec::from_iter(tokens.iter().map(
-        |token| json!({ "role": token.role, "region": token.region, "token": token.to_string() }),
-    ));
-    report(
-        &format!(
-            "# Run each command on one new machine within {}. Keep the tokens secret.{commands}",
-            humantime::format_duration(ttl)
-        ),
-        json!({ "tokens": tokens, "ttl_seconds": ttl.as_secs() }),
-    );
-    Ok(())
-}
-
-fn nodes(dir: &Directory) -> Result<()> {
-    let (record, _) = dir.record()?;
-    let mut text = format!("{:<28} {:<8} {:<28} RUNS", "MACHINE", "ROLE", "ADDRESS");
-    for machine in &record.machines {
-        let runs = [
-            (machine.role == Role::Site, "hub"),
-            (machine.role != Role::Witness, "gateway"),
-            (machine.in_site_cluster(), "etcd"),
-            (machine.state.in_arbiter, "arbiter"),
-            (!machine.state.has_started, "(never started)"),
-        ];
-        let runs = Vec::from_iter(
-            runs.iter()
-                .filter(|(is_true, _)| *is_true)
-                .map(|(_, what)| *what),
-        )
-        .join(" ");
-        text += &format!(
-            "\n{:<28} {:<8} {:<28} {runs}",
-            machine.id().to_string(),
-            machine.role,
-            machine.address(machine.port)
-        );
-    }
-    text += match record.has_arbiter {
-        true => {
-            "\n\nAutomatic failover is configured. `meridian status` shows whether it is ready."
-        }
-        false => "\n\nAutomatic failover starts when two sites and a third region are running.",
-    };
-    report(
-        &text,
-        json!({ "machines": record.machines, "automatic_failover": record.has_arbiter }),
-    );
-    Ok(())
+/// Parses the name of a region, a machine or a client.
+pub(crate) fn name(text: &str) -> Result<String, String> {
+    meridian_conf::check_name(text).map(|()| text.to_owned())
 }
 
 fn credentials(
@@ -257,22 +177,36 @@ fn credentials(
     for region in &regions {
         let serves =
             |machine: &&Machine| machine.region == *region && machine.role != Role::Witness;
-        let gateways = Vec::from_iter(record.machines.iter().filter(serves));
+        let mut gateways = Vec::from_iter(record.machines.iter().filter(serves));
+        // A client must get the same keys at all its endpoints.
+        if gateways.iter().any(|one| one.grant.prefixes.is_empty()) {
+            gateways.retain(|one| one.grant.prefixes.is_empty());
+        }
         ensure!(
             !gateways.is_empty(),
-            "--region {region} has no gateway. `meridian nodes` lists the machines"
+            "--region {region} has no gateway. `meridian status` lists the machines"
         );
-        endpoints.extend(
-            gateways
-                .iter()
-                .map(|one| format!("https://{}", one.address(one.client_port))),
-        );
+        for one in gateways {
+            // The gateways behind a load balancer come and go.
+            let host = one.grant.hosts.first().unwrap_or(&one.host).clone();
+            let url = format!(
+                "https://{}",
+                Machine {
+                    host,
+                    ..one.clone()
+                }
+                .address(one.client_port)
+            );
+            if !endpoints.contains(&url) {
+                endpoints.push(url);
+            }
+        }
     }
     let [ca, cert, key, env] =
         ["ca.crt", "client.crt", "client.key", "env"].map(|file| out.path(file));
     ensure!(
-        !key.exists() && !ca.exists(),
-        "{} has credentials already. Choose another --out",
+        [&ca, &cert, &key].iter().all(|file| !file.exists()),
+        "{} has credentials already, which would be lost. Choose another --out",
         out.path("").display()
     );
     let (issuer, private) = (dir.key(Directory::CA_KEY)?, Key::generate()?);
@@ -332,7 +266,7 @@ async fn leave(dir: &Directory) -> Result<()> {
     Ok(())
 }
 
-fn show_removed(id: &str, record: Option<meridian_node::installation::Record>) {
+fn show_removed(id: &str, record: Option<meridian_installation::Record>) {
     if let Some(record) = record
         && record.has_arbiter
         && record.started().filter(|one| one.state.in_arbiter).count() < 3

@@ -1,502 +1,205 @@
-//! `meridian status`: shows one node, or all nodes through one of them.
+//! `meridian status`: the verdict, one line for each machine, and what needs attention.
+
+mod mirror;
+mod node;
+pub(crate) mod overview;
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
-use indicatif::HumanBytes as Bytes;
+use console::{Term, style, truncate_str};
 use meridian_admin::{
-    Level, NodeStatus, Observation, ObservedNode,
+    Level, NodeStatus, Role,
     client::{self, AdminClient},
-    describe_mirror,
-    overview::{self, Overview, Verdict},
+    overview::Overview,
+    printable::{parse_printable, printable_line, printable_truncated},
 };
-use meridian_delegate::{LinkRole, LinkStatus};
-use meridian_mirror::status::{MirrorStatus, State};
-use meridian_site::SiteStatus;
+use meridian_installation::{Directory, Machine, Record};
+use serde_json::{Map, Value, json};
 
-use crate::{
-    command::{Exit, Rows, is_json, name_of, show, show_formatted},
-    mirror,
-    top::{cell, table},
-};
+use self::overview::{table, with_symbol, wrap};
+use crate::command::{Exit, Rows, Signals, is_json, show_formatted};
 
-/// How long the verdict may delay the status of one node. It needs the other nodes, which may be down.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 #[command(after_help = "\
+It also works while the home is down. The exit code shows only whether the node responded; that of \
+`meridian doctor` shows problems.
+
 Examples:
-  # Show every node of every region
-  meridian status --all
+  meridian status --watch
   # Query a node on another machine
-  meridian status --admin 10.0.0.7:19379 --json \\
-      --admin-ca ca.crt --admin-token-file token")]
+  meridian status --admin 10.0.0.7:19379 \\
+      --admin-ca ca.crt --admin-token-file token
+  # Fail a script unless a standby would take over by itself
+  meridian status --json | jq -e '.overview.verdict.answer == \"automatic\"'")]
 pub(crate) struct Options {
+    /// Refresh every 2 seconds until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+    /// Also show regions, traffic, past moves, and this node's links, mirror and etcd
+    #[arg(short, long)]
+    details: bool,
     #[command(flatten)]
     admin: AdminClient,
-    /// Show every node of every region, queried through the hub
-    #[arg(long)]
-    all: bool,
 }
 
-pub(crate) async fn run(Options { admin, all }: &Options) -> Result<Exit> {
-    if *all {
-        return show_all(admin).await;
-    }
-    if is_json() {
-        show_formatted(client::get(admin, "/status.json").await?.trim_end());
+pub(crate) async fn run(options: &Options) -> Result<Exit> {
+    if !options.watch {
+        show_formatted(&load(options).await?.join("\n"));
         return Ok(Exit::Success);
     }
-    let (status, mut verdict) = (
-        client::get_json::<NodeStatus>(admin, "/status.json").await?,
-        None,
-    );
-    if status.version.is_empty() {
-        bail!("{admin} is not a Meridian admin port");
+    let mut signals = Signals::listen()?;
+    tokio::select! {
+        _ = signals.next() => Ok(Exit::Success),
+        result = watch(options) => result,
     }
-    if status.link.is_some() || status.takeover.is_some() {
-        let overview = tokio::time::timeout(
-            VERDICT_TIMEOUT,
-            client::get_json::<Overview>(admin, "/overview.json"),
-        )
-        .await;
-        verdict = overview
+}
+
+/// Returns the installation and this machine, if `admin` selects a directory that has them.
+pub(crate) fn local_record(admin: &AdminClient) -> Option<(Record, Machine)> {
+    Directory::new(admin.config()?.parent()?)
+        .ok()?
+        .record()
+        .ok()
+}
+
+/// Continues while the node is unreachable. Ends when the output is closed.
+async fn watch(options: &Options) -> Result<Exit> {
+    let output = Term::stdout();
+    let screen = (output.is_term() && !is_json())
+        .then(|| Screen::open(output.clone()))
+        .transpose()?;
+    loop {
+        let lines = load(options).await.unwrap_or_else(|error| match is_json() {
+            true => vec![json!({ "unreachable": format!("{error:#}") }).to_string()],
+            false => headline(Level::Critical, &format!("{error:#}. Retrying.")),
+        });
+        let written = match &screen {
+            Some(screen) => screen.draw(lines),
+            None => output.write_line(&lines.join("\n")),
+        };
+        if written.is_err() {
+            return Ok(Exit::Success);
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Returns the lines to print. They have no control characters from a node.
+async fn load(options: &Options) -> Result<Vec<String>> {
+    let admin = &options.admin;
+    let text = client::get(admin, "/status.json").await?;
+    let overview = client::get_json::<Overview>(admin, "/overview.json").await;
+    let invalid = || format!("{admin} is not the admin port of a node that runs this release");
+    if !is_json() {
+        let status = parse_printable::<NodeStatus>(&text)
             .ok()
-            .and_then(Result::ok)
-            .map(|overview| overview.verdict);
+            .filter(|status| !status.version.is_empty());
+        return Ok(render(options, &status.with_context(invalid)?, &overview));
     }
-    show(&page(&status, verdict.as_ref()).text());
-    Ok(Exit::Success)
+    let mut document: Map<String, Value> = serde_json::from_str(&text).with_context(invalid)?;
+    let mut overview = json!(overview.ok());
+    if let Some(fields) = overview.as_object_mut().filter(|_| !options.details) {
+        fields.remove("history");
+    }
+    document.insert("overview".to_owned(), overview);
+    if let Some((record, _)) = local_record(admin) {
+        document.insert("machines".to_owned(), json!(record.machines));
+    }
+    Ok(vec![match options.watch {
+        true => serde_json::to_string(&document)?,
+        false => serde_json::to_string_pretty(&document)?,
+    }])
 }
 
-async fn show_all(admin: &AdminClient) -> Result<Exit> {
-    let observation: Observation = client::get_json(admin, "/status-all.json").await?;
-    if is_json() {
-        show_formatted(&serde_json::to_string(&observation)?);
-    } else {
-        let header = [
-            "node",
-            "role",
-            "log from",
-            "revision",
-            "lag",
-            "staleness",
-            "rtt",
-            "wan in/out",
-            "lan in/out",
-            "ratio",
-            "mirror",
-            "ready",
-        ];
-        let lines = table(header, observation.nodes.iter().map(cells));
-        let verdict = describe(&overview::assess(&observation).verdict);
-        show(&console::strip_ansi_codes(&format!(
-            "{}\n\n{verdict}",
-            lines.join("\n").trim_start()
-        )));
-    }
-    match observation.incomplete {
-        Some(reason) => bail!("the list is incomplete: {reason}"),
-        None => Ok(Exit::Success),
-    }
-}
-
-fn describe(Verdict { title, detail, .. }: &Verdict) -> String {
-    format!("Survives the loss of a region? {title}. {detail}")
-}
-
-fn page(status: &NodeStatus, verdict: Option<&Verdict>) -> Rows {
-    let (engine, mut rows) = (&status.engine, Rows::default());
-    let uptime = humantime::format_duration(Duration::from_secs(status.uptime_seconds));
-    rows.add(
-        "node",
-        format!("{} (meridian {}, up {uptime})", engine.node, status.version),
-    );
-    rows.add("region", &engine.region);
-    rows.add("role", format!("{}, {}", name_of(status.role), engine.mode));
-    rows.add("ready", readiness(status, "no", String::new()));
-    rows.add_each("PROBLEM", &status.problems);
-    let warnings = status
-        .host
-        .findings
-        .iter()
-        .filter(|found| found.level == Level::Warning);
-    rows.add_each("WARNING", warnings.map(|found| &found.text));
-    let rejected = status.rejected_topology_records.as_ref();
-    rows.add_each(
-        "topology",
-        rejected.map(|all| {
-            format!(
-                "WARNING: {} records ignored, the last {}",
-                all.count, all.last
-            )
-        }),
-    );
-    rows.add_each("verdict", verdict.map(describe));
-    rows.add("epoch", engine.epoch);
-    rows.add("revision", engine.revision);
-    if let Some(archive) = &status.archive {
-        rows.add(
-            "archive",
-            format!("{}, {:.1} s behind", archive.url, archive.lag_seconds),
-        );
-        rows.add("restorable", archive.describe_windows());
-        rows.add("test restore", archive.describe_test());
-    }
-    rows.add(
-        "staleness",
-        engine
-            .staleness_ms
-            .map_or("unknown".to_owned(), |ms| format!("{ms} ms")),
-    );
-    rows.add(
-        "replica",
-        format!(
-            "{} keys, {}, history from revision {}",
-            engine.keys,
-            Bytes(engine.replica_bytes),
-            engine.history_from
+fn render(options: &Options, status: &NodeStatus, overview: &Result<Overview>) -> Vec<String> {
+    let has_verdict =
+        status.link.is_some() || status.takeover.is_some() || status.role == Role::Witness;
+    let mut lines = match (overview, &status.not_ready) {
+        (Ok(overview), _) if has_verdict => overview::verdict(&overview.verdict, width()),
+        (Err(error), _) if has_verdict => {
+            headline(Level::Unknown, &format!("No verdict: {error:#}"))
+        }
+        (_, Some(reason)) => headline(
+            Level::Critical,
+            &format!("This node is not ready: {reason}"),
         ),
-    );
-    rows.add(
-        "watchers",
-        format!("{} on {} streams", engine.watchers, engine.watch_streams),
-    );
-    for (protocol, frontend) in &status.frontends {
-        let ports = frontend
-            .ports
-            .iter()
-            .map(|(name, address)| format!("{name} {address}"));
-        let figures = frontend
-            .figures
-            .iter()
-            .map(|(name, count)| format!("{} {count}", name.replace('_', " ")));
-        let parts = ports
-            .chain([format!("connections {}", frontend.connections)])
-            .chain(figures);
-        rows.add(protocol, Vec::from_iter(parts).join(", "));
-    }
-    status
-        .site
-        .iter()
-        .filter(|site| !site.is_alone)
-        .for_each(|site| add_site(&mut rows, site));
-    status
-        .link
-        .iter()
-        .for_each(|link| add_link(&mut rows, link));
-    status
-        .mirror
-        .iter()
-        .for_each(|mirror| mirror::status::add_rows(&mut rows, mirror));
-    let (home, error) = (&engine.home, engine.home_error.as_ref());
-    let leader = error.map_or("has a leader".to_owned(), |error| {
-        format!("NO LEADER: {error}")
-    });
-    let replicated = if home.replicated {
-        ""
-    } else {
-        ", not replicated"
+        (_, None) if status.problems.is_empty() => headline(Level::Ok, "This node is ready"),
+        (_, None) => headline(Level::Warning, "This node is ready, but degraded"),
     };
-    rows.add(
-        "home",
-        format!(
-            "{}{}{replicated}, {leader}",
-            home.kind,
-            part(" ", &home.version)
-        ),
-    );
-    for member in &home.endpoints {
-        let health = if member.healthy {
-            "healthy".to_owned()
-        } else {
-            format!("NOT HEALTHY{}", part(": ", &member.last_error))
-        };
-        rows.add(
-            "",
-            format!(
-                "{}{}  {health}{}",
-                member.url,
-                part("  ", &member.version),
-                part("; WARNING: ", &member.warning)
-            ),
-        );
-    }
-    rows
-}
-
-fn add_site(
-    rows: &mut Rows,
-    SiteStatus {
-        failover,
-        election,
-        stage,
-        local_reads,
-        ..
-    }: &SiteStatus,
-) {
-    rows.add("stage", name_of(stage));
-    rows.add_each(
-        "local reads",
-        local_reads.iter().map(crate::local_reads::describe),
-    );
-    if election.elected.is_some() {
-        let in_sync = failover.in_sync.as_deref().unwrap_or("no standby");
-        let kind = if failover.automatic {
-            format!("automatic, {in_sync} is in sync")
-        } else {
-            "manual".to_owned()
-        };
-        rows.add(
-            "failover",
-            format!("{kind}; durability: {}", name_of(failover.durability)),
-        );
-    }
-    let (hubs, elected) = (
-        Vec::from_iter(election.hubs.clone()).join(", "),
-        election.elected.as_deref().unwrap_or("UNKNOWN"),
-    );
-    rows.add(
-        "election",
-        format!(
-            "{} (hubs: {hubs}; elected: {elected})",
-            name_of(election.role)
-        ),
-    );
-}
-
-fn add_link(rows: &mut Rows, link: &LinkStatus) {
-    let hub = match &link.hub {
-        _ if link.role == LinkRole::Hub => String::new(),
-        Some(hub) => format!(", hub {hub}"),
-        None => ", NO HUB".to_owned(),
-    };
-    let source = if link.source == "none" {
-        "NO LOG".to_owned()
+    let mut rows = Rows::default();
+    if let Ok(overview) = overview {
+        lines.extend(overview::summary(overview, width()));
     } else {
-        format!("log from the {}", link.source)
-    };
-    rows.add("link", format!("{}{hub}, {source}", name_of(link.role)));
-    rows.add_each(
-        "hub role",
-        link.hub_role.as_deref().map(|role| match role {
-            "paused" => "paused for a switchover",
-            "superseded" => "rejects all requests: a newer epoch exists",
-            "waiting" => "not elected; forwards calls",
-            "unknown" => "not determined yet",
-            other => other,
-        }),
-    );
-    rows.add_each(
-        "delegate",
-        link.delegate
-            .as_ref()
-            .map(|name| format!("{name} (term {})", link.term)),
-    );
-    rows.add(
-        "position",
-        format!(
-            "revision {} of {}, epoch {}: {} revisions behind",
-            link.position, link.head, link.epoch, link.lag_revisions
-        ),
-    );
-    rows.add(
-        "wan",
-        format!(
-            "{} in, {} out",
-            Bytes(link.wan_in_bytes),
-            Bytes(link.wan_out_bytes)
-        ),
-    );
-    rows.add(
-        "lan",
-        format!(
-            "{} in, {} out",
-            Bytes(link.lan_in_bytes),
-            Bytes(link.lan_out_bytes)
-        ),
-    );
-    let direct = (link.direct_members > 0).then(|| {
-        format!(
-            "{} of them read directly from the hub, because their delegate is unreachable",
-            link.direct_members
-        )
-    });
-    rows.add(
-        "log readers",
-        format!("{}{}", link.subscribers, part("; ", &direct)),
-    );
-    rows.add_each(
-        "compression",
-        link.compression_ratio.map(|ratio| {
-            format!(
-                "{ratio:.2} ({} to {})",
-                Bytes(link.raw_bytes),
-                Bytes(link.coded_bytes)
-            )
-        }),
-    );
-    rows.add(
-        "window",
-        format!(
-            "{}{}",
-            Bytes(link.window_bytes),
-            part(", from revision ", &link.window_first)
-        ),
-    );
-    rows.add_each(
-        "snapshot",
-        link.snapshot
-            .map(|load| format!("{} of {} keys", load.keys_done, load.keys_total)),
-    );
-    for peer in &link.peers {
-        let rtt = format!(
-            "rtt {:.2} ms (min {:.2} ms, jitter {:.2} ms)",
-            peer.rtt_ms, peer.rtt_min_ms, peer.jitter_ms
-        );
-        let kind = if peer.wan { "WAN" } else { "LAN" };
-        rows.add(
-            "peer",
-            format!(
-                "{}  {kind}  {rtt}  {} in, {} out",
-                peer.peer,
-                Bytes(peer.bytes_received),
-                Bytes(peer.bytes_sent)
-            ),
-        );
+        let machines = local_record(&options.admin)
+            .into_iter()
+            .flat_map(|(record, _)| record.machines);
+        let cells = machines.map(|one| {
+            [one.id().to_string(), one.role.to_string(), one.host].map(|cell| printable_line(&cell))
+        });
+        lines.extend(table(["MACHINE", "ROLE", "ADDRESS"], cells));
+        rows.add_each("PROBLEM", &status.problems);
     }
-    for region in link.regions.iter().flatten() {
-        let delegate = region
-            .delegate
-            .as_ref()
-            .map_or("NO DELEGATE".to_owned(), |name| {
-                format!("delegate {name} (term {})", region.term)
-            });
-        rows.add("serves", format!("region {}: {delegate}", region.region));
-        for node in &region.nodes {
-            let mirror = node
-                .mirrored
-                .map(|at| format!("{at}, {} behind", link.head.saturating_sub(at).max(0)));
-            rows.add(
-                "",
-                format!(
-                    "  {}  at revision {}{}",
-                    node.name,
-                    node.position,
-                    part("; its mirror is at ", &mirror)
-                ),
+    if options.details {
+        lines.extend(overview.iter().flat_map(overview::details));
+        rows = node::page(status);
+    } else if let (Some(own), None) = (&status.mirror, &status.site) {
+        mirror::add_rows(&mut rows, own);
+    }
+    lines.extend(table(
+        [""],
+        rows.text().lines().map(|line| [printable_line(line)]),
+    ));
+    lines
+}
+
+fn headline(level: Level, text: &str) -> Vec<String> {
+    wrap(&with_symbol(level, &printable_truncated(text)), width())
+}
+
+/// Only a terminal gets wrapped text, so that `grep` finds whole messages.
+fn width() -> usize {
+    Term::stdout()
+        .size_checked()
+        .map_or(usize::MAX, |(_, width)| width.into())
+}
+
+/// The terminal's alternate screen, without a cursor. Dropping it restores both.
+struct Screen(Term);
+
+impl Screen {
+    fn open(terminal: Term) -> std::io::Result<Self> {
+        terminal.write_str("\x1b[?1049h\x1b[?25l")?;
+        Ok(Self(terminal))
+    }
+
+    fn draw(&self, mut lines: Vec<String>) -> std::io::Result<()> {
+        let (height, width) = self.0.size();
+        let height = usize::from(height);
+        let width = usize::from(width);
+        if lines.len() > height {
+            lines.truncate(height.saturating_sub(1));
+            lines.push(
+                style("… `meridian status` prints everything")
+                    .dim()
+                    .to_string(),
             );
         }
+        let lines = Vec::from_iter(
+            lines
+                .iter()
+                .map(|line| truncate_str(line, width.saturating_sub(1), "…")),
+        );
+        self.0
+            .write_str(&format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\n")))
     }
 }
 
-fn cells(
-    ObservedNode {
-        name,
-        missing,
-        status,
-        ..
-    }: &ObservedNode,
-) -> [String; 12] {
-    let link = status.link.as_ref();
-    let of_link = |text: fn(&LinkStatus) -> String| cell(link.map(text));
-    let source = link.and_then(|link| {
-        let name = if link.source == "delegate" {
-            &link.delegate
-        } else {
-            &link.hub
-        };
-        link.peers
-            .iter()
-            .find(|peer| Some(&peer.peer) == name.as_ref())
-    });
-    let mirror = status.mirror.as_ref().map(|mirror| match mirror.state {
-        State::Following => format!("{} behind", mirror.lag_revisions),
-        state => describe_mirror(&MirrorStatus {
-            state,
-            ..MirrorStatus::default()
-        }),
-    });
-    let (role, link_role) = (name_of(status.role), link.map(|link| name_of(link.role)));
-    let mut cells = [
-        name.clone(),
-        role.clone() + &part(", ", &link_role.filter(|other| *other != role)),
-        of_link(|link| link.source.clone()),
-        status.engine.revision.to_string(),
-        of_link(|link| link.lag_revisions.to_string()),
-        cell(status.engine.staleness_ms.map(|ms| format!("{ms} ms"))),
-        cell(source.map(|peer| format!("{:.2} ms", peer.rtt_ms))),
-        of_link(|link| {
-            format!(
-                "{} / {}",
-                Bytes(link.wan_in_bytes),
-                Bytes(link.wan_out_bytes)
-            )
-        }),
-        of_link(|link| {
-            format!(
-                "{} / {}",
-                Bytes(link.lan_in_bytes),
-                Bytes(link.lan_out_bytes)
-            )
-        }),
-        of_link(|link| cell(link.compression_ratio.map(|ratio| format!("{ratio:.2}")))),
-        cell(mirror),
-        readiness(status, "NO", part(": ", &status.problems.first())),
-    ];
-    if let Some(reason) = missing {
-        cells[1..].fill("-".to_owned());
-        cells[11] = format!("NO RESPONSE: {reason}");
-    }
-    cells
-}
-
-fn readiness(status: &NodeStatus, no: &str, problem: String) -> String {
-    match &status.not_ready {
-        Some(reason) => format!("{no}: {reason}"),
-        None if status.problems.is_empty() => "yes".to_owned(),
-        None => format!("DEGRADED{problem}"),
-    }
-}
-
-/// Returns `value` after `prefix`, or nothing.
-fn part(prefix: &str, value: &Option<impl std::fmt::Display>) -> String {
-    value
-        .as_ref()
-        .map_or(String::new(), |value| format!("{prefix}{value}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn page_shows_the_problems_of_the_node_its_site_and_its_home() {
-        let status = serde_json::from_value(json!({
-            "version": "1", "role": "gateway", "node": "gw-1", "uptime_seconds": 125, "not_ready": "too stale", "epoch": 3,
-            "problems": ["the disk is full"], "home_error": "no connection", "a_later_field": true,
-            "home": {"kind": "etcd", "replicated": true, "endpoints": [{"url": "http://b:1", "healthy": false, "last_error": "refused"}]},
-            "site": {
-                "election": {"role": "elected", "is_exclusive": true, "elected": "a", "hubs": ["a"]},
-                "failover": meridian_site::FailoverStatus { automatic: true, in_sync: Some("eu".into()), ..Default::default() },
-            },
-            "link": {"role": "hub", "head": 45, "regions": [{"region": "eu", "term": 1, "nodes": [{"name": "a", "position": 45, "mirrored": 40}]}]},
-        }));
-        let page = page(&status.unwrap(), None).text();
-        for line in [
-            "node         gw-1 (meridian 1, up 2m 5s)\n",
-            "ready        no: too stale\nPROBLEM      the disk is full\n",
-            "\nepoch        3\n",
-            "failover     automatic, eu is in sync; durability: home\n",
-            "region eu: NO DELEGATE\n",
-            "a  at revision 45; its mirror is at 40, 5 behind\n",
-            "etcd, NO LEADER: no connection\n",
-            "http://b:1  NOT HEALTHY: refused",
-        ] {
-            assert!(page.contains(line), "{line}\n{page}");
-        }
+impl Drop for Screen {
+    fn drop(&mut self) {
+        let _ = self.0.write_str("\x1b[?25h\x1b[?1049l");
     }
 }

@@ -177,21 +177,14 @@ fn status_of_an_unreachable_node_exits_with_1() {
 fn text_from_other_nodes_cannot_control_the_terminal() {
     let hostile = "\x1b[2J\r\u{9b}\u{202e}marker";
     let status = serde_json::json!({
-        "node": hostile, "version": "1", "uptime_seconds": 0,
-        "now_unix": 0, "observer": "",
-        "nodes": [meridian_admin::ObservedNode::default()],
+            "node": hostile, "problems": [hostile], "version": "1", "uptime_seconds": 0,
     })
-    .to_string()
-    .replace(
-        "\"missing\":null",
-        &format!("\"missing\":{}", serde_json::json!(hostile)),
-    );
+    .to_string();
     for (command, code, body) in [
         ("status", 200, &*status),
-        ("status --all", 200, &status),
-        ("top", 500, hostile),
-        ("mirror status", 500, hostile),
-        ("move lost-tail", 400, hostile),
+        ("status --details", 200, &status),
+        ("status", 500, hostile),
+        ("lost-writes", 400, hostile),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = format!("--admin=http://{}", listener.local_addr().unwrap());
@@ -217,50 +210,13 @@ fn text_from_other_nodes_cannot_control_the_terminal() {
     }
 }
 
-#[test]
-fn examples_are_valid_after_pki_init() {
-    let root = TempDir::new().unwrap();
-    let examples = root.path().join("conf/examples");
-    fs::create_dir_all(&examples).unwrap();
-    let init = || {
-        let mut command = meridian();
-        command.args(["pki", "init"]).current_dir(root.path());
-        command.output().unwrap()
-    };
-    let output = init();
-    check(&output, 0, &[]);
-    let page = text(&output.stdout);
-    assert!(page.contains("wrote .meridian/pki/ca.crt "), "{page}");
-    for file in ["home.toml", "region.toml"] {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../conf/examples");
-        fs::copy(from.join(file), examples.join(file)).unwrap();
-        let output = meridian()
-            .args(["config", "check"])
-            .arg(examples.join(file))
-            .output()
-            .unwrap();
-        check(&output, 0, &[]);
-        let page = text(&output.stdout);
-        assert!(page.contains("congestion = \"cubic\""), "{page}");
-    }
-    check(&init(), 1, &["ca.key", "--force overwrites"]);
-    let key = root.path().join(".meridian/pki/us/hub-1.key");
-    fs::copy(root.path().join(".meridian/pki/ca.key"), key).unwrap();
-    let output = meridian()
-        .args(["config", "check"])
-        .arg(examples.join("home.toml"))
-        .output()
-        .unwrap();
-    check(&output, 2, &["home.toml: link: ", "hub-1.key"]);
-}
-
 fn dev(dir: &Path) -> Command {
     let mut command = meridian();
     let ports = ["--us-listen", "127.0.0.1:0", "--eu-listen", "127.0.0.1:0"];
     command
         .arg("dev")
         .args(ports)
-        .args(["--rtt", "10ms", "--dir"])
+        .args(["--rtt", "10ms", "--home-lease=30s", "--dir"])
         .arg(dir);
     command
 }
@@ -351,50 +307,52 @@ impl Dev {
 }
 
 #[test]
-fn dev_runs_three_regions_and_stops_gracefully() {
+fn dev_runs_three_sites_and_any_hub_passes_a_move_on() {
     let dir = TempDir::new().unwrap();
     let dev = Dev::start(dir.path());
-    let admin = dev.admin("eu");
-    // The link to the hub takes a moment.
+    let gateway = dev.admin("eu");
     wait_for_output(
-        &["status", "--admin", &admin],
-        &["region       eu", "not replicated"],
+        &["status", "--admin", &gateway],
+        &[
+            "automatically and without losing",
+            "\nap/dev-ap ",
+            "\neu/hub ",
+            "\nus/hub ",
+        ],
     );
+    let refused = meridian()
+        .args(["move", "pause", "--admin", &gateway])
+        .output();
+    check(&refused.unwrap(), 1, &["use a machine of a site"]);
+    let printed = dev.lines.iter().find(|line| line.contains("switchover"));
+    let us = printed.unwrap().rsplit(' ').next().unwrap();
+    for to in ["eu", "ap"] {
+        wait_for_output(
+            &[
+                "move",
+                "switchover",
+                "--to",
+                to,
+                "--max-pause=30s",
+                "--admin",
+                us,
+            ],
+            &["is now the home"],
+        );
+    }
     wait_for_output(
-        &["status", "--all", "--admin", &admin],
-        &["\nap/dev-ap ", "\neu/dev-eu ", "\nus/dev-us "],
+        &["lost-writes", "--machine=eu/hub", "--admin", us],
+        &["0 revisions are lost"],
+    );
+    let refused = meridian()
+        .args(["lost-writes", "--machine=eu/other", "--admin", us])
+        .output();
+    check(
+        &refused.unwrap(),
+        1,
+        &["eu/other, which this machine cannot reach"],
     );
     dev.stop();
-}
-
-#[test]
-fn dev_standby_passes_verification() {
-    let dir = TempDir::new().unwrap();
-    for _ in 0..2 {
-        let dev = Dev::start(dir.path());
-        let admin = dev.admin("ap");
-        wait_for_output(
-            &["mirror", "status", "--admin", &admin],
-            &["us-to-ap, parity", "state        following"],
-        );
-        // This writes to the home, so the second round starts with data.
-        wait_for_output(
-            &["mirror", "verify", "--hashkv", "--admin", &admin],
-            &["equal: ", "on every member"],
-        );
-        wait_for_output(&["status", "--admin", &admin], &["verified     equal: "]);
-        wait_for_output(
-            &["status", "--admin", &dev.admin("us")],
-            &["its mirror is at "],
-        );
-        let elsewhere = dev.admin("eu");
-        let output = meridian()
-            .args(["mirror", "status", "--admin", &elsewhere])
-            .output();
-        check(&output.unwrap(), 1, &["this node has no mirror"]);
-        dev.stop();
-        fs::remove_dir_all(dir.path().join("standby")).unwrap();
-    }
 }
 
 #[test]
@@ -440,15 +398,27 @@ fn node_without_a_home_starts_and_stops_on_sigterm() {
 #[test]
 fn status_explains_a_missing_hub() {
     let dir = TempDir::new().unwrap();
-    let mut init = meridian();
-    let made = init.args(["pki", "init"]).current_dir(dir.path()).output();
-    check(&made.unwrap(), 0, &[]);
+    let ca = meridian_installation::Key::generate().unwrap();
+    let key = meridian_installation::Key::generate().unwrap();
+    let cert = ca.certify_node(
+        &key.public(),
+        "eu/gateway-1",
+        &[],
+        meridian_runtime::unix_ms(),
+    );
+    fs::write(
+        dir.path().join("ca.crt"),
+        ca.certify_ca(&ca.public()).unwrap(),
+    )
+    .unwrap();
+    fs::write(dir.path().join("gateway-1.crt"), cert.unwrap()).unwrap();
+    fs::write(dir.path().join("gateway-1.key"), key.to_pem()).unwrap();
     let file = dir.path().join("region.toml");
     let any = "listen = \"127.0.0.1:0\"";
     let config = format!(
-        "[node]\nname = \"gateway-1\"\nregion = \"eu\"\n[link]\nhubs = [\"127.0.0.1:1\"]\n{any}\n\
-         ca = \".meridian/pki/ca.crt\"\ncert = \".meridian/pki/eu/gateway-1.crt\"\n\
-         key = \".meridian/pki/eu/gateway-1.key\"\n[gateway.etcd]\n{any}\n[admin]\n{any}\n"
+        "generated = true\n[node]\nname = \"gateway-1\"\nregion = \"eu\"\n[link]\nhubs = [\"127.0.0.1:1\"]\n{any}\n\
+         ca = \"ca.crt\"\ncert = \"gateway-1.crt\"\n\
+         key = \"gateway-1.key\"\n[gateway.etcd]\n{any}\n[admin]\n{any}\n"
     );
     fs::write(&file, config).unwrap();
     let mut child = meridian()
@@ -468,14 +438,9 @@ fn status_explains_a_missing_hub() {
     let admin = started.trim_end().rsplit_once("admin=").unwrap().1;
     let admin = format!("http://{admin}");
     wait_for_output(
-        &["status", "--admin", &admin],
-        &["NO HUB, NO LOG", "no hub is reachable: check link.hubs"],
+        &["status", "--details", "--admin", &admin],
+        &["NO HUB, NO LOG", "no hub is reachable: check that they run"],
     );
-    let all = meridian()
-        .args(["status", "--all", "--admin", &admin])
-        .output()
-        .unwrap();
-    check(&all, 1, &["not connected to a hub", "check link.hubs"]);
     signal(&child, "TERM");
     let mut rest = String::new();
     stderr.read_to_string(&mut rest).unwrap();
@@ -489,10 +454,11 @@ fn offline_commands_print_one_json_document() {
     fs::write(dir.path().join("login"), "user:password").unwrap();
     for (command, code, field) in [
         ("--output json config check gateway.toml", 0, "/node/region"),
-        ("pki init --dir . -o json", 0, "/nodes/1/cert"),
-        ("pki issue --dir . --region ap --name a --json", 0, "/key"),
-        ("pki revoke --dir . ap/a.crt --output json", 0, "/crl"),
-        ("zookeeper digest login --output json", 0, "/super_digest"),
+        (
+            "generate zookeeper-digest login --output json",
+            0,
+            "/super_digest",
+        ),
         ("doctor --config login --output json", 2, "/findings/0/fix"),
     ] {
         let output = meridian()

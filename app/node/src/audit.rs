@@ -2,15 +2,16 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io::{self, Read, Write},
     os::unix::fs::OpenOptionsExt,
     path::Path,
     time::{Duration, UNIX_EPOCH},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_conf::{Audit, Conf};
 use meridian_runtime::{TaskGroup, audit, unix_ms};
+use rustix::fs::{Access, access};
 use serde::Serialize;
 use serde_json::json;
 use tokio::{task::spawn_blocking, time::Instant};
@@ -26,6 +27,43 @@ struct Line<'a, T> {
     node: &'a str,
     #[serde(flatten)]
     fields: T,
+}
+
+/// Checks that the file can be written.
+pub(crate) fn check_writable(Audit { file, .. }: &Audit) -> Result<()> {
+    let existing = if file.exists() {
+        file.clone()
+    } else {
+        file.with_file_name("")
+    };
+    access(&existing, Access::WRITE_OK).with_context(|| {
+        format!(
+            "audit.file: create {}, and let the node's user write there",
+            existing.display()
+        )
+    })
+}
+
+/// Checks that appending to the file and rotating it would destroy nothing else.
+pub(crate) fn check_contents(Audit { file, .. }: &Audit) -> Result<()> {
+    const LINE_START: &[u8] = b"{\"time\":";
+    let mut start = Vec::new();
+    if file.is_file() {
+        File::open(file)?
+            .take(LINE_START.len() as u64)
+            .read_to_end(&mut start)?;
+    }
+    // The node creates and deletes such files later.
+    let name = file.to_string_lossy();
+    let is_reserved = name.ends_with(".key")
+        || name.ends_with(".new")
+        || file.parent().is_some_and(|dir| dir.ends_with("settings"));
+    ensure!(
+        LINE_START.starts_with(&start) && !is_reserved && !file.is_dir(),
+        "audit.file: {} is not an audit log. Choose another name",
+        file.display()
+    );
+    Ok(())
 }
 
 /// Starts the audit log if it is configured. `tasks` must stop after the frontends.

@@ -12,7 +12,7 @@ use meridian_engine::{
     quota::{Amounts, Content, QuotaConfig},
 };
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
-use meridian_home::cluster::Credentials;
+use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
 use meridian_keyspace::KeyRange;
 use meridian_keyspace::{HistoryLimits, KeyScope};
 use meridian_revlog::topology::Trust;
@@ -98,7 +98,7 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
     }
 }
 
-fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
+pub(super) fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
     let gateway = conf.roles.gateway();
     let consul = gateway
         .and_then(|gateway| gateway.consul.as_ref())
@@ -167,7 +167,9 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
 /// The signer and verifier of topology records, for a command that starts no node.
 pub fn trust(conf: &Conf) -> Result<Trust> {
     match conf.roles.link() {
-        Some(link) => link_config(link).trust().context("cannot use [link]"),
+        Some(link) => link_config(link)
+            .trust()
+            .context("cannot use the node's certificate"),
         None => Ok(Trust::without_ca()),
     }
 }
@@ -199,6 +201,34 @@ pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
     read_login(mirror_login.or_else(node_login), THE_HOME).context("cannot log in at the home")
+}
+
+/// The login in `[home]`, unless it is the built-in one.
+pub(super) fn operators_login(conf: &Conf) -> Option<&Login> {
+    conf.roles
+        .home()?
+        .login
+        .as_ref()
+        .filter(|login| login.user != HUB_USER)
+}
+
+fn builtin_frontend_login(conf: &Conf) -> Option<Login> {
+    Some(Login {
+        user: FRONTEND_USER.to_owned(),
+        password_file: conf.roles.gateway()?.frontend_password_file.clone()?,
+    })
+}
+
+/// The login of frontends without one of their own. They share it, so Consul's clients must not get it by accident.
+pub(super) fn default_frontend_login(conf: &Conf) -> Option<Login> {
+    let consul = conf.roles.gateway()?.consul.as_ref();
+    builtin_frontend_login(conf).filter(|_| consul.is_none_or(|it| it.requires_token()))
+}
+
+/// The logins on which the nodes of an installation depend.
+pub(super) fn own_logins(conf: &Conf) -> Result<Vec<Credentials>> {
+    let frontends = read_login(builtin_frontend_login(conf).as_ref(), THE_HOME)?;
+    Ok(home_login(conf)?.into_iter().chain(frontends).collect())
 }
 
 /// Whether clients' calls use this node's connections to `[home]`.
@@ -237,17 +267,15 @@ pub(super) fn rejected_logins() -> Vec<String> {
     let rejected = logins
         .iter()
         .filter(|(.., credentials)| credentials.is_rejected());
-    let describe = |(
-        cluster,
-        Login {
-            user,
-            password_file,
-        },
-        _,
-    ): &(String, _, _)| {
+    let describe = |(cluster, login, _): &(String, Login, _)| {
+        let fix = match login.user.as_str() {
+            FRONTEND_USER => "The home's hub corrects that by itself".to_owned(),
+            HUB_USER => "Name a user with the role root: `meridian config set home.user=USER home.password_file=FILE`".to_owned(),
+            _ => format!("Make the password in {} and in etcd the same; no restart is needed. In an installation, change that file with `meridian config set KEY=FILE`", login.password_file.display()),
+        };
         format!(
-            "{cluster} rejects the login of user {user:?}. Make the password in {} and in etcd the same; no restart is needed",
-            password_file.display()
+            "{cluster} rejects the login of user {:?}. {fix}",
+            login.user
         )
     };
     rejected.map(describe).collect()

@@ -1,4 +1,4 @@
-//! Records a node's past: the samples for the charts, the moves of its site, and its last drill.
+//! Records a node's past: the samples for the charts, and the moves of its site.
 
 use std::{
     fs,
@@ -13,16 +13,12 @@ use meridian_admin::{
 };
 use meridian_revlog::Epoch;
 use meridian_runtime::{replace_file, unix_secs, unix_time};
-use meridian_site::{MoveStatus, drill::Record};
+use meridian_site::MoveStatus;
 
 use crate::{metrics, status::Components};
 
 /// Takes a sample in every interval. Never returns.
-pub(crate) async fn record(
-    node: Arc<Components>,
-    drill_file: Option<PathBuf>,
-    journal_file: Option<PathBuf>,
-) {
+pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>) {
     let stored = journal_file
         .as_ref()
         .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
@@ -50,22 +46,12 @@ pub(crate) async fn record(
         last_epoch = status.engine.home_has_leader.then_some(epoch);
         let is_changed = journal_file.is_some() && update_journal(&mut journal, new_epoch, status);
         node.past.lock().0 = journal.clone();
-        if let Some(drill_file) = drill_file.clone() {
-            let (node, changed) = (
-                node.clone(),
-                journal_file
-                    .clone()
-                    .filter(|_| is_changed)
-                    .zip(serde_json::to_vec(&journal).ok()),
-            );
-            let storing = tokio::task::spawn_blocking(move || {
-                if let Some(Err(error)) = changed.map(|(file, json)| replace_file(&file, &json)) {
-                    tracing::warn!(%error, "cannot store the history of moves");
-                }
-                let drill = Record::load(&drill_file).ok().flatten();
-                node.stored.lock().last_drill = drill;
-            });
-            let _ = storing.await;
+        if let Some(file) = journal_file.clone().filter(|_| is_changed)
+            && let Ok(json) = serde_json::to_vec(&journal)
+            && let Ok(Err(error)) =
+                tokio::task::spawn_blocking(move || replace_file(&file, &json)).await
+        {
+            tracing::warn!(%error, "cannot store the history of moves");
         }
         // Sleep until the next interval starts, so that delays do not add up and skip an interval.
         let (now, interval) = (unix_time().as_millis() as u64, SAMPLE_SECONDS * 1000);

@@ -14,10 +14,10 @@ use meridian_home::{
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
 };
-use meridian_mirror::bootstrap::{
+use meridian_runtime::TaskGroup;
+use meridian_standby::bootstrap::{
     DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,
 };
-use meridian_runtime::TaskGroup;
 
 use super::{
     config::{
@@ -37,6 +37,15 @@ pub struct HomeClient {
 impl HomeClient {
     /// Connects like the node of `conf`: directly or through its hubs.
     pub fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
+        Self::open_preferring(&[], conf, tasks)
+    }
+
+    /// Like [`Self::open`]. A site tries the hubs at the `preferred` addresses first.
+    pub(crate) fn open_preferring(
+        preferred: &[String],
+        conf: &Conf,
+        tasks: &TaskGroup,
+    ) -> Result<Self> {
         let home_login = config::home_login(conf)?;
         let me = node_name(conf);
         match &conf.roles {
@@ -46,8 +55,9 @@ impl HomeClient {
                 moving: Some(moving),
                 ..
             } => {
-                let hubs = other_sites_hubs(moving, &me.region);
-                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")
+                let mut hubs = other_sites_hubs(moving, &me.region);
+                hubs.sort_by_key(|hub| !preferred.contains(hub));
+                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open the link")
             }
             Roles::Direct { home, .. }
             | Roles::Hub {
@@ -64,7 +74,7 @@ impl HomeClient {
             Roles::Witness => anyhow::bail!(crate::WITNESS),
             Roles::Region { link, uplink, .. } => {
                 let hubs = uplink.hubs.iter().map(ToString::to_string).collect();
-                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open [link]")
+                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open the link")
             }
         }
     }

@@ -25,11 +25,11 @@ const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
 
 /// Repeats the checks, so that a status request never waits for a disk. Never returns.
-pub(crate) async fn monitor(conf: Arc<Conf>, node: Arc<crate::status::Components>) {
+pub(crate) async fn monitor(conf: Arc<Conf>, store: impl Fn(HostReport)) {
     loop {
         let conf = conf.clone();
         if let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await {
-            node.stored.lock().host = report;
+            store(report);
         }
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
@@ -46,7 +46,7 @@ pub fn inspect(conf: &Conf) -> HostReport {
         let result = match key.rsplit('.').next().unwrap_or_default() {
             "ca" | "client_ca" | "cert" => check_certificate(&key, path).map(Some),
             "key" | "password_file" | "token_file" => check_secret(&key, path),
-            "state_dir" | "drill_record" => check_disk(&key, path).map(Some),
+            "state_dir" => check_disk(&key, path).map(Some),
             "first" | "durability" => {
                 report.shared_settings.insert(key, value);
                 continue;
@@ -135,10 +135,10 @@ fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
 /// Checks a certificate's validity period. All times are Unix seconds.
 fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     let fix = match key {
-        "link.cert" => {
-            "Renew it, for example with `meridian pki issue --force`. The node reloads it."
+        "link.cert" | "etcd.cert" => {
+            "The node renews it when it reaches a hub. If your own CA expires, see docs/security.md#use-your-own-ca."
         }
-        _ => "Replace the file. See docs/operations.md#manage-certificates.",
+        _ => "Replace the file. See docs/security.md#encrypt-client-ports.",
     };
     let left = until - now;
     let date = humantime::format_rfc3339_seconds(

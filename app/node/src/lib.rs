@@ -6,8 +6,6 @@
 mod archive;
 mod audit;
 mod config;
-pub mod drill;
-pub mod etcd;
 mod frontends;
 mod history;
 mod home_client;
@@ -15,9 +13,11 @@ pub mod host;
 pub mod installation;
 mod keys;
 mod listener;
+mod local_reads;
 pub mod metrics;
 mod mirror;
 mod moves;
+mod settings;
 mod site;
 mod standby;
 mod status;
@@ -25,6 +25,7 @@ pub mod systemd;
 mod traces;
 mod upstream;
 mod verification;
+mod witness;
 
 use std::{
     net::SocketAddr,
@@ -33,6 +34,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+pub use archive::archive_owner;
 use config::{
     engine_config, key_scope, link_config, node_name, remote_config, remote_tls, to_usize,
 };
@@ -46,9 +48,10 @@ use meridian_admin::{
 };
 use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
 use meridian_delegate::{HubConfig, NodeConfig};
-use meridian_engine::{Engine, EngineConfig, Frontend};
+use meridian_engine::{Engine, EngineConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
 use meridian_home::load::Destination;
+use meridian_installation::Driver;
 use meridian_keyspace::Revision;
 use meridian_runtime::{
     StopReport, TaskGroup,
@@ -56,13 +59,15 @@ use meridian_runtime::{
     telemetry::Metrics,
     tls::{self, TlsError},
 };
-pub use mirror::{MirrorPlan, mirror_config};
-pub use moves::NO_HASHKV;
-pub use site::site_config;
-pub use standby::{connect_cluster, embedded_standby, logical_scope, site_cluster};
+use meridian_site::Recovery;
+use mirror::MirrorPlan;
+pub use mirror::mirror_config;
+pub use settings::ConfiguredNode;
+pub use standby::{connect_cluster, logical_scope, site_cluster};
 use status::Components;
 pub use upstream::Upstream;
 pub use verification::{Verification, VerifyRequest};
+pub use witness::Witness;
 
 /// Maximum time for a component to stop after the frontends have drained.
 pub const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -98,7 +103,7 @@ impl Ports {
     }
 
     /// The URLs at which the node will advertise itself to clients.
-    pub fn client_urls(&self) -> Option<Vec<String>> {
+    fn client_urls(&self) -> Option<Vec<String>> {
         self.frontends
             .iter()
             .find_map(|(_, opened)| opened.advertise.clone())
@@ -171,7 +176,7 @@ pub struct Node {
 }
 
 /// Connects to the home as configured.
-async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
+async fn connect(conf: &Conf, recovery: Option<Recovery>, tasks: &TaskGroup) -> Result<Upstream> {
     let me = node_name(conf);
     let upstream = match &conf.roles {
         Roles::Direct { home, .. } => {
@@ -195,7 +200,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
                     .is_some_and(|gateway| gateway.auth.client_cert_auth)
             {
                 tracing::warn!(
-                    "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users on every hub"
+                    "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `meridian config set`"
                 );
             }
             let config = HubConfig {
@@ -205,7 +210,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
                 link: link_config(link),
                 window_bytes: to_usize(link.window.bytes),
             };
-            Upstream::from_site(site::start(conf, config, home, tasks).await?)
+            Upstream::from_site(site::start(conf, config, home, recovery, tasks).await?)
         }
         Roles::Witness => anyhow::bail!(WITNESS),
         Roles::Region { link, uplink, .. } => {
@@ -218,7 +223,7 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<Upstream> {
                 window_bytes: to_usize(link.window.bytes),
             };
             Upstream::from_node(
-                meridian_delegate::Node::start(config, tasks).context("cannot open [link]")?,
+                meridian_delegate::Node::start(config, tasks).context("cannot open the link")?,
             )
         }
     };
@@ -232,24 +237,35 @@ impl Node {
         ports: Ports,
         metrics: Metrics,
         root: &TaskGroup,
-        etcd: &Arc<etcd::ManagedEtcd>,
+        driver: Option<&Arc<Driver>>,
     ) -> Result<Self> {
         metrics::describe_metrics();
         let tasks = root.child("upstream");
-        let upstream = connect(conf, &tasks).await?;
+        let recovery = driver.and_then(|driver| driver.record()?.recovery.clone());
+        let upstream = connect(conf, recovery, &tasks).await?;
         let mirror = conf
             .roles
             .mirror()
             .map(|mirror| MirrorPlan::new(conf, mirror, &upstream, &tasks));
-        let parts = (upstream, mirror.transpose()?, Some(etcd.clone()));
+        let parts = (upstream, mirror.transpose()?, driver.cloned());
         Self::start_with(conf, ports, parts, metrics, root)
     }
 
-    /// Like [`Self::start`], but the caller provides the connection to the home and the mirror.
-    pub fn start_with(
+    /// Starts a gateway whose connection to the home the caller provides.
+    pub fn start_behind(
+        upstream: Upstream,
         conf: &Conf,
         ports: Ports,
-        (upstream, mirror, etcd): (Upstream, Option<MirrorPlan>, Option<Arc<etcd::ManagedEtcd>>),
+        metrics: Metrics,
+        root: &TaskGroup,
+    ) -> Result<Self> {
+        Self::start_with(conf, ports, (upstream, None, None), metrics, root)
+    }
+
+    fn start_with(
+        conf: &Conf,
+        ports: Ports,
+        (upstream, mirror, driver): (Upstream, Option<MirrorPlan>, Option<Arc<Driver>>),
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
@@ -296,10 +312,8 @@ impl Node {
             name: node_name(conf),
             frontends: frontends.collect::<Result<_>>()?,
             mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
-            archiver: archive::start(conf, &upstream, &engine, &mirror_tasks)?,
-            rebuilder: (etcd.as_ref())
-                .and_then(|etcd| etcd::start_repairs(conf, upstream.site(), etcd, &mirror_tasks)),
-            etcd,
+            archiver: archive::start(conf, &upstream, &engine, driver.clone(), &mirror_tasks)?,
+            driver,
             engine,
             limiter,
             upstream,
@@ -307,6 +321,7 @@ impl Node {
                 .roles
                 .gateway()
                 .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
+            local_reads: tokio::sync::watch::Sender::new(conf.local_reads.clone()),
             started: Instant::now(),
             is_stopping: Default::default(),
             stored: Default::default(),
@@ -330,6 +345,9 @@ impl Node {
                 position,
                 &engine_tasks,
             );
+        }
+        if let Some((driver, site)) = node.driver.as_ref().zip(node.upstream.site()) {
+            installation::attach(driver, site, conf, root)?;
         }
         let admin = start_admin(conf, ports.admin, &node, metrics, &mirror_tasks)?;
         let ports = node.frontends.iter().flat_map(|(name, frontend)| {
@@ -374,11 +392,6 @@ impl Node {
         self.admin.address()
     }
 
-    /// Returns the frontend of type `T`, if the node runs one.
-    pub fn frontend<T: Frontend>(&self) -> Option<Arc<T>> {
-        self.components.frontend()
-    }
-
     /// Reports not ready, drains the frontends, and stops the other components in order. Returns whether all
     /// tasks ended.
     pub async fn stop(self) -> bool {
@@ -408,9 +421,9 @@ impl Node {
     }
 }
 
-/// The action that changes the prefixes with local reads. Its query is the setting as JSON, in URL-safe base64.
-/// Its output is `null`, or the error as a JSON string.
-pub const LOCAL_READS_PATH: &str = "/local-reads";
+/// The action behind `meridian recover`. Its query is empty, `dry_run`, `restore`, or `confirmed=` and the summary of a
+/// dry run in URL-safe base64. Its output is that of a move.
+pub const RECOVER_PATH: &str = "/recover";
 
 /// Starts the admin port with its actions, and the tasks that refresh the status.
 fn start_admin(
@@ -421,7 +434,6 @@ fn start_admin(
     tasks: &TaskGroup,
 ) -> Result<AdminServer> {
     let (site, access) = (conf.roles.moving(), listener::admin_access(&conf.admin)?);
-    let drill_file = drill::result_file(conf).ok();
     let mut actions = Vec::from_iter(
         node.mirror
             .as_ref()
@@ -430,16 +442,22 @@ fn start_admin(
     actions.extend(
         site.and(node.upstream.site())
             .into_iter()
-            .flat_map(|site| moves::actions(site, node.rebuilder.clone(), tasks)),
-    );
-    actions.extend(
-        drill_file
-            .as_ref()
-            .map(|_| ("/drill", drill::action(conf, tasks))),
+            .flat_map(|site| moves::actions(site, node.driver.clone(), tasks)),
     );
     if let Some(site) = site.and(node.upstream.site()) {
-        let home = meridian_home::cluster::Cluster::new(site.home(), home_login(conf)?);
-        actions.push((LOCAL_READS_PATH, moves::local_reads(home, tasks)));
+        tasks.spawn_until_stopped(
+            "local-reads",
+            local_reads::maintain(site.clone(), node.local_reads.subscribe()),
+        );
+    }
+    if let Some(driver) = node
+        .driver
+        .clone()
+        .filter(|driver| driver.record().is_some())
+    {
+        actions.push((RECOVER_PATH, moves::recover(driver, tasks)));
+    } else if let Some((_, moving)) = actions.iter().find(|(path, _)| *path == "/move") {
+        actions.push((RECOVER_PATH, moves::adopt(moving.clone())));
     }
     let keys = keys::action(conf, node, tasks)?;
     // Start this after all certificates are loaded, so that its first expiry check covers them all.
@@ -449,17 +467,16 @@ fn start_admin(
     *node.stored.lock() = NodeStatus {
         admin: admin.address(),
         admin_tls: conf.admin.tls.is_some(),
-        can_drill: drill_file.is_some(),
         ..NodeStatus::default()
     };
     let journal_file = site.map(|site| site.state_dir.join("moves.json"));
-    tasks.spawn_until_stopped(
-        "history",
-        history::record(node.clone(), drill_file, journal_file),
-    );
+    tasks.spawn_until_stopped("history", history::record(node.clone(), journal_file));
+    let checked = node.clone();
     tasks.spawn_until_stopped(
         "host-checks",
-        host::monitor(Arc::new(conf.clone()), node.clone()),
+        host::monitor(Arc::new(conf.clone()), move |report| {
+            checked.stored.lock().host = report
+        }),
     );
     Ok(admin)
 }

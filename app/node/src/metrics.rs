@@ -13,6 +13,7 @@ use meridian_runtime::{
     telemetry::{Metric, process, requests},
     tls, trace,
 };
+pub(crate) use node::publish_health;
 pub(crate) use site::count_failovers;
 
 use crate::frontends::PROTOCOLS;
@@ -40,7 +41,7 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
             &[
                 site::METRICS,
                 meridian_site::METRICS,
-                meridian_mirror::METRICS,
+                meridian_standby::METRICS,
             ],
         ),
         section("Archive", &[archive::METRICS]),

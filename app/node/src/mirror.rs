@@ -1,24 +1,23 @@
 //! Starts a node's mirror and serves its admin routes.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_admin::{describe_mirror, server::Action};
 use meridian_conf::{Conf, LogicalMirror, Mirror as MirrorConf, MirrorMode as ModeConf};
-use meridian_home::Home;
-use meridian_mirror::{
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
     Mirror, MirrorConfig, MirrorMode, Source, Standby, logical::LogicalConfig, status::State,
 };
-use meridian_runtime::TaskGroup;
 
 use crate::{
     Upstream, Verification,
     config::home_login,
-    standby::{self, connect_cluster, embedded_standby, source},
+    standby::{self, connect_cluster, source},
 };
 
 /// A mirror with the connections to both of its clusters.
-pub struct MirrorPlan {
+pub(crate) struct MirrorPlan {
     config: MirrorConfig,
     copies_users: bool,
     source: Source,
@@ -41,37 +40,16 @@ impl MirrorPlan {
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let login = home_login(conf)?;
-        let source = source(upstream, login.clone());
+        let source = source(upstream, login);
         let standby =
             connect_cluster(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
         Ok(Self {
             config: mirror_config(mirror)?,
             copies_users: mirror.users,
-            verification: Verification::new(
-                mirror,
-                (conf.roles.home(), login),
-                &source.home,
-                &standby,
-            )?,
+            verification: Verification::new(mirror, &source.home, &standby)?,
             source,
             standby,
         })
-    }
-
-    /// A mirror at parity into a cluster in this process.
-    pub fn embedded(name: &str, upstream: &Upstream, standby: Arc<dyn Home>) -> Self {
-        let (source, standby) = (source(upstream, None), embedded_standby(standby));
-        Self {
-            config: MirrorConfig {
-                name: name.to_owned(),
-                mode: MirrorMode::Parity,
-                lease_hold: Duration::from_secs(3600),
-            },
-            copies_users: false,
-            verification: Verification::between(&source.home, &standby),
-            source,
-            standby,
-        }
     }
 
     /// Starts the mirror; it runs as long as `tasks`.

@@ -1,25 +1,27 @@
 //! A site's operator actions. A move continues even if its client disconnects.
 //!
-//! A hub that is not elected relays them to the elected one.
+//! A hub forwards a move to the site that has to run it, or to the machine in a leading `on=REGION/NAME&`. A hub that is
+//! not elected relays actions to the elected one. Each of these happens at most once.
 
 use std::sync::Arc;
 
 use base64::{Engine, prelude::BASE64_URL_SAFE};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::join,
+    stream::{self, BoxStream},
+};
 use meridian_admin::{
     moves as protocol,
     server::{Action, Lines},
     verification as lines,
 };
-use meridian_home::cluster::Cluster;
+use meridian_installation::{Driver, Order};
 use meridian_runtime::TaskGroup;
-use meridian_site::{LocalReads, Progress, Rebuilder, Site, SiteHandle};
+use meridian_site::{FORWARDED, Progress, Site, SiteHandle};
 use tokio::sync::mpsc;
 
 use super::verification::{Verification, VerifyRequest};
-
-/// Why a site refuses `mirror verify --hashkv`.
-pub const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
 // Prefixes of relayed requests. The query follows the prefix.
 const MOVE: &str = "move?";
@@ -28,12 +30,12 @@ const VERIFY: &str = "verify?";
 /// Returns the actions behind `POST /move` and `POST /mirror/verify`, and lets the site's other hubs run them here.
 pub(crate) fn actions(
     site: &Arc<Site>,
-    rebuilder: Option<Arc<Rebuilder>>,
+    driver: Option<Arc<Driver>>,
     tasks: &TaskGroup,
 ) -> [(&'static str, Action); 2] {
     let commands = Commands {
         site: site.clone(),
-        rebuilder,
+        driver,
         tasks: tasks.clone(),
     };
     let server = commands.clone();
@@ -47,36 +49,63 @@ pub(crate) fn actions(
     })
 }
 
-/// Returns the action behind [`LOCAL_READS_PATH`](crate::LOCAL_READS_PATH).
-pub(crate) fn local_reads(home: Cluster, tasks: &TaskGroup) -> Action {
+/// Returns the action behind [`RECOVER_PATH`](crate::RECOVER_PATH).
+pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
     let tasks = tasks.clone();
     Arc::new(move |query| {
-        let json = BASE64_URL_SAFE.decode(query).unwrap_or_default();
-        let setting: LocalReads =
-            serde_json::from_slice(&json).map_err(|error| format!("invalid setting: {error}"))?;
-        let ((output, lines), home) = (mpsc::channel(1), home.clone());
-        let storing = tasks.token().run_until_cancelled_owned(async move {
-            let stored = LocalReads::store(&home, setting.prefixes, setting.wait_ms).await;
-            let error = serde_json::json!(stored.err().map(|error| error.message));
-            let _ = output.try_send(format!("{error}\n"));
-        });
-        tasks.spawn("local-reads", storing.map(drop));
+        let order = match query {
+            "" => Order::Recover,
+            "dry_run" => Order::DryRun,
+            "restore" => Order::Restore,
+            other => Order::Confirmed(confirmed(other).ok_or(format!("unknown option {other:?}"))?),
+        };
+        let (steps, mut progress) = mpsc::channel(1);
+        let (output, lines) = mpsc::channel(1);
+        let driver = driver.clone();
+        let command = async move { driver.execute(order, steps).await };
+        let forward = async move {
+            loop {
+                let step = tokio::select! {
+                    step = progress.recv() => step,
+                    () = output.closed() => None,
+                };
+                let Some(step) = step else { return };
+                let _ = output.send(protocol::Line::Progress(step).to_json()).await;
+            }
+        };
+        let both = tasks
+            .token()
+            .run_until_cancelled_owned(join(command, forward));
+        tasks.spawn("recover", both.map(drop));
         Ok(lines)
     })
+}
+
+/// Returns what `meridian recover` does on a hub without an installation. `moving` is the action behind `POST /move`.
+pub(crate) fn adopt(moving: Action) -> Action {
+    Arc::new(move |query| match confirmed(query) {
+        Some(_) => moving("adopt"),
+        None => moving(&format!("adopt&{query}")),
+    })
+}
+
+/// Returns the plan that an operator has confirmed.
+fn confirmed(query: &str) -> Option<String> {
+    let text = BASE64_URL_SAFE
+        .decode(query.strip_prefix("confirmed=")?)
+        .ok()?;
+    String::from_utf8(text).ok()
 }
 
 #[derive(Clone)]
 struct Commands {
     site: Arc<Site>,
-    rebuilder: Option<Arc<Rebuilder>>,
+    driver: Option<Arc<Driver>>,
     tasks: TaskGroup,
 }
 
 impl Commands {
     fn verify(&self, site: &SiteHandle, request: VerifyRequest) -> Result<Lines, String> {
-        if request.hashkv {
-            return Err(NO_HASHKV.to_owned());
-        }
         let inputs = site.verification_inputs().ok_or_else(|| {
             let home = site.status().home;
             format!(
@@ -97,18 +126,71 @@ impl Commands {
         }
     }
 
+    /// Runs an operator's command where it has to run.
+    fn dispatch(&self, request: String) -> Result<Lines, String> {
+        let Some(query) = request.strip_prefix(MOVE) else {
+            return self.run_in_site(&request);
+        };
+        if let Some((machine, query)) = query
+            .strip_prefix("on=")
+            .and_then(|rest| rest.split_once('&'))
+        {
+            let (region, name) = machine
+                .split_once('/')
+                .ok_or("name the machine as REGION/NAME")?;
+            return self.forward(region.to_owned(), Some(name.to_owned()), query);
+        }
+        match query
+            .parse::<protocol::Query>()?
+            .site(self.site.status().home)
+        {
+            Some(region) if region != self.site.config().region => {
+                self.forward(region, None, query)
+            }
+            Some(_) | None => self.run_in_site(&request),
+        }
+    }
+
+    fn forward(&self, region: String, name: Option<String>, query: &str) -> Result<Lines, String> {
+        if !self.site.config().sites.contains_key(&region) {
+            return Err(format!(
+                "{region} is not a site. `meridian status` lists the machines"
+            ));
+        }
+        let site = self.site.clone();
+        let query = query.to_owned();
+        let output = async move {
+            let lines = site.forward_command(&region, name.as_deref(), &query).await;
+            lines.unwrap_or_else(|| {
+                let target = name.map_or(region.clone(), |name| format!("{region}/{name}"));
+                stream::iter([refusal(format!(
+                    "the command has to run at {target}, which this machine cannot reach"
+                ))])
+                .boxed()
+            })
+        };
+        Ok(self.pass_on(output.flatten_stream().boxed()))
+    }
+
     /// Runs a command on the elected hub. If the link fails, the output ends without its result line,
     /// which the client reports as an error.
-    fn dispatch(&self, request: String) -> Result<Lines, String> {
-        if let Some((query, rebuilder)) = request.strip_prefix(MOVE).zip(self.rebuilder.as_ref())
-            && let Some(lines) = protocol::serve_saved(query, rebuilder, &self.tasks)
+    fn run_in_site(&self, request: &str) -> Result<Lines, String> {
+        if let Some((query, driver)) = request.strip_prefix(MOVE).zip(self.driver.clone())
+            && let saved = self.site.saved_tails(driver.unacknowledged())
+            && let Some(lines) =
+                protocol::serve_saved(query, saved, move || driver.acknowledge(), &self.tasks)
         {
             return Ok(lines);
         }
-        let Some(mut relayed) = self.site.relay_command(&request) else {
-            return self.run_here(&request);
-        };
-        let ((output, lines), stop) = (mpsc::channel(1), self.tasks.token());
+        match self.site.relay_command(request) {
+            Some(relayed) => Ok(self.pass_on(relayed)),
+            None => self.run_here(request),
+        }
+    }
+
+    fn pass_on(&self, mut relayed: BoxStream<'static, String>) -> Lines {
+        let (output, lines) = mpsc::channel(1);
+        let stop = self.tasks.token();
         self.tasks.spawn("relay", async move {
             let relay = async {
                 while let Some(line) = relayed.next().await {
@@ -121,23 +203,32 @@ impl Commands {
                 () = output.closed() => {}
             }
         });
-        Ok(lines)
+        lines
     }
-    /// Runs a command that another hub of the site has relayed. Never relays it again.
+
+    /// Runs a command that another hub has forwarded or relayed.
     fn run_relayed(&self, request: &str) -> Lines {
-        self.run_here(request).unwrap_or_else(|reason| {
+        let started = match request.strip_prefix(FORWARDED) {
+            Some(query) => self.run_in_site(&format!("{MOVE}{query}")),
+            None => self.run_here(request),
+        };
+        started.unwrap_or_else(|reason| {
             let (output, lines) = mpsc::channel(1);
-            let what_to_do = "Nothing was changed".to_owned();
             let _ = output.try_send(match request.starts_with(VERIFY) {
                 true => lines::Line::Failed { reason }.to_json(),
-                false => protocol::Line::Progress(Progress::Failed {
-                    why: reason,
-                    what_to_do,
-                    elapsed_ms: 0,
-                })
-                .to_json(),
+                false => refusal(reason),
             });
             lines
         })
     }
+}
+
+/// The only line of a move that was not started.
+fn refusal(why: String) -> String {
+    let failed = Progress::Failed {
+        why,
+        what_to_do: "Nothing was changed".to_owned(),
+        elapsed_ms: 0,
+    };
+    protocol::Line::Progress(failed).to_json()
 }

@@ -1,6 +1,6 @@
 //! Starts the hub of a site from its configuration.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster as ClusterConf, Conf, Move};
@@ -9,7 +9,7 @@ use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_home::Durability;
 use meridian_revlog::topology::Trust;
 use meridian_runtime::TaskGroup;
-use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
+use meridian_site::{Clusters, FailoverConfig, Recovery, Site, SiteConfig, Threads, Timeouts};
 
 use super::{
     config::{THE_HOME, read_login, remote_config},
@@ -21,11 +21,14 @@ pub(super) async fn start(
     conf: &Conf,
     hub: HubConfig,
     home: &ClusterConf,
+    recovery: Option<Recovery>,
     tasks: &TaskGroup,
 ) -> Result<Arc<Site>> {
     let (moving, trust) = (
         conf.roles.moving(),
-        hub.link.trust().context("cannot use [link]")?,
+        hub.link
+            .trust()
+            .context("cannot use the node's certificate")?,
     );
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
     let connect = || {
@@ -43,7 +46,9 @@ pub(super) async fn start(
     let (clients, (replication, log), authority) = connect().context("cannot use [home]")?;
     let arbiter = moving.and_then(|moving| moving.arbiter.as_ref());
     let arbiter = arbiter.map(|arbiter| connect_cluster(arbiter, &threads.authority));
-    let arbiter = arbiter.transpose().context("cannot use [move.arbiter]")?;
+    let arbiter = arbiter
+        .transpose()
+        .context("cannot connect to the arbiter")?;
     let clusters = Clusters {
         clients,
         replication,
@@ -58,10 +63,14 @@ pub(super) async fn start(
             uplink.hubs = other_sites_hubs(moving, &conf.node.region);
             uplink.listen = Some(moving.listen);
             uplink.advertise = moving.advertise.as_ref().map(ToString::to_string);
-            site_config(conf, moving, trust)
+            SiteConfig {
+                recovery,
+                ..site_config(conf, moving, trust)
+            }
         }
         None => SiteConfig {
             maintenance: has_member(conf),
+            is_managed: has_member(conf),
             ..SiteConfig::alone(&conf.node.region, &conf.node.name, trust)
         },
     };
@@ -71,27 +80,33 @@ pub(super) async fn start(
 }
 
 /// Applies the sites and the arbiter in `moving` to a running hub.
-pub(super) fn reconfigure(site: &Site, conf: &Conf, moving: &Move) -> Result<()> {
+pub(super) fn reconfigure(
+    site: &Site,
+    conf: &Conf,
+    moving: &Move,
+    recovery: Option<Recovery>,
+) -> Result<()> {
     let arbiter = moving
         .arbiter
         .as_ref()
         .map(|arbiter| connect_cluster(arbiter, &site.threads().authority));
     let members = arbiter
         .transpose()
-        .context("cannot use [move.arbiter]")?
+        .context("cannot connect to the arbiter")?
         .map(|arbiter| arbiter.members);
     let (mut config, new) = (
         site.config().clone(),
         site_config(conf, moving, Trust::without_ca()),
     );
     (config.sites, config.first_home) = (new.sites, new.first_home);
+    config.recovery = recovery;
     config.failover.has_arbiter = members.is_some();
     site.reconfigure(config, members.unwrap_or_default());
     Ok(())
 }
 
 /// The configuration of a site that is listed in `[move]`.
-pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
+fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
     SiteConfig {
         name: conf.node.name.clone(),
         region: conf.node.region.clone(),
@@ -99,8 +114,10 @@ pub fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         sites: hubs_by_region(moving),
         state_dir: Some(moving.state_dir.clone()),
 
+        recovery: None,
         lockout: moving.lockout,
         maintenance: moving.maintenance || has_member(conf),
+        is_managed: has_member(conf),
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),
@@ -132,11 +149,6 @@ fn durability(moving: &Move) -> Durability {
         meridian_conf::Durability::Home => Durability::Home,
         meridian_conf::Durability::Standby => Durability::Standby,
     }
-}
-
-/// The file with the result of the site's last drill.
-pub(crate) fn drill_record(moving: &Move) -> PathBuf {
-    moving.state_dir.join("drill.json")
 }
 
 /// The hubs of all sites but this region's.

@@ -5,17 +5,14 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
 use meridian_etcd_client::{PeerPort, RemoteConfig, RemoteHome};
-use meridian_home::{
-    Home,
-    cluster::{Cluster, Credentials},
-};
-use meridian_mirror::{
+use meridian_home::cluster::{Cluster, Credentials};
+use meridian_revlog::Log;
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
     Source, Standby,
     logical::{Rule, Rules},
     promote::LogicalScope,
 };
-use meridian_revlog::Log;
-use meridian_runtime::TaskGroup;
 
 use super::{
     Upstream,
@@ -32,15 +29,6 @@ pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> So
         log: upstream.log.clone(),
         home: Cluster::new(upstream.home.clone(), home_login),
         trust: upstream.trust(),
-    }
-}
-
-/// Uses an in-process home as the standby.
-pub fn embedded_standby(home: Arc<dyn Home>) -> Standby {
-    let cluster = Cluster::new(home, None);
-    Standby {
-        members: vec![cluster.clone()],
-        cluster,
     }
 }
 
@@ -120,7 +108,7 @@ pub fn logical_scope(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
             let rules = rules(&logical.rules, &logical.exclude)?;
             Ok(Some(LogicalScope {
                 mirror: mirror.name.clone(),
-                ranges: rules.ranges(meridian_mirror::Side::Standby),
+                ranges: rules.ranges(meridian_standby::Side::Standby),
             }))
         }
     }

@@ -11,15 +11,16 @@ use std::{
 
 use futures_util::{FutureExt, future::join_all};
 use meridian_admin::{
-    Journal, NodeStatus, Observation, Role,
+    Journal, ListedMachine, NodeStatus, Observation, Role,
     history::History,
     overview,
     server::{Action, Documents, KeysAction, Routes},
 };
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
 use meridian_engine::{Engine, Frontend};
+use meridian_installation::{Driver, Record};
 use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
-use meridian_site::{Rebuilder, RecordStatus, Takeover, managed::ManagedEtcd};
+use meridian_site::{RecordStatus, Takeover};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -27,6 +28,9 @@ use crate::{Upstream, metrics::Publisher, mirror::RunningMirror};
 
 /// All viewers share one collection for this long.
 const CACHE_TIME: Duration = Duration::from_secs(1);
+
+/// Nodes send their status to each other. The metrics have all quotas.
+const QUOTAS_MAX: usize = 32;
 
 /// The running components of a node. Reading them does not block, and works after they have stopped.
 pub(crate) struct Components {
@@ -37,10 +41,10 @@ pub(crate) struct Components {
     pub(crate) frontends: Vec<(&'static str, Arc<dyn Frontend>)>,
     pub(crate) mirror: Option<RunningMirror>,
     pub(crate) archiver: Option<Arc<meridian_archive::Archiver>>,
-    pub(crate) etcd: Option<Arc<ManagedEtcd>>,
-    pub(crate) rebuilder: Option<Arc<Rebuilder>>,
+    pub(crate) driver: Option<Arc<Driver>>,
     /// The maximum staleness at which the node is ready.
     pub(crate) ready_staleness: Duration,
+    pub(crate) local_reads: tokio::sync::watch::Sender<Option<meridian_conf::LocalReads>>,
     pub(crate) started: Instant,
     pub(crate) is_stopping: AtomicBool,
     /// The fields of the status that are constant, or that background tasks refresh.
@@ -66,9 +70,8 @@ impl Components {
         let why = self.engine.not_ready(self.ready_staleness)?;
         Some(match self.upstream.status() {
             Some(link) if link.role != LinkRole::Hub && link.hub.is_none() => {
-                format!(
-                    "{why}; no hub is reachable: check link.hubs, and that their UDP ports can be reached from here"
-                )
+                let fix = "check that they run, and that their UDP ports can be reached from here. If all have new addresses, repeat `meridian join` with a new token";
+                format!("{why}; no hub is reachable: {fix}")
             }
             Some(_) | None => why,
         })
@@ -114,10 +117,20 @@ impl Components {
             mirror,
             takeover,
             archive: self.archiver.as_ref().map(|archiver| archiver.status()),
+            quotas: Vec::from_iter(self.engine.quotas().status().into_iter().take(QUOTAS_MAX)),
             rejected_logins: crate::config::rejected_logins(),
-            repairs: (self.etcd.iter().flat_map(|etcd| etcd.problems()))
-                .chain(self.rebuilder.iter().flat_map(|site| site.problems()))
+            repairs: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.problems())
                 .collect(),
+            unacknowledged: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.unacknowledged())
+                .map(|path| path.display().to_string())
+                .collect(),
+            witnesses: self.driver.as_ref().and_then(|driver| driver.witnesses()),
             rejected_topology_records: self.engine.trust().rejected(),
             ..stored
         };
@@ -171,6 +184,9 @@ impl Components {
             .chain(hubs)
             .chain(relayed.into_iter().flatten().flatten());
         observation.add(documents.collect(), started..=unix_ms());
+        if let Some(record) = self.driver.as_ref().and_then(|driver| driver.record()) {
+            observation.set_machines(listed_machines(&record));
+        }
         for (name, address) in names.into_iter().zip(addresses) {
             let hub = observation.nodes.iter_mut().find(|node| node.name == name);
             hub.into_iter()
@@ -228,4 +244,16 @@ impl Components {
             runtime: Handle::current(),
         }
     }
+}
+
+pub(crate) fn listed_machines(record: &Record) -> Vec<ListedMachine> {
+    let machines = record.machines.iter().map(|machine| ListedMachine {
+        name: machine.id().to_string(),
+        region: machine.region.clone(),
+        role: machine.role.to_string(),
+        host: machine.host.clone(),
+        in_arbiter: machine.state.in_arbiter,
+        has_started: machine.state.has_started,
+    });
+    machines.collect()
 }

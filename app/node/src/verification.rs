@@ -12,21 +12,18 @@ use std::{
 
 use anyhow::Result;
 use meridian_admin::{server::Lines, verification::Line};
-use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf, MirrorMode};
-use meridian_etcd_client::{RemoteConfig, RemoteHome};
-use meridian_home::cluster::{Cluster, Credentials};
-use meridian_mirror::{
+use meridian_conf::{Mirror as MirrorConf, MirrorMode};
+use meridian_home::cluster::Cluster;
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
     Standby,
     status::StatusTracker,
     verify::{
-        HashMembers, Options, Progress, Report, Subject, VerifyError, {self},
+        Options, Progress, Report, Subject, VerifyError, {self},
     },
 };
-use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-
-use super::{COMPONENT_STOP_TIMEOUT, config::remote_config};
 
 const LINES_MAX: usize = 64;
 
@@ -41,8 +38,6 @@ const READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options in the request's query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerifyRequest {
-    /// Also compare etcd's HashKV. This writes to the home and compacts both clusters.
-    pub hashkv: bool,
     /// Repeat until the client disconnects.
     pub continuous: bool,
 }
@@ -54,57 +49,32 @@ pub struct Verification {
     mirrors_users: bool,
     home: Cluster,
     standby: Standby,
-    /// The home's endpoints, for hashing each member. `None` unless this node connects directly to the home.
-    endpoints: Option<ClusterConf>,
-    home_login: Option<Credentials>,
 }
 
 impl FromStr for VerifyRequest {
     type Err = String;
 
     fn from_str(query: &str) -> Result<Self, String> {
-        let mut request = Self::default();
-        for word in query.split('&').filter(|word| !word.is_empty()) {
-            match word {
-                "hashkv" => request.hashkv = true,
-                "continuous" => request.continuous = true,
-                other => {
-                    return Err(format!(
-                        "unknown option {other:?}; use hashkv or continuous"
-                    ));
-                }
-            }
-        }
-        match request {
-            Self {
-                hashkv: true,
-                continuous: true,
-            } => Err("hashkv compacts both clusters, so it cannot be continuous".to_owned()),
-            request => Ok(request),
+        match query {
+            "" => Ok(Self { continuous: false }),
+            "continuous" => Ok(Self { continuous: true }),
+            other => Err(format!(
+                "unknown option {other:?}; the only one is continuous"
+            )),
         }
     }
 }
 
 impl VerifyRequest {
     /// Returns the query string.
-    pub fn query(self) -> String {
-        let Self { hashkv, continuous } = self;
-        let params = [(hashkv, "hashkv"), (continuous, "continuous")];
-        let params = params
-            .into_iter()
-            .filter_map(|(is_set, word)| is_set.then_some(word));
-        params.collect::<Vec<_>>().join("&")
+    pub fn query(self) -> &'static str {
+        if self.continuous { "continuous" } else { "" }
     }
 }
 
 impl Verification {
     /// Compares the standby of `mirror` with the home.
-    pub fn new(
-        mirror: &MirrorConf,
-        (endpoints, home_login): (Option<&ClusterConf>, Option<Credentials>),
-        home: &Cluster,
-        standby: &Standby,
-    ) -> Result<Self> {
+    pub fn new(mirror: &MirrorConf, home: &Cluster, standby: &Standby) -> Result<Self> {
         let subject = match &mirror.mode {
             MirrorMode::Parity => Subject::Parity,
             MirrorMode::Logical { logical } => Subject::Logical {
@@ -117,8 +87,6 @@ impl Verification {
             mirrors_users: mirror.users,
             home: home.clone(),
             standby: standby.clone(),
-            endpoints: endpoints.cloned(),
-            home_login,
         })
     }
 
@@ -129,8 +97,6 @@ impl Verification {
             mirrors_users: true,
             home: home.clone(),
             standby: standby.clone(),
-            endpoints: None,
-            home_login: None,
         }
     }
 
@@ -143,15 +109,13 @@ impl Verification {
     ) -> Lines {
         let (sender, lines) = mpsc::channel(LINES_MAX);
         let (verification, status) = (self.clone(), status.clone());
-        let (token, group) = (tasks.token(), tasks.child("verification"));
+        let token = tasks.token();
         tasks.spawn("verification", async move {
             tokio::select! {
-                () = verification.run(request, &status, &sender, &group) => {}
+                () = verification.run(request, &status, &sender) => {}
                 () = sender.closed() => {}
                 () = token.cancelled() => {}
             }
-            // Closes the connections to individual members.
-            group.stop(COMPONENT_STOP_TIMEOUT).await;
         });
         lines
     }
@@ -161,15 +125,10 @@ impl Verification {
         request: VerifyRequest,
         status: &StatusTracker,
         sender: &mpsc::Sender<String>,
-        tasks: &TaskGroup,
     ) {
-        let options = match self.options(request, tasks) {
-            Ok(options) => options,
-            Err(error) => {
-                let reason = format!("{error:#}");
-                send_line(sender, &Line::Failed { reason }).await;
-                return;
-            }
+        let options = Options {
+            mirrors_users: self.mirrors_users,
+            ..Options::of(self.subject.clone())
         };
         let reporter = ProgressReporter::new(sender);
         let watcher = |progress| reporter.progress(progress);
@@ -197,36 +156,6 @@ impl Verification {
             on_result,
         )
         .await;
-    }
-
-    fn options(&self, request: VerifyRequest, tasks: &TaskGroup) -> Result<Options> {
-        let hashkv = request.hashkv.then(|| self.members(tasks)).transpose()?;
-        Ok(Options {
-            hashkv,
-            mirrors_users: self.mirrors_users,
-            ..Options::of(self.subject.clone())
-        })
-    }
-
-    /// Connects to each member of the home, if this node can reach them.
-    fn members(&self, tasks: &TaskGroup) -> Result<HashMembers> {
-        let connect_each = |conf: &ClusterConf| -> Result<Vec<Cluster>> {
-            let one = |endpoint: &meridian_conf::Endpoint| {
-                let config = RemoteConfig {
-                    connections: 1,
-                    endpoints: vec![endpoint.to_string()],
-                    ..remote_config(conf)?
-                };
-                let home = RemoteHome::connect(config, tasks)?;
-                Ok(Cluster::new(home, self.home_login.clone()))
-            };
-            conf.endpoints.iter().map(one).collect()
-        };
-        let home = self.endpoints.as_ref().map(connect_each).transpose()?;
-        Ok(HashMembers {
-            home: home.unwrap_or_else(|| vec![self.home.clone()]),
-            standby: self.standby.members.clone(),
-        })
     }
 }
 
@@ -277,34 +206,9 @@ async fn send_line(sender: &mpsc::Sender<String>, line: &Line) {
 #[cfg(test)]
 mod tests {
     use meridian_keyspace::Revision;
-    use meridian_mirror::status::{Mode, VerifyVerdict};
+    use meridian_standby::status::{Mode, VerifyVerdict};
 
     use super::*;
-
-    #[test]
-    fn query_round_trips() {
-        for request in [
-            VerifyRequest::default(),
-            VerifyRequest {
-                hashkv: true,
-                continuous: false,
-            },
-            VerifyRequest {
-                hashkv: false,
-                continuous: true,
-            },
-        ] {
-            assert_eq!(request.query().parse(), Ok(request));
-        }
-    }
-
-    #[test]
-    fn invalid_queries_are_rejected() {
-        let both = "hashkv&continuous".parse::<VerifyRequest>().unwrap_err();
-        assert!(both.contains("cannot be continuous"), "{both}");
-        let other = "hash".parse::<VerifyRequest>().unwrap_err();
-        assert!(other.contains("unknown option"), "{other}");
-    }
 
     #[test]
     fn inconclusive_run_replaces_an_equal_result() {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures_util::future::try_join_all;
 use meridian_testkit::wait::{TIMEOUT, eventually};
-use meridian_tests::{client::Client, link::Node, regions::Watcher, request, sites::Sites};
+use meridian_tests::{client::Client, installation::Installation, request, watcher::Watcher};
 use tokio::time::sleep;
 
 use super::{Benchmark, in_sync, milliseconds};
@@ -34,17 +34,19 @@ async fn median_of(mut sample: impl AsyncFnMut() -> Result<f64>) -> Result<f64> 
     Ok(median(samples))
 }
 
-/// Turns local reads on, and waits until `node` has them. Returns the median of its reads of `key` in milliseconds.
+/// Turns local reads on, and waits until `gateway` has them. Returns the median of its reads of `key` in milliseconds.
 pub(super) async fn enable_local_reads(
-    sites: &Sites,
-    node: &Node,
+    sites: &mut Installation,
+    gateway: usize,
     key: &'static str,
 ) -> Result<f64> {
-    sites
-        .site("us")
-        .run(&["local-reads", key])
-        .await?
-        .expect_success()?;
+    // These hubs are detached, so `meridian config set` does not reach them.
+    for hub in &mut sites.hubs {
+        hub.set(&format!("local_reads.prefixes = ['{key}']"))?;
+        hub.restart().await?;
+    }
+    sites.ready().await?;
+    let node = &sites.gateways[gateway];
     let client = node.connect()?;
     let read = async || time(client.range(request::get(key))).await;
     eventually(TIMEOUT, "reads are local", || async {
@@ -61,13 +63,13 @@ impl Benchmark<'_> {
         let (deployment, rtt) = (self.deployment("wait").await?, milliseconds(self.rtt));
         let (sites, standby) = (&deployment.sites, in_sync(&deployment.sites).await?);
         let (home, near) = (
-            Client::connect(&sites.site("us").endpoint())?,
-            sites.nodes[standby].connect()?,
+            sites.site("us").connect()?,
+            sites.gateways[standby].connect()?,
         );
-        let other = sites.nodes[3 - standby].connect()?;
+        let other = sites.gateways[3 - standby].connect()?;
         let watcher = Watcher::start(
             "watch",
-            &sites.nodes[standby].endpoint(),
+            &sites.gateways[standby].endpoint(),
             KEY,
             home.write(KEY, "x").await?,
         );
@@ -123,14 +125,12 @@ impl Benchmark<'_> {
             rtt: self.rtt * 2,
             ..*self
         };
-        let sites = far.sites(String::new()).await?;
-        let (home, reader) = (
-            Client::connect(&sites.site("us").endpoint())?,
-            sites.nodes[1].connect()?,
-        );
+        let mut sites = far.asynchronous_sites().await?;
+        let (home, reader) = (sites.site("us").connect()?, sites.gateways[1].connect()?);
         let write = async || time(home.write(KEY, "x")).await;
         let before = median_of(write).await?;
-        enable_local_reads(&sites, &sites.nodes[1], KEY).await?;
+        enable_local_reads(&mut sites, 1, KEY).await?;
+        eventually(TIMEOUT, "the writer reconnects", || home.revision()).await?;
         let count = 2 * WRITE_INTERVAL.div_duration_f64(READ_INTERVAL) as u32;
         let reader = &reader;
         let reads = try_join_all((0..count).map(|n| async move {
@@ -142,7 +142,7 @@ impl Benchmark<'_> {
             write().await
         }));
         let (reads, writes) = tokio::try_join!(reads, writes)?;
-        let wait = sites.site("us").status().await?["local_reads"]["wait_ms"]
+        let wait = sites.site("us").site_status().await?["local_reads"]["wait_ms"]
             .as_f64()
             .unwrap_or(f64::NAN);
         for limit in [1.0, 5.0] {

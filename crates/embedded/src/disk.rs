@@ -342,34 +342,6 @@ fn recover(database: Database, path: PathBuf) -> Result<Result<Recovered, OpenEr
     }))
 }
 
-/// Copies the home in `from` to `to` atomically and gives it new ids, like `etcdutl snapshot restore`. Neither
-/// may be open. Does nothing if `from` has no data or `to` already has some.
-pub fn restore(from: &Path, to: &Path) -> Result<(), OpenError> {
-    let (source, target) = (file_in(from), file_in(to));
-    if target.exists() || !source.exists() {
-        return Ok(());
-    }
-    let part = target.with_extension("part");
-    let failed = |error| OpenError::Directory(to.to_owned(), error);
-    fs::create_dir_all(to)
-        .and_then(|()| fs::copy(&source, &part))
-        .map_err(failed)?;
-    clear_identity(&part).map_err(|error| OpenError::Storage(part.clone(), error.into()))?;
-    fs::rename(&part, &target)
-        .and_then(|()| fs::File::open(to)?.sync_all())
-        .map_err(failed)
-}
-
-fn clear_identity(path: &Path) -> Result<(), redb::Error> {
-    let transaction = Builder::new().open(path)?.begin_write()?;
-    {
-        let mut meta = transaction.open_table(META)?;
-        meta.remove(META_CLUSTER)?;
-        meta.remove(META_MEMBER)?;
-    }
-    Ok(transaction.commit()?)
-}
-
 fn encode_commit(change: &Change) -> Vec<u8> {
     let mut bytes = Vec::new();
     for event in &change.events {

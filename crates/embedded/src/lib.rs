@@ -22,7 +22,7 @@ mod writer;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-pub use disk::{OpenError, restore};
+pub use disk::OpenError;
 use meridian_etcd_api::EtcdError;
 use meridian_home::{
     Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies,
@@ -99,6 +99,7 @@ impl Home for EmbeddedHome {
             endpoints: vec![EndpointStatus {
                 url: format!("embedded:{}", self.dir.display()),
                 version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
+                revision: None,
                 healthy: !stopped,
                 last_error: stopped.then(|| "the embedded home has stopped".to_owned()),
                 warning: Some("not replicated: for development only".to_owned()),

@@ -97,10 +97,15 @@ impl NodeClient {
             MetadataMap::new()
         };
         if let Some(login) = &self.login {
-            let log_in = |call| calls::unary(&self.pool, call, self.call_timeout);
-            login
-                .add_to(&mut metadata, || self.pool.generation(), log_in)
-                .await?;
+            let pool = self.pool.clone();
+            let generation = move || pool.generation();
+            let pool = self.pool.clone();
+            let call_timeout = self.call_timeout;
+            let unary = move |call| {
+                let pool = pool.clone();
+                async move { calls::unary(&pool, call, call_timeout).await }
+            };
+            login.add_to(&mut metadata, generation, unary).await?;
         }
         Ok(metadata)
     }
@@ -150,8 +155,11 @@ impl NodeClient {
     }
 
     pub(super) async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        if self.login.is_none() {
-            return read_index(&self.pool).await;
+        if self.login.as_ref().is_none_or(|login| !login.is_in_use()) {
+            match read_index(&self.pool).await {
+                Err(error) if self.discard_rejected_token(&error) => {}
+                result => return result,
+            }
         }
         Ok(self
             .range(&read_index_request(), READ_INDEX_TIMEOUT)

@@ -122,6 +122,8 @@ impl Connector {
             .map_err(|e| format!("cannot decode the status response: {e}"))?;
         self.endpoint.set_version(&status.version);
         self.endpoint.set_alarms(&status.errors);
+        self.endpoint
+            .set_revision(status.header.map(|header| header.revision));
         let member = status.header.map_or(0, |header| header.member_id);
         self.endpoint
             .set_leader(status.leader != 0 && status.leader == member);

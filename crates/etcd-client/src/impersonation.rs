@@ -207,7 +207,7 @@ impl Impersonator {
                 Err(not_sent(error))
             }
             Ok(Err(error)) => Ok(Verdict::Unknown(format!(
-                "{error}. Set home.user and home.password_file (behind a hub: on the hub) to a user with the role root"
+                "{error}. Set home.user and home.password_file to a user with the role root"
             ))),
             Err(_) => Err(CallError::etcd(EtcdError::TIMEOUT, Outcome::NotSent)),
         }

@@ -242,6 +242,7 @@ struct MemberState {
     /// When the oldest unanswered health check was sent.
     silent_since: Option<Instant>,
     version: Option<(String, Option<Version>)>,
+    revision: Option<i64>,
     warning: Option<String>,
     last_error: Option<String>,
     /// The errors in its last status response, such as a NOSPACE alarm.
@@ -343,6 +344,10 @@ impl Endpoint {
             (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
     }
 
+    pub(super) fn set_revision(&self, revision: Option<i64>) {
+        self.state.lock().revision = revision;
+    }
+
     pub(super) fn is_leader(&self) -> bool {
         self.is_leader.load(Ordering::Relaxed)
     }
@@ -389,6 +394,7 @@ impl Endpoint {
         EndpointStatus {
             url: self.url().to_string(),
             version: state.version.as_ref().map(|(text, _)| text.clone()),
+            revision: state.revision,
             healthy: usable && state.alarms.is_none(),
             last_error: match usable {
                 true => state.alarms.clone(),

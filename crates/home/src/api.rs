@@ -153,6 +153,8 @@ pub struct EndpointStatus {
     pub url: String,
     /// The etcd version that the member reported.
     pub version: Option<String>,
+    /// The revision that it reported last, even without a quorum. Only a node that connects to it knows this.
+    pub revision: Option<i64>,
     /// Whether it is connected, responsive and free of alarms.
     pub healthy: bool,
     /// Why it is unhealthy.

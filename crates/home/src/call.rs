@@ -9,7 +9,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::LogError;
 use meridian_runtime::{
     audit::{AUTHOR, Author},
-    limits::{self, Origin},
+    limits::{self, NoTurn, Origin},
     trace::{Span, SpanKind},
 };
 use prost::Message;
@@ -97,7 +97,7 @@ impl Call {
             return Err(CallError::not_checked());
         }
         if self.durability == Durability::Standby {
-            let text = "meridian: meridian-durability is standby, but the home has no standby site. Configure [move] and connect this gateway to its hubs, or omit the option";
+            let text = "meridian: meridian-durability is standby, but the home has no standby site. Use a gateway of an installation with two sites, or omit the option";
             return Err(CallError::new(
                 Code::FailedPrecondition,
                 text,
@@ -254,6 +254,16 @@ pub struct CallError {
 
 /// etcd's Go client retries a write only after exactly this message.
 pub const NO_CONNECTION: &str = "there is no connection available";
+
+impl From<NoTurn> for CallError {
+    fn from(reason: NoTurn) -> Self {
+        let error = match reason {
+            NoTurn::Overloaded => EtcdError::TOO_MANY_REQUESTS,
+            NoTurn::Stalled => EtcdError::TIMEOUT,
+        };
+        Self::etcd(error, Outcome::NotSent)
+    }
+}
 
 impl CallError {
     /// No endpoint was reachable in time.

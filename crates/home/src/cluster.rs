@@ -3,6 +3,7 @@
 //! A call that is rejected for its token is retried once after a new login. No other call is retried here.
 
 mod auth;
+mod builtin;
 mod credentials;
 mod lease;
 mod limits;
@@ -27,10 +28,10 @@ use crate::{
 };
 
 pub use auth::*;
-pub use credentials::Credentials;
+pub use credentials::{Credentials, FRONTEND_USER, HUB_USER};
 pub use lease::*;
 pub use limits::{MIRROR_MARGIN_BYTES, RequestLimits};
-pub use login::Login;
+pub use login::{LOGIN_TIMEOUT, LOGIN_WAIT_MAX, Login};
 pub use maintenance::*;
 pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};
 pub use read::*;
@@ -196,13 +197,14 @@ impl Cluster {
     pub async fn login_metadata(&self) -> Result<MetadataMap, CallError> {
         let mut metadata = MetadataMap::new();
         if let Some(login) = &self.login {
-            login
-                .add_to(
-                    &mut metadata,
-                    || self.home.generation(),
-                    |call| self.home.unary(call),
-                )
-                .await?;
+            let home = self.home.clone();
+            let generation = move || home.generation();
+            let home = self.home.clone();
+            let unary = move |call| {
+                let home = home.clone();
+                async move { home.unary(call).await }
+            };
+            login.add_to(&mut metadata, generation, unary).await?;
         }
         Ok(metadata)
     }

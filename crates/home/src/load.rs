@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    Call, CallClass, CallError, EtcdError, Method, Outcome, Reply,
+    Call, CallClass, CallError, Method, Outcome, Reply,
     operations::{self, bytes, number},
 };
 
@@ -239,13 +239,11 @@ impl Load {
         };
         let turn = tokio::select! {
             biased;
-            turn = self.lanes[lane as usize].acquire(origin, cost, share) => turn,
+            turn = self.lanes[lane as usize].acquire(origin, cost, share) => turn?,
             () = async { sleep_until(call.deadline.unwrap_or_else(Instant::now)).await }, if call.deadline.is_some() => {
                 return Err(CallError::deadline_exceeded(Outcome::NotSent));
             }
         };
-        let turn =
-            turn.map_err(|_| CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent))?;
         Ok(Admitted {
             load: self,
             turn: Some(turn),
@@ -391,6 +389,10 @@ impl Admitted<'_> {
             return response.await;
         }
         let result = response.await;
+        let is_served = !result.as_ref().is_err_and(CallError::is_transient);
+        if let Some(turn) = self.turn.as_ref().filter(|_| is_served) {
+            turn.note_served();
+        }
         match &result {
             Ok(reply) => load.record_success(call, reply),
             Err(error) if error.is_final() => {}
@@ -440,6 +442,7 @@ mod tests {
     use meridian_etcd_api::etcdserverpb as pb;
 
     use super::*;
+    use crate::EtcdError;
 
     const BCRYPT: Duration = Duration::from_millis(60);
 
@@ -519,6 +522,29 @@ mod tests {
                 result.is_ok() && waited <= 25 * BCRYPT,
                 "{case:?}: {waited:?}"
             );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_of_etcd_is_not_reported_as_too_many_requests() {
+        let call = &Call::encode(Method::AuthAuthenticate, &());
+        for (outage, expected) in [(12, None), (600, Some(tonic::Code::Unavailable))] {
+            let (load, started) = (&load(), Instant::now());
+            let etcd = async || {
+                if started.elapsed().as_secs() < outage {
+                    sleep(Duration::from_secs(3)).await;
+                    return Err(CallError::no_connection());
+                }
+                sleep(BCRYPT).await;
+                Ok(Reply {
+                    metadata: Default::default(),
+                    message: Default::default(),
+                })
+            };
+            let log_in = async |_| load.admit(call, None).await?.send(call, etcd()).await;
+            let results = futures_util::future::join_all((0..20).map(log_in)).await;
+            let last = results.last().unwrap().as_ref().err();
+            assert_eq!(last.map(|error| error.code), expected, "{last:?}");
         }
     }
 

@@ -28,7 +28,7 @@ use rustix::process::{Resource::Nofile, getrlimit, setrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub use cpu::{Executor, Metered, expect_long_work, thread_time, yield_if_due};
-pub use queue::{FairQueue, Origin, Turn};
+pub use queue::{FairQueue, NoTurn, Origin, Turn};
 pub use rate::RateLimit;
 pub use request::{
     Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes,

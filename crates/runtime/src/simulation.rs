@@ -1,14 +1,18 @@
 //! Simulated processes: sets of tasks on one thread that a test can freeze and kill. Only tests enable this module.
 
+mod log;
+
 use std::{
     cell::RefCell,
     collections::BTreeMap,
     future::poll_fn,
     net::IpAddr,
+    str::FromStr,
     sync::Arc,
     task::{Poll, Waker},
 };
 
+pub use log::RunLog;
 use parking_lot::Mutex;
 
 thread_local! {
@@ -98,4 +102,14 @@ pub fn inherit<F: Future<Output = ()>>(task: F) -> impl Future<Output = ()> + us
         }
         result
     })
+}
+
+/// Reads the variable `MERIDIAN_{name}`. Panics if it is invalid.
+pub fn setting<T: FromStr>(name: &str) -> Option<T> {
+    let text = std::env::var(format!("MERIDIAN_{name}")).ok()?;
+    Some(
+        text.parse()
+            .ok()
+            .unwrap_or_else(|| panic!("MERIDIAN_{name} is invalid")),
+    )
 }

@@ -44,14 +44,11 @@ use crate::{
     },
     relay::Relay,
     task,
+    timeouts::{AUTH_STATUS_TIMEOUT, READ_INDEX_TIMEOUT},
 };
 
 /// Maximum time to wait for a link. After a single failure, a node normally reconnects within 2 s.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Longer than the hub's own timeouts of 3 s and 10 s, so that the hub's error reaches the caller.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
-const AUTH_STATUS_TIMEOUT: Duration = Duration::from_secs(12);
 
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(3);
 

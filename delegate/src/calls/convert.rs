@@ -226,6 +226,7 @@ impl From<HomeDescription> for HomeStatus {
         let endpoints = status.endpoints.into_iter().map(|endpoint| EndpointStatus {
             url: endpoint.url,
             version: endpoint.version,
+            revision: None,
             healthy: endpoint.healthy,
             last_error: endpoint.last_error,
             warning: endpoint.warning,

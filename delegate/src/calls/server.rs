@@ -58,7 +58,7 @@ impl PeerRights<'_> {
         mut head: CallHead,
         message: Bytes,
     ) -> Result<(Call, ConvertError), CallError> {
-        const NO_RIGHT: &str = "add this gateway and that user to hub.certificate_users on every hub, or use a password";
+        const NO_RIGHT: &str = "add this gateway and that user to hub.certificate_users with `meridian config set`, or use a password";
         let (user, mut call) = (head.certificate_user.take(), head.into_call(message)?);
         call.is_ungated &= self.is_hub;
         // Only a hub forwards the calls of other regions.

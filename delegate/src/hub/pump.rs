@@ -78,8 +78,9 @@ impl Pump {
         let mut logged = None;
         loop {
             let interruption = tokio::select! {
-                Err(interruption) = self.pump(&mut backoff) => interruption,
+                biased;
                 () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
+                Err(interruption) = self.pump(&mut backoff) => interruption,
             };
             // The compression context may include a batch that was never pushed.
             self.encoder.restart();
@@ -101,8 +102,8 @@ impl Pump {
     }
 
     async fn pump(&mut self, backoff: &mut Backoff) -> Result<Infallible, Interruption> {
-        let from = self.next_revision().await?;
         self.check_history().await?;
+        let from = self.next_revision().await?;
         let mut follower = Follower::open(&*self.log, from, None, HOME_TIMEOUT).await?;
         loop {
             let home = &*self.home;
@@ -122,8 +123,17 @@ impl Pump {
     }
 
     /// Checks that the home was not restored from a backup while the watch was down.
+    ///
+    /// Subscribers are compared with the replica, so an empty relay must not get a position before this has passed.
+    /// That includes the time in which the hub is the home but does not serve its log yet.
     async fn check_history(&self) -> Result<(), Interruption> {
-        if self.log_access.admits(0)
+        planted!(
+            TrustsReplicaUntilServing,
+            if !self.log_access.admits(0) {
+                return Ok(());
+            }
+        );
+        if self.log_access.is_home()
             && let Some(write) = self.replica.last_write(self.relay.epoch())
             && self.log.has_lost(&write).await.map_err(unavailable)?
         {

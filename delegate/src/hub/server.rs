@@ -15,7 +15,7 @@ use meridian_home::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,7 @@ use crate::{
     },
     control::{ControlEvent, ControlStream},
     link::{
-        AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
+        AcceptedStream, Link, LinkSlots, StreamError, StreamKind, tunnel,
         wire::{
             Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice,
             NeighbourAddress, PROTOCOL,
@@ -44,11 +44,8 @@ use crate::{
     serve::REQUEST_TIMEOUT,
     status::{NodeDocument, fetch_status, send_documents},
     task,
+    timeouts::PROMOTION_TIMEOUT,
 };
-
-/// How long a hub that is about to lead delays its reply to a hello. Promotion takes tens of milliseconds, and
-/// a node abandons its dial after 800 ms.
-const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time for a redirected node to read the notice and disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,6 +55,9 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 const QUIET_ROUND_TRIPS: u32 = 4;
 const QUIET_MIN: Duration = Duration::from_millis(200);
 
+/// Each tunnel has a socket. Enough for a region of a thousand nodes.
+const TUNNELS_MAX: usize = 1024;
+
 pub(super) struct HubServer {
     local: Arc<LocalNode>,
     state: watch::Receiver<HubState>,
@@ -66,6 +66,7 @@ pub(super) struct HubServer {
     pub(super) registry: Mutex<Registry>,
     pub(super) directory: GatewayDirectory,
     siblings: SiblingServer,
+    tunnels: Semaphore,
     open_calls: OpenCalls,
     /// See [`HubConfig::certificate_users`](super::HubConfig::certificate_users).
     certificate_users: Vec<(String, String)>,
@@ -99,6 +100,7 @@ impl HubServer {
             registry: Mutex::new(Registry::new(failure_grace)),
             directory: GatewayDirectory::default(),
             siblings: SiblingServer::default(),
+            tunnels: Semaphore::new(TUNNELS_MAX),
             open_calls: OpenCalls::default(),
             last_status: Default::default(),
         }
@@ -185,6 +187,13 @@ impl HubServer {
             StreamKind::Instance => send.finish_with(&self.local.instance).await,
             StreamKind::Sibling => {
                 Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await
+            }
+            StreamKind::Tunnel => {
+                let target = *self.local.host.tunnel_target.lock();
+                if let (Some(hub), Ok(_slot)) = (target, self.tunnels.try_acquire()) {
+                    Box::pin(tunnel::serve(hub, send, recv)).await;
+                }
+                Ok(())
             }
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
             StreamKind::Floors | StreamKind::NodeFloors => {
@@ -412,6 +421,7 @@ impl HubServer {
             is_confirmed: state.has_read_record,
             topology: self.local.topology_bytes(),
             forwards: is_forwarding(&state.authority),
+            offers_tunnel: self.local.host.tunnel_target.lock().is_some(),
         })
     }
 
@@ -470,7 +480,9 @@ fn check_hello(hello: &Hello, peer: &NodeName) -> Result<(), &'static str> {
     if hello.relay().len() > ADDRESS_BYTES_MAX {
         Err("the advertised address is too long")
     } else if hello.name.as_ref() != Some(peer) {
-        Err("the node's name does not match its certificate. Issue one with `meridian pki issue`.")
+        Err(
+            "the node's name does not match its certificate. Remove node.name and node.region from its meridian.toml.",
+        )
     } else {
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Requests between the hubs of one site. A request is a string, and its response a stream of strings.
+//! Requests between the hubs of one site, and commands for other sites.
+//! A request is a string, and its response a stream of strings.
 
 use futures_util::{
     StreamExt,
@@ -16,7 +17,7 @@ use crate::{
 /// Enough for each sibling's stream of reports, and for the operator commands that it relays.
 const REQUESTS_MAX: usize = 64;
 
-/// A link to a hub of the same site.
+/// A link to another hub.
 #[derive(Clone)]
 pub struct Sibling {
     link: Link,
@@ -24,11 +25,11 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    pub(super) async fn connect(local: &LocalNode, address: &str) -> Option<Self> {
+    pub(super) async fn connect(local: &LocalNode, region: &str, address: &str) -> Option<Self> {
         let link = local.endpoint.connect_hub(address).await.ok()?;
         let mut response = link.query(StreamKind::Instance).await.ok()?;
         let instance = response.message_within(REQUEST_TIMEOUT).await.ok()?;
-        is_sibling(local, &link).then_some(Self { link, instance })
+        (has_all_rights(&link) && link.peer().region == region).then_some(Self { link, instance })
     }
 
     /// The name in its certificate.
@@ -57,10 +58,8 @@ impl Sibling {
 }
 
 /// Siblings relay operator commands, so they need the same rights as this hub.
-fn is_sibling(local: &LocalNode, link: &Link) -> bool {
-    link.peer_is_hub()
-        && link.peer().region == local.me.region
-        && !link.peer_identity().scope.is_restricted()
+fn has_all_rights(link: &Link) -> bool {
+    link.peer_is_hub() && !link.peer_identity().scope.is_restricted()
 }
 
 pub(super) struct SiblingServer {
@@ -83,14 +82,14 @@ impl SiblingServer {
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let site = local.host.site().filter(|_| is_sibling(local, link));
+        let site = local.host.site().filter(|_| has_all_rights(link));
         // Dropping the stream rejects it.
         let (Some(site), Ok(_slot)) = (site, self.slots.try_acquire()) else {
             return Ok(());
         };
         let request: String = recv.message_within(REQUEST_TIMEOUT).await?;
         let mut lines = site
-            .respond_to_sibling(&request)
+            .respond_to_sibling(link.peer(), &request)
             .take_until(Box::pin(send.stopped()));
         while let Some(line) = lines.next().await {
             send.frame(line.into()).await?;

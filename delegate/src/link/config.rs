@@ -48,7 +48,7 @@ const WINDOWS_PER_LINK: u64 = 4;
 const STREAMS_MAX: u32 = 8_192;
 
 /// Long enough to survive a routing change. Heartbeats detect failures much sooner.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Two keepalives can be lost within the idle timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);

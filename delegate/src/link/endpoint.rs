@@ -11,7 +11,7 @@ use meridian_runtime::{TaskGroup, tls::TlsError};
 use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
 use socket2::SockRef;
 use tokio::{
-    sync::{Mutex, Semaphore, mpsc},
+    sync::{Mutex, Semaphore, mpsc, oneshot},
     time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -166,23 +166,31 @@ impl Endpoint {
             .await
     }
 
-    /// Connects to the hub that `neighbour` uses, through a tunnel that runs in `tasks`. Cancel-safe.
+    /// Connects to the hub that the peer of `carrier` uses, through a tunnel that runs in `tasks`. Cancel-safe.
     pub(crate) async fn connect_hub_through(
         &self,
-        neighbour: &Link,
+        carrier: &Link,
         tasks: &TaskGroup,
     ) -> Result<Link, LinkError> {
         // The tunnel's entrance is a loopback socket, which the dialler takes for the hub.
         let entrance = async {
             let dialler = (Ipv4Addr::LOCALHOST, self.dialler.local_addr()?.port());
-            let socket = tunnel::socket_to(dialler.into()).await?;
+            let socket = tunnel::Socket::connect(dialler.into()).await?;
             std::io::Result::Ok((socket.local_addr()?, socket))
         };
         let (address, socket) = entrance.await.map_err(LinkError::Resolve)?;
-        let opened = timeout(HANDSHAKE_TIMEOUT, neighbour.open(StreamKind::Tunnel)).await;
+        let opened = timeout(HANDSHAKE_TIMEOUT, carrier.open(StreamKind::Tunnel)).await;
         let (send, recv) = opened.map_err(|_| LinkError::Timeout)??;
-        let tunnel = task::spawn_guarded(tasks, "tunnel", tunnel::carry(socket, send, recv));
-        let link = self.connect_hub(&address.to_string()).await?;
+        let (open, closed) = oneshot::channel::<()>();
+        let tunnel = task::spawn_guarded(tasks, "tunnel", async move {
+            tunnel::carry(socket, send, recv).await;
+            drop(open);
+        });
+        let address = address.to_string();
+        let link = tokio::select! {
+            link = self.connect_hub(&address) => link?,
+            _ = closed => return Err(LinkError::Rejected(format!("{} closed the tunnel", carrier.peer()))),
+        };
         // The tunnel now ends when the link falls silent, so that calls can finish after the session has ended.
         tunnel.disarm();
         Ok(link)

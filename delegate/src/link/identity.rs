@@ -70,16 +70,25 @@ pub fn prefix_uri(prefix: &[u8]) -> String {
 }
 
 /// Returns the line of `LinkConfig::members` for the node with this DER-encoded `SubjectPublicKeyInfo`.
-pub fn member_line(name: &NodeName, public_key: &[u8]) -> String {
-    format!("{name} {}", STANDARD.encode(public_key))
+/// It admits only certificates that are restricted to exactly these `prefixes`.
+pub fn member_line(name: &NodeName, public_key: &[u8], prefixes: &[String]) -> String {
+    let uris = prefixes.iter().map(|prefix| prefix_uri(prefix.as_bytes()));
+    let line = format!("{name} {}", STANDARD.encode(public_key));
+    uris.fold(line, |line, uri| line + " " + &uri)
 }
 
 /// Returns the line of `LinkConfig::members` that admits a certificate.
 pub(super) fn member_line_of(certificate: &CertificateDer<'_>) -> Option<String> {
-    let key = EndEntityCert::try_from(certificate)
-        .ok()?
-        .subject_public_key_info();
-    Some(member_line(&node_name(certificate).ok()?, &key))
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    let uris = parsed
+        .valid_uri_names()
+        .filter(|uri| uri.starts_with(PREFIX_SCHEME));
+    let line = member_line(
+        &node_name(certificate).ok()?,
+        &parsed.subject_public_key_info(),
+        &[],
+    );
+    Some(uris.fold(line, |line, uri| line + " " + uri))
 }
 
 /// Whether a certificate has the hub right. Does not verify the certificate.

@@ -16,6 +16,9 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
 /// Snapshots per peer: a quarter of the limit for all peers.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
+/// Tunnels per peer. A node uses one, and earlier ones stay open for their last calls.
+const TUNNELS_MAX: usize = 8;
+
 /// Streams per peer that have their own connection to etcd: database snapshots and range streams. This is
 /// above the 32 such streams that a gateway allows for all its clients together.
 const DOWNLOADS_MAX: usize = 48;
@@ -36,6 +39,7 @@ pub(crate) struct Quotas {
     pub(super) links: Quota,
     pub(super) subscriptions: Quota,
     pub(super) snapshots: Quota,
+    pub(super) tunnels: Quota,
     pub(crate) downloads: Quota,
     pub(crate) history_watches: Quota,
     pub(crate) backlog: Quota,
@@ -53,6 +57,7 @@ impl Default for Quotas {
             links: quota(LINKS_MAX),
             subscriptions: quota(SUBSCRIPTIONS_MAX),
             snapshots: quota(SNAPSHOTS_MAX),
+            tunnels: quota(TUNNELS_MAX),
             downloads: quota(DOWNLOADS_MAX),
             history_watches: quota(HISTORY_WATCHES_MAX),
             backlog: quota(BACKLOG_BYTES_MAX),

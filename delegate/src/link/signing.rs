@@ -66,15 +66,13 @@ impl LinkKeyring {
     /// Whether `signer` may have signed `message`. A removed hub can sign nothing new, but its last record stays
     /// in force until the home has signed it again.
     fn admit(&self, signer: &CertificateDer<'_>, message: &[u8], validity: Validity) -> bool {
-        let Some(file) = &self.members else {
+        if self.members.is_none() {
             return true;
-        };
+        }
         let is_known = self.accepted.lock().iter().any(|old| old == message);
         let is_admitted = is_known
             || matches!(validity, Validity::WhenSigned)
-            || self.keys.current().members.admit(signer)
-            // A hub may have joined since the last reload.
-            || Members::read(file).is_ok_and(|members| members.admit(signer));
+            || self.keys.current().members.admit(signer);
         if is_admitted && !is_known {
             let mut accepted = self.accepted.lock();
             accepted.truncate(ACCEPTED_MAX - 1);
@@ -117,7 +115,7 @@ impl Keyring for LinkKeyring {
         let keys = self.keys.current();
         let schemes = keys.with_crls.supported_verify_schemes();
         let signer = keys.own.key.choose_scheme(&schemes);
-        let signer = signer.ok_or("link.key has an unsupported type")?;
+        let signer = signer.ok_or("this node's key has an unsupported type")?;
         let value = signer.sign(message).map_err(|error| error.to_string())?;
         Ok(Signature {
             key,
@@ -177,6 +175,7 @@ impl Keyring for LinkKeyring {
 
 #[cfg(test)]
 mod tests {
+    use meridian_revlog::topology::CLOCK_EPOCH_MAX;
     use std::collections::BTreeMap;
 
     use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
@@ -251,7 +250,7 @@ mod tests {
                 "implausibly high",
             ),
             (
-                sign(&hub, with_epoch(Epoch::new(2_000_000))),
+                sign(&hub, with_epoch(Epoch::new(CLOCK_EPOCH_MAX + 2_000_000))),
                 "implausibly high",
             ),
             (

@@ -26,6 +26,7 @@ const EPHEMERAL_PORT: u16 = 10_000;
 
 thread_local! {
     static NETWORK: RefCell<Option<Arc<Network>>> = const { RefCell::new(None) };
+    static PLANTED: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Returns the delay of a packet from one address to another, or `None` if it is lost.
@@ -42,6 +43,15 @@ pub fn install(route: Route) {
     NETWORK.set(Some(Arc::new(Network { route, sockets })));
 }
 
+/// Switches on the bug with this name in the simulated processes of this thread, or none.
+pub fn plant(bug: Option<String>) {
+    PLANTED.set(bug);
+}
+
+pub(crate) fn is_planted(bug: &str) -> bool {
+    PLANTED.with_borrow(|planted| planted.as_deref() == Some(bug))
+}
+
 /// quinn prepares every permitted stream during the handshake, which would take half of a simulation's time.
 pub(super) fn limit_streams(config: &mut TransportConfig) {
     if Process::current().is_some() {
@@ -54,7 +64,16 @@ pub(super) fn bind(
     port: u16,
     server: Option<ServerConfig>,
 ) -> Option<(quinn::Endpoint, SocketAddr)> {
-    let (process, network) = (Process::current()?, NETWORK.with_borrow(Clone::clone)?);
+    let socket = open(port)?;
+    let address = socket.address;
+    let (config, runtime) = (EndpointConfig::default(), Arc::new(Simulated));
+    let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime);
+    Some((endpoint.expect("the socket has an address"), address))
+}
+
+fn open(port: u16) -> Option<Arc<Socket>> {
+    let process = Process::current()?;
+    let network = NETWORK.with_borrow(Clone::clone)?;
     let mut sockets = network.sockets.lock();
     let port = match port {
         0 => EPHEMERAL_PORT + sockets.len() as u16,
@@ -72,9 +91,46 @@ pub(super) fn bind(
         }),
     });
     sockets.insert(address, Arc::downgrade(&socket));
-    let (config, runtime) = (EndpointConfig::default(), Arc::new(Simulated));
-    let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime);
-    Some((endpoint.expect("the socket has an address"), address))
+    Some(socket)
+}
+
+/// One end of a tunnel.
+pub(super) struct ConnectedSocket {
+    socket: Arc<Socket>,
+    remote: SocketAddr,
+}
+
+impl ConnectedSocket {
+    /// Returns `None` outside a simulation.
+    pub(super) fn open(mut remote: SocketAddr) -> Option<Self> {
+        let socket = open(0)?;
+        if remote.ip().is_loopback() {
+            remote.set_ip(socket.address.ip());
+        }
+        Some(Self { socket, remote })
+    }
+
+    pub(super) fn local_addr(&self) -> SocketAddr {
+        self.socket.address
+    }
+
+    pub(super) fn send(&self, contents: &[u8]) -> io::Result<()> {
+        self.socket.try_send(&Transmit {
+            destination: self.remote,
+            ecn: None,
+            contents,
+            segment_size: None,
+            src_ip: None,
+        })
+    }
+
+    pub(super) async fn recv(&self, packet: &mut [u8]) -> io::Result<usize> {
+        let mut meta = [RecvMeta::default()];
+        let mut buffers = [IoSliceMut::new(packet)];
+        std::future::poll_fn(|context| self.socket.poll_recv(context, &mut buffers, &mut meta))
+            .await?;
+        Ok(meta[0].len)
+    }
 }
 
 struct Socket {

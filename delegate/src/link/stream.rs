@@ -73,7 +73,7 @@ pub enum StreamKind {
     Neighbour = 23,
     /// The messages of a [`NeighbourChannel`](crate::NeighbourChannel).
     Channel = 24,
-    /// The packets of a neighbour's link to a hub.
+    /// The packets of the peer's link to the home's hub.
     Tunnel = 25,
     /// The times and authors of revisions.
     Stamps = 40,
@@ -349,6 +349,7 @@ impl RecvStream {
         let slot = match kind {
             StreamKind::Log => Some(quotas.subscriptions.reserve_one()?),
             StreamKind::Snapshot | StreamKind::Spool => Some(quotas.snapshots.reserve_one()?),
+            StreamKind::Tunnel => Some(quotas.tunnels.reserve_one()?),
             _ => None,
         };
         Ok(Self {

@@ -117,8 +117,7 @@ fn check_name(
     chain: &[CertificateDer<'static>],
     me: &NodeName,
 ) -> Result<NodeIdentity, TlsError> {
-    const REMEDY: &str =
-        "issue a certificate for this node with `meridian pki issue`, or correct [node]";
+    const REMEDY: &str = "correct [node], or join again with an empty directory";
     match NodeIdentity::of(&chain[0]) {
         Ok(identity) if identity.name == *me => Ok(identity),
         Ok(NodeIdentity { name, .. }) => {

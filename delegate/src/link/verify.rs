@@ -1,6 +1,11 @@
 //! Wraps webpki's certificate verifiers to require a node name and to log each rejection.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::SystemTime};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
 
 use meridian_runtime::tls::TlsError;
 
@@ -23,18 +28,25 @@ use crate::metrics;
 
 /// The lines of `LinkConfig::members`. Without that file, every valid certificate is accepted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Members(Option<BTreeSet<String>>);
+pub(super) struct Members(Option<(PathBuf, BTreeSet<String>)>);
 
 impl Members {
     pub(super) fn read(path: &Path) -> Result<Self, TlsError> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| TlsError::new(path, error, "make the file readable"))?;
-        Ok(Self(Some(text.lines().map(str::to_owned).collect())))
+        let lines = text.lines().map(str::to_owned).collect();
+        Ok(Self(Some((path.to_owned(), lines))))
     }
 
+    /// Reads the file again before it refuses a certificate, because its node may have just joined.
     pub(super) fn admit(&self, certificate: &CertificateDer<'_>) -> bool {
-        self.0.as_ref().is_none_or(|lines| {
-            member_line_of(certificate).is_some_and(|line| lines.contains(&line))
+        let Some((path, lines)) = &self.0 else {
+            return true;
+        };
+        member_line_of(certificate).is_some_and(|line| {
+            lines.contains(&line)
+                || std::fs::read_to_string(path)
+                    .is_ok_and(|text| text.lines().any(|new| new == line))
         })
     }
 }
@@ -92,7 +104,7 @@ fn check_and_log<T>(
         Ok(verified) => match node_name(certificate) {
             Ok(_) if members.admit(certificate) => return Ok(verified),
             Ok(_) => (
-                "its node is not part of this installation (`meridian nodes`)".to_owned(),
+                "its node is not part of this installation (`meridian status`)".to_owned(),
                 CertificateError::Revoked.into(),
             ),
             Err(nameless) => (
@@ -113,23 +125,26 @@ pub(super) fn explain(error: &Error) -> String {
     };
     match error {
         CertificateError::ExpiredContext { not_after, .. } => {
-            format!("it expired at {}; issue a new one", date(*not_after))
+            format!(
+                "it expired at {}; check the clocks, and that its node reaches a hub's TCP port to renew it",
+                date(*not_after)
+            )
         }
         CertificateError::NotValidYetContext { not_before, .. } => format!(
             "it is not valid before {}; check the clocks of both nodes",
             date(*not_before)
         ),
-        CertificateError::Revoked => "it is revoked (`link.crl`)".to_owned(),
+        CertificateError::Revoked => "it is revoked".to_owned(),
         CertificateError::UnknownIssuer => {
-            "it was issued by an unknown authority that is not in `link.ca`".to_owned()
+            "it was issued by an unknown authority, probably that of another installation"
+                .to_owned()
         }
         // webpki looks up authorities by name, and two authorities can have the same name.
         CertificateError::BadSignature => {
-            "it was issued by an unknown authority: `link.ca` has that name with a different key"
-                .to_owned()
+            "it was issued by an unknown authority with the name of this installation's".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, .. } => format!(
-            "it is not for {}; a hub needs a certificate issued with --hub",
+            "it is not for {}; only a machine of a site can be a hub",
             expected.to_str()
         ),
         other => other.to_string(),

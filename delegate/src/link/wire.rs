@@ -219,6 +219,9 @@ pub struct MoveNotice {
     /// Whether the hub has read a record from its own cluster, and not only from peers.
     #[prost(bool, tag = "3")]
     pub is_confirmed: bool,
+    /// Whether the hub would carry a tunnel to the home.
+    #[prost(bool, tag = "4")]
+    pub offers_tunnel: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

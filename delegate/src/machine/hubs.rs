@@ -5,8 +5,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-/// Two round trips of 220 ms for handshake and hello, plus time for a lost packet.
-pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
+use crate::timeouts::WELCOME_TIMEOUT;
+
+/// A dial starts another handshake after a round trip of 220 ms, plus time for a lost packet. That is faster than
+/// QUIC's retransmission. Earlier handshakes continue, in case the hub is only slow.
+pub(crate) const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(800);
+
+const DIAL_TIMEOUT: Duration = HANDSHAKE_INTERVAL.saturating_mul(4);
 
 /// Delay between dials to successive hubs. Longer than a round trip, so the first reachable hub wins.
 pub(crate) const STAGGER_DELAY: Duration = Duration::from_millis(250);
@@ -40,6 +45,8 @@ pub(crate) struct HubIndex(pub(crate) usize);
 /// Input to the [`HubChooser`].
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
+    /// A dialled hub has completed the handshake, and now has the hello.
+    Reached(HubIndex),
     /// A dialled hub has accepted this node.
     Up(HubIndex),
     /// A dial failed or a link ended.
@@ -88,7 +95,7 @@ pub(crate) struct HubChooser {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Dial {
     Idle { until: Duration },
-    Pending { since: Duration },
+    Pending { until: Duration },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +139,11 @@ impl HubChooser {
     pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
         let mut commands = Vec::new();
         match event {
+            Event::Reached(hub) => {
+                if let Some(Dial::Pending { until }) = self.dials.get_mut(hub.0) {
+                    *until = now.saturating_add(WELCOME_TIMEOUT);
+                }
+            }
             Event::Up(hub) => self.on_up(now, hub, &mut commands),
             Event::Down(hub) => self.on_down(now, hub, REDIAL_DELAY),
             Event::Rejected(hub) => {
@@ -287,8 +299,8 @@ impl HubChooser {
 
     fn expire_dials(&mut self, now: Duration, commands: &mut Vec<Command>) {
         for (index, dial) in self.dials.iter_mut().enumerate() {
-            if let Dial::Pending { since } = *dial
-                && now.saturating_sub(since) >= DIAL_TIMEOUT
+            if let Dial::Pending { until } = *dial
+                && now >= until
             {
                 *dial = Dial::Idle { until: now };
                 commands.push(Command::Close(HubIndex(index)));
@@ -335,7 +347,9 @@ impl HubChooser {
         {
             let dial = &mut self.dials[hub.0];
             if matches!(dial, Dial::Idle { until } if now >= *until) {
-                *dial = Dial::Pending { since: now };
+                *dial = Dial::Pending {
+                    until: now.saturating_add(DIAL_TIMEOUT),
+                };
                 commands.push(Command::Dial(*hub));
             }
         }

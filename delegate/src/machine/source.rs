@@ -11,7 +11,7 @@ use super::{
     Assignment, Term,
     timing::{HeadHistory, PauseDetector},
 };
-use crate::name::NodeName;
+use crate::{name::NodeName, timeouts::SUBSCRIBE_TIMEOUT};
 
 /// Maximum time without contact or without a stream before a delegate is bypassed: three heartbeats.
 const DELEGATE_TIMEOUT: Duration = Duration::from_millis(600);
@@ -31,6 +31,10 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 /// The stall timeout for a hub. On a lossy WAN, a snapshot can wait seconds for a missing packet.
 const HUB_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// That timeout doubles with each stall until the log advances, because etcd may need longer to start sending
+/// old history.
+const HUB_STALL_TIMEOUT_MAX: Duration = Duration::from_secs(160);
+
 /// Interval between complaints about a slow delegate.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -43,9 +47,6 @@ const STABLE_UPTIME: Duration = Duration::from_secs(1);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(30);
-
-/// Four round trips of 220 ms.
-const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for a restarted hub to catch up with this node. It is long, because dropping the hub would also
 /// close the link that carries this node's calls.
@@ -131,6 +132,7 @@ pub(crate) struct SourceChooser {
     grace: Duration,
     pauses: PauseDetector,
     hub: Option<HubState>,
+    hub_stall_timeout: Duration,
     /// The assigned delegate, if it is another node.
     delegate: Option<DelegateState>,
     /// Whether a link to any delegate, current or former, may be open.
@@ -207,6 +209,7 @@ impl SourceChooser {
             grace,
             pauses: PauseDetector::default(),
             hub: None,
+            hub_stall_timeout: HUB_STALL_TIMEOUT,
             delegate: None,
             has_delegate_link: false,
             stream: StreamState::default(),
@@ -259,6 +262,7 @@ impl SourceChooser {
             Event::Advanced { revision } => {
                 self.note_progress(now);
                 self.position = revision;
+                self.hub_stall_timeout = HUB_STALL_TIMEOUT;
                 if let Some(hub) = &mut self.hub {
                     hub.failures = 0;
                 }
@@ -489,22 +493,36 @@ impl SourceChooser {
         self.head.delayed(now) > Some(self.position)
     }
 
+    fn reply_timeout(&self) -> Duration {
+        planted!(GivesUpBeforeTheHub, return Duration::from_secs(1));
+        SUBSCRIBE_TIMEOUT + self.grace
+    }
+
     fn check_hub(&mut self, now: Duration) {
-        let is_stalled = self.lags(now) && now >= self.stream.last_progress + HUB_STALL_TIMEOUT;
+        let is_stalled =
+            self.lags(now) && now >= self.stream.last_progress + self.hub_stall_timeout;
+        let reply_timeout = self.reply_timeout();
         let Some(hub) = &mut self.hub else { return };
         if self.stream.source == Source::Hub && is_stalled {
             hub.failures += 1;
+            self.hub_stall_timeout = (self.hub_stall_timeout * 2).min(HUB_STALL_TIMEOUT_MAX);
+            planted!(
+                RetriesWithSameTimeout,
+                self.hub_stall_timeout = HUB_STALL_TIMEOUT
+            );
             self.stream.end(now, &Source::Hub);
         } else if let Some((Source::Hub, sent)) = self.stream.pending
-            && now >= sent + SUBSCRIBE_TIMEOUT + self.grace
+            && now >= sent + reply_timeout
         {
             hub.failures += 1;
             self.stream.pending = None;
         }
-        if now >= hub.last_contact + HUB_TIMEOUT + self.grace
-            || hub
+        let keeps_rejecting = self.stream.pending.is_none()
+            && hub
                 .rejecting_since
-                .is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT)
+                .is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT);
+        if now >= hub.last_contact + HUB_TIMEOUT + self.grace
+            || keeps_rejecting
             || hub.failures >= HUB_FAILURES_MAX
         {
             self.commands.push(Command::DropHub);

@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use super::{
-    session,
+    session::{self, Carrier},
     state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, StreamEvent, TaskId},
     subscription,
 };
@@ -50,13 +50,16 @@ const LINGER_DELAY: Duration = Duration::from_secs(1);
 /// How long a node does not dial a delegate whose certificate has too few rights. The certificate may be replaced.
 const UNTRUSTED_DELAY: Duration = Duration::from_secs(30);
 
-/// The session that goes through a neighbour. The [`HubChooser`] does not know it, and keeps dialling all hubs.
+/// The session that goes through a tunnel. The [`HubChooser`] does not know it, and keeps dialling all hubs.
 const TUNNEL: HubIndex = HubIndex(usize::MAX);
-const TUNNEL_LABEL: &str = "through a neighbour";
+const TUNNEL_LABEL: &str = "through a tunnel";
 
 /// How long a node is without a hub before it tries a tunnel. After a single fault, it finds one sooner.
 const TUNNEL_DELAY: Duration = Duration::from_millis(1500);
 const TUNNEL_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// How long the offer of a tunnel counts. A node without a hub dials each standby several times meanwhile.
+const OFFER_VALIDITY: Duration = Duration::from_secs(2);
 
 pub(super) struct Driver {
     node: Arc<NodeState>,
@@ -72,6 +75,8 @@ pub(super) struct Driver {
     current_hub: Option<HubIndex>,
     /// The [`Driver::dial_clock`] from which a tunnel may be opened.
     tunnel_at: Duration,
+    /// The hub that last offered a tunnel, and the [`Driver::dial_clock`] at that time.
+    offer: Option<(HubIndex, Duration)>,
     delegate: Option<(NodeName, Task)>,
     /// The term in which this node is the delegate.
     delegate_term: watch::Sender<Option<Term>>,
@@ -121,6 +126,22 @@ struct Subscription {
     link: Link,
 }
 
+/// What the uplink needs to know about the hub in its process.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct OwnHubRole {
+    is_elected: bool,
+    serves: bool,
+}
+
+impl OwnHubRole {
+    fn of(hub: &HubState) -> Self {
+        Self {
+            is_elected: hub.is_elected,
+            serves: hub.authority.epoch().is_some(),
+        }
+    }
+}
+
 impl Driver {
     pub(super) fn new(
         node: Arc<NodeState>,
@@ -141,6 +162,7 @@ impl Driver {
             sessions: BTreeMap::new(),
             current_hub: None,
             tunnel_at: TUNNEL_DELAY,
+            offer: None,
             delegate: None,
             stream: None,
             attempt: None,
@@ -152,7 +174,8 @@ impl Driver {
         let mut ticks = task::ticker(TICK);
         let mut topology = self.node.local.host.topologies();
         topology.mark_changed();
-        let (mut own_hub, mut is_elected) = (self.node.links.own_hub.clone(), false);
+        let mut own_hub = self.node.links.own_hub.clone();
+        let mut role = OwnHubRole::default();
         loop {
             tokio::select! {
                 Some(report) = reports.recv() => match report {
@@ -163,7 +186,9 @@ impl Driver {
                     Report::Hubs(addresses) => self.add_hubs(addresses),
                 },
                 Ok(()) = topology.changed() => self.on_topology(),
-                Some(()) = election_changed(&mut own_hub, &mut is_elected) => self.on_topology(),
+                Some(new) = role_changed(&mut own_hub, role) => {
+                    self.on_own_hub(std::mem::replace(&mut role, new), new);
+                }
                 _ = ticks.tick() => self.on_tick(),
             }
             task::publish(&self.delegate_term, self.source_chooser.delegate_term());
@@ -206,28 +231,48 @@ impl Driver {
         self.step_source(source::Event::Tick);
     }
 
-    /// Offers a direct link to the neighbours, or uses theirs while there is none.
+    /// Offers a direct link to other nodes, or uses one of theirs while there is none. A tunnel is never offered, so
+    /// tunnels cannot form a loop.
     fn check_tunnel(&mut self) {
         let direct = self.current_hub.filter(|index| *index != TUNNEL);
         let leading = direct.filter(|index| self.phase(*index) == Some(SessionPhase::Leading));
         let link = leading.and_then(|index| self.link(index));
-        (self.node.neighbours).set_hub(link.map(|link| link.remote_address()));
+        (self.node.neighbours).set_hub(link.as_ref().map(Link::remote_address));
+        // The home's other hubs carry no tunnels. If they are easier to reach, one of them should be elected.
+        let remote = link.filter(|link| link.peer().region != self.node.local.me.region);
+        *self.node.local.host.tunnel_target.lock() = remote.as_ref().map(Link::remote_address);
         let now = self.dial_clock();
         match self.phase(TUNNEL) {
-            _ if direct.is_some() => self.tunnel_at = now + TUNNEL_DELAY,
+            _ if leading.is_some() => self.tunnel_at = now + TUNNEL_DELAY,
             Some(SessionPhase::Dialling | SessionPhase::Leading) => {}
-            // The home has moved. The next tunnel goes to the neighbour's new hub.
+            // The home has moved. The next tunnel goes to the carrier's new hub.
             Some(_) => self.abandon_hub(TUNNEL),
-            // A site's hub decides by its own links whether the home is gone, and so uses no tunnel.
-            None if now < self.tunnel_at || self.node.links.own_hub.is_some() => {}
+            None if now < self.tunnel_at => {}
             None => {
-                if let Some(neighbour) = self.node.neighbours.with_hub() {
+                if let Some(carrier) = self.choose_carrier(now) {
                     self.tunnel_at = now + TUNNEL_RETRY_DELAY;
-                    self.node.reported.lock().via = Some(neighbour.peer().clone());
-                    self.start_session(TUNNEL, Some(neighbour));
+                    self.start_session(TUNNEL, Some(carrier));
                 }
             }
         }
+    }
+
+    fn choose_carrier(&self, now: Duration) -> Option<Carrier> {
+        let local = &self.node.local;
+        if self.node.links.own_hub.is_some() {
+            // Whether sites reach each other is an input of failover, so it must not depend on a gateway. The
+            // home's own hubs need no other site.
+            if local.host.topology().as_ref()?.home == local.me.region {
+                return None;
+            }
+        } else if let Some(neighbour) = self.node.neighbours.with_hub() {
+            return Some(Carrier::Neighbour(neighbour));
+        }
+        planted!(NoTunnelThroughSites, return None);
+        let offer = self.offer.filter(|(_, at)| now < *at + OFFER_VALIDITY);
+        // A former home that this node still uses is not dialled, and so makes no offer.
+        let hub = offer.map(|(hub, _)| hub).or(self.current_hub)?;
+        Some(Carrier::Site(self.address(hub).to_owned()))
     }
 
     fn address(&self, index: HubIndex) -> &str {
@@ -249,6 +294,29 @@ impl Driver {
                 .iter()
                 .for_each(|link| link.close("the hub is silent"));
             self.abandon_hub(index);
+        }
+    }
+
+    fn on_own_hub(&mut self, old: OwnHubRole, new: OwnHubRole) {
+        if new.serves && !old.serves {
+            self.drop_outdated_log();
+        }
+        if old.is_elected != new.is_elected {
+            self.on_topology();
+        }
+    }
+
+    /// The uplink's log ends where this process's hub begins to serve. Continuing there after the next move would
+    /// fetch everything that the site has written since. An empty log continues where the replica and the mirror are.
+    fn drop_outdated_log(&mut self) {
+        planted!(FetchesOwnWritesAgain, return);
+        let streams = [self.stream.take(), self.attempt.take()];
+        let sources = streams.map(|stream| Some(stream?.source));
+        self.node.local.relay().reset();
+        // After that move the mirror reads the hand-over from the source. If that fails, it has to compare the keys.
+        self.node.source.send_replace(None);
+        for source in sources.into_iter().flatten() {
+            self.step_source(source::Event::StreamDown(source));
         }
     }
 
@@ -329,13 +397,14 @@ impl Driver {
         let is_current = self.current_hub == Some(index);
         let leads = is_current && session.phase == SessionPhase::Leading;
         match event {
+            HubEvent::Reached => self.step_hubs(hubs::Event::Reached(index)),
             HubEvent::Up(link, epoch) => {
                 tracing::info!(hub = %link.peer(), address, "hub connected");
                 session.phase = SessionPhase::Leading;
                 session.link = Some(link);
                 session.epoch = epoch;
                 match index {
-                    TUNNEL => self.use_hub(index),
+                    TUNNEL => self.use_tunnel(),
                     _ => self.step_hubs(hubs::Event::Up(index)),
                 }
             }
@@ -373,7 +442,10 @@ impl Driver {
             }
             HubEvent::Down(error) => {
                 let event = match error {
-                    SessionError::NotHome => {
+                    SessionError::NotHome { offers_tunnel } => {
+                        if offers_tunnel && index != TUNNEL {
+                            self.offer = Some((index, now));
+                        }
                         *self.node.links.last_hub_contact.lock() = Some(Instant::now());
                         hubs::Event::NotHome(index)
                     }
@@ -499,12 +571,12 @@ impl Driver {
         self.start_session(index, None);
     }
 
-    fn start_session(&mut self, index: HubIndex, via: Option<Link>) {
+    fn start_session(&mut self, index: HubIndex, via: Option<Carrier>) {
         let address = self.address(index).to_owned();
         let (complaints, receiver) = watch::channel(Term::default());
         let task = self.spawn("hub session", |node, id| async move {
             let Err(error) = match via {
-                Some(neighbour) => session::connect_through(&node, id, &neighbour, receiver).await,
+                Some(carrier) => session::connect_through(&node, id, carrier, receiver).await,
                 None => session::connect_to_hub(&node, id, &address, receiver).await,
             };
             node.report(Report::Hub(id, HubEvent::Down(error))).await;
@@ -519,6 +591,14 @@ impl Driver {
             last_event: self.dial_clock(),
         };
         self.sessions.insert(index, session);
+    }
+
+    fn use_tunnel(&mut self) {
+        // The chooser must know that the former home is no longer in use.
+        if let Some(former) = self.current_hub {
+            self.abandon_hub(former);
+        }
+        self.use_hub(TUNNEL);
     }
 
     fn use_hub(&mut self, index: HubIndex) {
@@ -657,15 +737,11 @@ impl Driver {
     }
 }
 
-/// Waits until the hub in this process, if there is one, has won or lost its election.
-async fn election_changed(
+/// Waits until the hub in this process, if there is one, has another role than `known`.
+async fn role_changed(
     hub: &mut Option<watch::Receiver<HubState>>,
-    is_elected: &mut bool,
-) -> Option<()> {
-    hub.as_mut()?
-        .wait_for(|hub| hub.is_elected != *is_elected)
-        .await
-        .ok()?;
-    *is_elected = !*is_elected;
-    Some(())
+    known: OwnHubRole,
+) -> Option<OwnHubRole> {
+    let changed = hub.as_mut()?.wait_for(|hub| OwnHubRole::of(hub) != known);
+    Some(OwnHubRole::of(&*changed.await.ok()?))
 }

@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, future::OptionFuture};
+use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::FuturesUnordered};
 use meridian_revlog::{Epoch, topology::Topology};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::sync::DropGuard;
 
@@ -18,20 +18,21 @@ use crate::{
     control::{ControlEvent, ControlStream},
     link::{
         AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
-        wire::{Complaint, ControlBody, GatewayAddress, Hello, PROTOCOL, Welcome, WireAssignment},
+        wire::{
+            Complaint, ControlBody, GatewayAddress, Hello, MoveNotice, PROTOCOL, Welcome,
+            WireAssignment,
+        },
     },
     machine::{
         HEARTBEAT_INTERVAL, Term,
-        hubs::{DIAL_TIMEOUT, STANDBY_REDIAL_DELAY},
+        hubs::{HANDSHAKE_INTERVAL, STANDBY_REDIAL_DELAY},
     },
     name::NodeName,
     relay::ClusterId,
     serve::REQUEST_TIMEOUT,
     site, task,
+    timeouts::WELCOME_TIMEOUT,
 };
-
-/// A round trip and two retransmissions.
-const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum time between extra heartbeats for mirror progress, except in synchronous mode. Limits them to
 /// about 6 KB/s.
@@ -39,6 +40,13 @@ const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A path that carries only the hub's packets is left after so many heartbeats (2 s), if a neighbour has a better one.
 const UNACKNOWLEDGED_MAX: u32 = 10;
+
+/// A node that carries a tunnel to the home's hub.
+pub(super) enum Carrier {
+    Neighbour(Link),
+    /// The address of another site's hub.
+    Site(String),
+}
 
 /// Connects to a hub and runs the session until it fails.
 pub(super) async fn connect_to_hub(
@@ -48,7 +56,7 @@ pub(super) async fn connect_to_hub(
     complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, SessionError> {
     let report = |event| node.report(Report::Hub(id, event));
-    let link = node.local.endpoint.connect_hub(address).await?;
+    let link = hedge(|| node.local.endpoint.connect_hub(address)).await?;
     let hub = link.peer();
     if node.links.own_hub.is_some() && *hub == node.local.me {
         link.close("this node is the hub's own uplink");
@@ -66,20 +74,38 @@ pub(super) async fn connect_to_hub(
         return Err(SessionError::Duplicate);
     }
     let _connected = ConnectedHub(connected, hub);
+    report(HubEvent::Reached).await;
     join_hub(node, id, &link, complaints).await
 }
 
-/// Like [`connect_to_hub`], through a tunnel to the hub of `neighbour`. The session does not count as connected,
+/// Starts a handshake every [`HANDSHAKE_INTERVAL`], and returns the result of the first that ends.
+async fn hedge<F: Future>(handshake: impl Fn() -> F) -> F::Output {
+    let mut handshakes = FuturesUnordered::new();
+    loop {
+        handshakes.push(handshake());
+        if let Ok(Some(result)) = timeout(HANDSHAKE_INTERVAL, handshakes.next()).await {
+            return result;
+        }
+    }
+}
+
+/// Like [`connect_to_hub`], through a tunnel to the hub of `carrier`. The session does not count as connected,
 /// so that a direct one to the same hub replaces it.
 pub(super) async fn connect_through(
     node: &Arc<NodeState>,
     id: TaskId,
-    neighbour: &Link,
+    carrier: Carrier,
     complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, SessionError> {
     let (endpoint, tasks) = (&node.local.endpoint, &node.local.tasks);
-    let link = endpoint.connect_hub_through(neighbour, tasks).await?;
-    if node.connected_hubs.borrow().contains(link.peer()) {
+    let carrier = match carrier {
+        Carrier::Neighbour(link) => link,
+        Carrier::Site(address) => endpoint.connect_hub(&address).await?,
+    };
+    node.reported.lock().via = Some(carrier.peer().clone());
+    let link = endpoint.connect_hub_through(&carrier, tasks).await?;
+    let is_own_hub = node.links.own_hub.is_some() && *link.peer() == node.local.me;
+    if is_own_hub || node.connected_hubs.borrow().contains(link.peer()) {
         return Err(SessionError::Duplicate);
     }
     join_hub(node, id, &link, complaints).await
@@ -93,23 +119,28 @@ async fn join_hub(
 ) -> Result<Infallible, SessionError> {
     let report = |event| node.report(Report::Hub(id, event));
     let mut control = open_control(node, link).await?;
-    let Some(welcome) = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await? else {
-        // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it detects
-        // that another site has taken over.
-        if is_home(node) {
-            report(HubEvent::Inactive).await;
+    let welcome = match exchange_hello(node, &mut control).await? {
+        Ok(welcome) => welcome,
+        Err(MoveNotice { offers_tunnel, .. }) => {
+            // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it
+            // detects that another site has taken over.
+            if is_home(node) {
+                report(HubEvent::Inactive).await;
+            }
+            while is_home(node) {
+                sleep(STANDBY_REDIAL_DELAY).await;
+                let _ = exchange_hello(node, &mut control).await?;
+            }
+            link.close("this node needs the leading hub");
+            return Err(SessionError::NotHome { offers_tunnel });
         }
-        while is_home(node) {
-            sleep(STANDBY_REDIAL_DELAY).await;
-            exchange_hello(node, &mut control, DIAL_TIMEOUT).await?;
-        }
-        link.close("this node needs the leading hub");
-        return Err(SessionError::NotHome);
     };
     let epoch = Epoch::new(welcome.epoch);
     if epoch < node.local.host.newest_epoch() {
         link.close("a newer epoch exists");
-        return Err(SessionError::NotHome);
+        return Err(SessionError::NotHome {
+            offers_tunnel: false,
+        });
     }
     node.local
         .relay()
@@ -215,8 +246,10 @@ pub(super) async fn connect_to_delegate(
         return Err(SessionError::UntrustedDelegate);
     }
     let mut control = open_control(node, &link).await?;
-    let welcome = exchange_hello(node, &mut control, WELCOME_TIMEOUT).await?;
-    welcome.ok_or(SessionError::NotHome)?;
+    let welcome = exchange_hello(node, &mut control).await?;
+    welcome.map_err(|_| SessionError::NotHome {
+        offers_tunnel: false,
+    })?;
     let _serving = serve_in_background(node, &link);
     node.report(Report::Delegate(id, DelegateEvent::Up(link.clone())))
         .await;
@@ -268,13 +301,12 @@ async fn open_control<'a>(
     Ok(ControlStream::new(&node.local, link, send, recv))
 }
 
-/// Sends a hello, and stores the topology record that the reply contains. Returns `None` if the peer is a hub
-/// that does not lead.
+/// Sends a hello, and stores the topology record that the reply contains. A hub that does not lead replies with a
+/// notice.
 async fn exchange_hello(
     node: &NodeState,
     control: &mut ControlStream<'_>,
-    limit: Duration,
-) -> Result<Option<Welcome>, SessionError> {
+) -> Result<Result<Welcome, MoveNotice>, SessionError> {
     let local = &node.local;
     let hello = Hello {
         protocol: PROTOCOL,
@@ -288,13 +320,11 @@ async fn exchange_hello(
         topology: local.topology_bytes(),
         has_hub: *node.has_hub.borrow(),
     };
-    StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
-    let (topology, is_confirmed, welcome) = match control.recv(limit).await? {
+    StreamError::within(WELCOME_TIMEOUT, control.send(ControlBody::Hello(hello))).await?;
+    let (topology, is_confirmed, welcome) = match control.recv(WELCOME_TIMEOUT).await? {
         // In epoch zero, the hub's own cluster has no topology record, so its reply confirms nothing.
-        ControlBody::Welcome(welcome) => {
-            (welcome.topology.clone(), welcome.epoch > 0, Some(welcome))
-        }
-        ControlBody::Moved(moved) => (moved.topology, moved.is_confirmed, None),
+        ControlBody::Welcome(welcome) => (welcome.topology.clone(), welcome.epoch > 0, Ok(welcome)),
+        ControlBody::Moved(moved) => (moved.topology.clone(), moved.is_confirmed, Err(moved)),
         _ => return Err(StreamError::Ended.into()),
     };
     if control.receive_topology(&topology).is_some() && is_confirmed {
@@ -303,7 +333,7 @@ async fn exchange_hello(
             .send_if_modified(|regions| regions.insert(region));
     }
     match welcome {
-        Some(welcome) if welcome.protocol != PROTOCOL => {
+        Ok(welcome) if welcome.protocol != PROTOCOL => {
             Err(SessionError::Protocol(welcome.protocol))
         }
         welcome => Ok(welcome),
@@ -376,5 +406,24 @@ async fn serve_stream(
         }
         // Only hubs serve other calls. Dropping the stream rejects it.
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_handshake_continues_and_lost_one_is_overtaken() {
+        let slow = HANDSHAKE_INTERVAL * 3;
+        for (later, expected) in [(slow, slow), (Duration::ZERO, HANDSHAKE_INTERVAL)] {
+            let started = Instant::now();
+            hedge(|| match started.elapsed() {
+                Duration::ZERO => sleep(slow),
+                _ => sleep(later),
+            })
+            .await;
+            assert_eq!(started.elapsed(), expected);
+        }
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     },
     relay::{ClusterId, unavailable},
     status::SnapshotProgress,
+    timeouts::SNAPSHOT_HEAD_TIMEOUT,
 };
 
 /// A chunk of a few hundred kilobytes takes several seconds at 1 Mbit/s.
@@ -123,7 +124,7 @@ impl Transfer {
             from_neighbour,
         };
         let opened = link
-            .request(StreamKind::Snapshot, &request, CHUNK_TIMEOUT)
+            .request(StreamKind::Snapshot, &request, SNAPSHOT_HEAD_TIMEOUT)
             .await;
         let (reply, recv) = opened.map_err(unavailable)?;
         let head = SnapshotReply::into_result(reply)?;

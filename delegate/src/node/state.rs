@@ -67,7 +67,7 @@ pub(super) struct NodeState {
 #[derive(Default)]
 pub(super) struct ReportedState {
     pub(super) hub: Option<NodeName>,
-    /// The neighbour through which the node last tried to reach a hub, unless it has a direct link.
+    /// The neighbour or hub through which the node last tried to reach a hub, unless it has a direct link.
     pub(super) via: Option<NodeName>,
     pub(super) head: Revision,
     pub(super) source: Source,
@@ -90,6 +90,8 @@ pub(super) enum Report {
 }
 
 pub(super) enum HubEvent {
+    /// The handshake is complete.
+    Reached,
     /// The hub has accepted this node, in this epoch.
     Up(Link, Epoch),
     Assigned(Assignment),
@@ -131,7 +133,7 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("the hub does not lead")]
-    NotHome,
+    NotHome { offers_tunnel: bool },
     #[error("the delegate's certificate has fewer rights than this node's")]
     UntrustedDelegate,
     #[error("the hub was already connected under another address")]

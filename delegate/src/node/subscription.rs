@@ -3,7 +3,6 @@
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -27,10 +26,8 @@ use crate::{
     reader::LogOrigin,
     relay::{NEEDS_SNAPSHOT, Relay, unavailable},
     serve::LogServer,
+    timeouts::SUBSCRIBE_TIMEOUT,
 };
-
-/// Covers a round trip, a retransmission, and the time that the source may need to catch up with this node.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fills the relay from `link` until the stream ends. The caller sets only two fields of `request`: the `term` of
 /// the delegate's assignment, and `bypass`.
@@ -122,7 +119,7 @@ async fn subscribe(
         ..request
     };
     let (reply, recv) = link
-        .request(StreamKind::Log, &request, REPLY_TIMEOUT)
+        .request(StreamKind::Log, &request, SUBSCRIBE_TIMEOUT)
         .await?;
     Ok((LogReply::into_result(reply), recv))
 }

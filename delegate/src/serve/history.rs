@@ -27,6 +27,8 @@ pub(super) struct History<'s> {
     encoder: Encoder,
     next: Revision,
     from_home: Option<Commits>,
+    /// See [`Self::prefetch`].
+    prefetched: Vec<Batch>,
     stalled_since: Option<Instant>,
     rounds: u32,
 }
@@ -38,13 +40,23 @@ impl<'s> History<'s> {
             encoder: new_encoder(server.relay.epoch()),
             next: from,
             from_home: None,
+            prefetched: Vec::new(),
             stalled_since: None,
             rounds: 0,
         }
     }
 
+    /// Reads the first batches, and keeps them for [`Self::next`]. Cancel-safe.
+    pub(super) async fn prefetch(&mut self) -> Result<(), LogError> {
+        self.prefetched = self.next().await?;
+        Ok(())
+    }
+
     /// Returns the next batches. If there are none yet, waits briefly and returns an empty list.
     pub(super) async fn next(&mut self) -> Result<Vec<Batch>, LogError> {
+        if !self.prefetched.is_empty() {
+            return Ok(std::mem::take(&mut self.prefetched));
+        }
         let mut changes = self.server.relay.changes();
         let commits = self.read().await?;
         let batches = self.encode(&commits)?;

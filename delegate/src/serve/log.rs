@@ -1,6 +1,6 @@
 //! Serves one log subscription.
 
-use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
+use std::{convert::Infallible, sync::atomic::Ordering};
 
 use ::metrics::counter;
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use meridian_revlog::{Batch, DecodeError, Epoch, GroupId, LogError, Position, Se
 use tokio::time::timeout;
 
 use super::{
-    CATCH_UP_TIMEOUT, LogServer, REQUEST_TIMEOUT,
+    LogServer, REQUEST_TIMEOUT,
     history::{History, replica_history},
     redact::Redactor,
 };
@@ -21,6 +21,7 @@ use crate::{
     metrics,
     name::NodeName,
     relay::{ClusterId, CursorError, Generation, ReadCursor},
+    timeouts::{CATCH_UP_TIMEOUT, COMPARE_TIMEOUTS, HISTORY_TIMEOUT},
 };
 
 /// Compressed bytes per write.
@@ -28,9 +29,6 @@ const STEP_BYTES: usize = 256 << 10;
 
 /// Half the size limit of a message.
 const GATED_CHUNK_BYTES: usize = 128 << 10;
-
-/// Shorter than the 3 s that a subscriber waits for the reply.
-const HISTORY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// [`SiteService::vouch`](crate::SiteService::vouch) for the subscriber's region.
 type Vouch<'a> = dyn Fn(Position) -> Option<Position> + Sync + 'a;
@@ -76,8 +74,11 @@ pub(crate) async fn serve_log(
         admitted = admit(server, &request) => admitted,
         error = send.stopped() => return Err(error.into()),
     };
-    let generation = match admitted {
-        Ok(generation) => generation,
+    let Admission {
+        generation,
+        history,
+    } = match admitted {
+        Ok(admission) => admission,
         Err(rejection) => {
             let reason = rejection.reason().as_str_name();
             counter!(metrics::SUBSCRIPTIONS_REJECTED, "reason" => reason).increment(1);
@@ -102,10 +103,13 @@ pub(crate) async fn serve_log(
     send.message(&LogReply::new(Ok(accepted))).await?;
     let stopped = send.stopped();
     let error = tokio::select! {
-        Err(error) = subscriber.deliver(&mut send, group_of(&request), scope) => error,
+        Err(error) = subscriber.deliver(&mut send, history, group_of(&request), scope) => error,
         error = stopped => error.into(),
         () = server.log_access.wait_until(request.term, false) => SubscriptionError::NotServing,
     };
+    if let SubscriptionError::HistoryUnavailable(LogError::Compacted { .. }) = error {
+        *server.compacted.lock() = Some((generation, subscriber.next));
+    }
     if let SubscriptionError::HistoryUnavailable(_) | SubscriptionError::Reset = error {
         // The batches sent so far are valid, and resetting the stream could discard them.
         send.finish();
@@ -118,8 +122,20 @@ fn group_of(request: &SubscribeRequest) -> Option<(GroupId, u32)> {
     Some((GroupId::new(have.group), have.batches))
 }
 
-/// Checks that the subscriber's log is a prefix of this node's log. Returns the relay generation that was checked.
-async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generation, Rejection> {
+/// The result of a successful [`admit`].
+struct Admission<'s> {
+    /// The relay generation that was checked.
+    generation: Generation,
+    /// Where the subscriber starts, if that is before the window.
+    history: Option<History<'s>>,
+}
+
+/// Checks that the subscriber's log is a prefix of this node's log. Every wait in here is a part of
+/// [`SUBSCRIBE_TIMEOUT`](crate::timeouts::SUBSCRIBE_TIMEOUT).
+async fn admit<'s>(
+    server: &'s LogServer,
+    request: &SubscribeRequest,
+) -> Result<Admission<'s>, Rejection> {
     let (relay, from, have) = (
         &server.relay,
         Revision::new(request.from),
@@ -171,16 +187,29 @@ async fn admit(server: &LogServer, request: &SubscribeRequest) -> Result<Generat
         check_history(server, epoch, &write.clone().into()).await?;
     }
     let Err(SeekError::Before { first }) = relay.seek(from, have) else {
-        return Ok(generation);
+        return Ok(Admission {
+            generation,
+            history: None,
+        });
     };
+    let compacted_at = |compacted: Revision| Rejection {
+        compacted: compacted.max(first.previous()).get(),
+        ..RejectReason::Compacted.into()
+    };
+    let known = *server.compacted.lock();
+    if let Some((_, compacted)) = known.filter(|known| known.0 == generation && from <= known.1) {
+        return Err(compacted_at(compacted));
+    }
     // The window starts after `from`. Try to read the history now, while a rejection can still be sent.
-    match timeout(HISTORY_TIMEOUT, History::new(server, from).next()).await {
-        Ok(Ok(_)) => Ok(generation),
-        Ok(Err(LogError::Compacted { compacted })) => Err(Rejection {
-            compacted: compacted.max(first.previous()).get(),
-            ..RejectReason::Compacted.into()
+    let mut history = History::new(server, from);
+    match timeout(HISTORY_TIMEOUT, history.prefetch()).await {
+        Ok(Err(LogError::Compacted { compacted })) => Err(compacted_at(compacted)),
+        Ok(Err(_)) => Err(RejectReason::Behind.into()),
+        // If etcd is slow, it would be as slow for the subscriber's next attempt.
+        Ok(Ok(())) | Err(_) => Ok(Admission {
+            generation,
+            history: Some(history),
         }),
-        _ => Err(RejectReason::Behind.into()),
     }
 }
 
@@ -197,11 +226,17 @@ async fn check_history(
         // Either side may be the outdated one. The subscriber falls back to a hub, which can decide.
         (Some(false), None) => Err(RejectReason::Behind),
         (Some(false), Some(_)) => Err(RejectReason::OtherCluster),
-        (None, Some(home)) => match timeout(HISTORY_TIMEOUT, home.has_lost(write)).await {
-            Ok(Ok(false)) => Ok(()),
-            Ok(Ok(true)) => Err(RejectReason::OtherCluster),
-            Ok(Err(_)) | Err(_) => Err(RejectReason::Behind),
-        },
+        (None, Some(home)) => {
+            for limit in COMPARE_TIMEOUTS {
+                match timeout(limit, home.has_lost(write)).await {
+                    Ok(Ok(false)) => return Ok(()),
+                    Ok(Ok(true)) => return Err(RejectReason::OtherCluster),
+                    Ok(Err(_)) => break,
+                    Err(_) => {}
+                }
+            }
+            Err(RejectReason::Behind)
+        }
     }
 }
 
@@ -210,7 +245,7 @@ enum BatchSource<'s> {
     Window(ReadCursor),
     /// The end of the window, waiting for a new compression group.
     Join(ReadCursor),
-    History(History<'s>),
+    History(Box<History<'s>>),
 }
 
 /// An accepted subscription, counted until dropped.
@@ -261,12 +296,16 @@ impl<'s> Subscriber<'s> {
     async fn deliver(
         &mut self,
         send: &mut SendStream,
+        history: Option<History<'s>>,
         have: Option<(GroupId, u32)>,
         scope: &KeyScope,
     ) -> Result<Infallible, SubscriptionError> {
         let relay = &self.server.relay;
         let mut changes = relay.changes();
-        let mut source = self.choose_source(have)?;
+        let mut source = match history {
+            Some(history) => BatchSource::History(Box::new(history)),
+            None => self.choose_source(have)?,
+        };
         let mut redactor = scope
             .is_restricted()
             .then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
@@ -416,7 +455,10 @@ impl<'s> Subscriber<'s> {
         // Prefer the replica's history. Sending the current group from its start can mean megabytes, which
         // take minutes on a lossy WAN.
         match replica_history(self.server, self.next) {
-            Some(_) => Ok(BatchSource::History(History::new(self.server, self.next))),
+            Some(_) => Ok(BatchSource::History(Box::new(History::new(
+                self.server,
+                self.next,
+            )))),
             None => self.seek(have),
         }
     }
@@ -435,9 +477,10 @@ impl<'s> Subscriber<'s> {
     fn seek(&self, have: Option<(GroupId, u32)>) -> Result<BatchSource<'s>, SubscriptionError> {
         match self.server.relay.seek(self.next, have) {
             Ok(cursor) => Ok(BatchSource::Window(cursor)),
-            Err(SeekError::Before { .. }) => {
-                Ok(BatchSource::History(History::new(self.server, self.next)))
-            }
+            Err(SeekError::Before { .. }) => Ok(BatchSource::History(Box::new(History::new(
+                self.server,
+                self.next,
+            )))),
             Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
         }
     }

@@ -13,9 +13,7 @@ use meridian_revlog::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{
-    CATCH_UP_TIMEOUT, LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT, redact::is_visible,
-};
+use super::{LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT, redact::is_visible};
 use crate::{
     link::{
         RecvStream, SendStream, StreamError,
@@ -26,10 +24,8 @@ use crate::{
     },
     relay::{ClusterId, Relay},
     replica::ReplicaSlot,
+    timeouts::{CATCH_UP_TIMEOUT, SNAPSHOT_QUEUE_TIMEOUT},
 };
-
-/// Time to wait for a free slot. Shorter than the 20 s that the node waits for the reply.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time for the node to receive a chunk. A stalled transfer occupies a slot and pins history.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,7 +42,7 @@ pub(crate) async fn serve_snapshot(
         Some(resume) if !resume.after_key.is_empty() => [&resume.after_key[..], &[0]].concat(),
         _ => Vec::new(),
     };
-    let slot = timeout(QUEUE_TIMEOUT, server.snapshots.acquire()).await;
+    let slot = timeout(SNAPSHOT_QUEUE_TIMEOUT, server.snapshots.acquire()).await;
     let started = match slot {
         Ok(_) => start_scan(server, &request, &first_key, scope).await,
         Err(_) => Err(RejectReason::Behind),

@@ -291,13 +291,27 @@ async fn delegate_without_history_does_not_report_compaction() {
 }
 
 #[tokio::test]
-async fn history_request_to_the_home_times_out() {
+async fn subscriber_is_accepted_while_the_history_is_slow() {
     let home = FakeCluster::new(7, 10);
     home.write(30);
     home.faults([Fault::Hangs]);
     let fixture = Fixture::new(Some(home)).await;
     fixture.fill(7, 31..=40);
-    assert_eq!(fixture.refused(15, 7, 0).await, RejectReason::Behind);
+    let mut subscriber = fixture.subscribe(15, 7, 0).await.unwrap();
+    subscriber.reads_to(40).await;
+}
+
+#[tokio::test]
+async fn compaction_that_is_found_late_rejects_the_next_attempt() {
+    let home = FakeCluster::new(7, 10);
+    home.write(30);
+    home.compact(20);
+    home.faults([Fault::Hangs]);
+    let fixture = Fixture::new(Some(home.clone())).await;
+    fixture.fill(7, 31..=40);
+    fixture.subscribe(15, 7, 0).await.unwrap().ends().await;
+    home.faults([Fault::Hangs]);
+    assert_eq!(fixture.refused(15, 7, 0).await, RejectReason::Compacted);
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 # One release runs the nodes of one region. See docs/kubernetes.md.
 
-# Required.
+# Required, except for pods that join: their token names the region.
 region: ""
 
 image:
@@ -10,16 +10,27 @@ image:
   tag: ""
   pullSecrets: []
 
-# Pods that set themselves up with `meridian init` or `join`, and run etcd. Set gateway.replicas to 0 with this. Of the
-# values below, only hub.service, hub.storage, hub.resources, hub.podSpec and networkPolicy apply to them.
+# The machines of a site, or a witness. They set themselves up with `meridian init` or `join`, and run etcd.
 managed:
   # Each is {name: ..., address: HOST, annotations: {...}}; the annotations are for its Service. The first machine of the
   # installation also has `init: true`, which applies until the first `helm upgrade`. Use one or three for a site.
   machines: []
   # A Secret with the token of each machine that joins, under the machine's name.
   tokenSecret: meridian-tokens
+  # Each machine has its own Service, which all regions must reach.
+  service:
+    type: LoadBalancer
+    annotations: {}
+  storage:
+    size: 5Gi
+    className: ""
+  # Every node holds the whole keyspace in memory.
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  # Additional fields of the pod, such as nodeSelector, tolerations or priorityClassName.
+  podSpec: {}
 
-# The region's own etcd cluster. Hubs connect to it. If no hubs are configured, gateways do.
+# For direct gateways, without an installation: your etcd cluster.
 etcd:
   endpoints: []
   # A Secret with ca.crt, tls.crt and tls.key. The certificate must have no common name.
@@ -28,50 +39,18 @@ etcd:
   user: ""
   passwordSecret: ""
 
-# The hubs of every site, as REGION: [HOST:PORT, ...]. Use the same value in all regions.
-sites: {}
-# The site that is the initial home.
-firstHome: ""
-# Without sites: the hubs in the home region, as HOST:PORT. Default: the hubs of this release.
-hubAddresses: []
-
-# Each pod needs a Secret POD-tls with ca.crt, tls.crt and tls.key.
+# Direct gateways need a Secret RELEASE-gateway-tls with tls.crt and tls.key.
 certificates:
-  # If set, cert-manager creates these Secrets: {name: ..., kind: Issuer or ClusterIssuer}.
-  # The issuers of all regions must have the same root CA.
+  # If set, cert-manager creates it: {name: ..., kind: Issuer or ClusterIssuer}.
   issuerRef: {}
-  # Additional DNS names in the certificates that cert-manager issues for gateways.
+  # Additional DNS names in that certificate.
   dnsNames: []
-  # A Secret with the revocation list, ca.crl.
-  crlSecret: ""
-
-hub:
-  # Use 2 or more in a region that has an etcd cluster.
-  replicas: 0
-  # Each hub has its own UDP Service, which all other regions must reach.
-  service:
-    type: LoadBalancer
-    annotations: {}
-    # Additional annotations for hub 0, hub 1 and so on, such as a fixed address or a DNS name.
-    annotationsPerHub: []
-  # The state of a site's hub. It includes up to 1 GiB of lost writes for each failover.
-  storage:
-    size: 5Gi
-    className: ""
-  # Any keys of docs/reference/configuration.md, such as {move: {durability: standby}}.
-  config: {}
-  # Additional Secrets, each mounted at /etc/meridian-secrets/NAME.
-  secrets: []
-  # Every node holds the whole keyspace in memory.
-  resources:
-    requests: {cpu: 500m, memory: 1Gi}
-  podAnnotations: {}
-  # Additional fields of the pod, such as nodeSelector, tolerations or priorityClassName.
-  podSpec: {}
 
 gateway:
   replicas: 2
-  # A Secret with ca.crt. If set, clients need a certificate from this CA.
+  # To join an installation: a Secret with a reusable token under the key "token". Otherwise set etcd.endpoints.
+  tokenSecret: ""
+  # For direct gateways: a Secret with ca.crt. If set, clients need a certificate from this CA.
   clientCaSecret: ""
   service:
     type: ClusterIP
@@ -79,10 +58,11 @@ gateway:
     # Gateways that are cut off from the home are not ready, but still serve stale reads. Set this to keep
     # them in the Service. Clients can then also reach a gateway that is still loading its replica.
     publishNotReadyAddresses: false
-  # Ports of other frontends that `config` enables, such as {name: consul, port: 8500, protocol: TCP}.
+  # Ports of other frontends, such as {name: consul, port: 8500, protocol: TCP}.
   extraPorts: []
-  # As for hubs.
+  # For direct gateways: any keys of docs/reference/configuration.md. An installation has `meridian config set`.
   config: {}
+  # Additional Secrets, each mounted at /etc/meridian-secrets/NAME.
   secrets: []
   resources:
     requests: {cpu: 500m, memory: 1Gi}
@@ -90,7 +70,7 @@ gateway:
   podSpec: {}
 
 admin:
-  # A Secret with the key "tokens": operators' tokens, one per line. `kubectl exec` needs none.
+  # A Secret with the key "tokens": operators' tokens for gateways, one per line. `kubectl exec` needs none.
   tokenSecret: ""
 
 # Who may connect, as lists of NetworkPolicy peers. An empty list allows nobody.
@@ -102,14 +82,14 @@ networkPolicy:
   # To the admin port, which also serves the metrics.
   admin:
     - podSelector: {}
-  # To hubs, from other regions. These links always need a node certificate.
+  # To managed machines, from other regions. These ports always need a machine's key or a token.
   regions:
     - namespaceSelector: {}
     - ipBlock: {cidr: 0.0.0.0/0}
     - ipBlock: {cidr: "::/0"}
-  # Egress rules, in addition to traffic within this release. If empty, egress is not restricted.
+  # Egress rules of gateways, in addition to traffic within this release. If empty, egress is not restricted.
   egress: []
 
 clusterDomain: cluster.local
-# Set this if the primary addresses of pods are IPv6.
+# Set this if the primary addresses of pods are IPv6. Only direct gateways support that.
 ipv6: false

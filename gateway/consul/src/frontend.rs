@@ -5,10 +5,9 @@ use std::{net::SocketAddr, sync::Arc};
 use meridian_catalog::{CatalogParts, start};
 use meridian_engine::{Frontend, FrontendStatus, Reader};
 use meridian_runtime::{TaskGroup, accept::Server, limits::Limiter};
-use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::{acl::AclConfig, api, config::Settings, draft::Draft, keys, store::Store};
+use crate::{acl::AclConfig, api, config::Settings, store::Store};
 
 /// The inputs of [`serve`].
 pub struct FrontendConfig {
@@ -117,56 +116,4 @@ impl FrontendHandle {
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
-    /// Registers the services and the query of `meridian dev --demo-services` in this gateway's region, with
-    /// addresses in `10.SUBNET.0.0/24`. Repeating it changes nothing.
-    pub async fn seed_demo(&self, subnet: u8) -> Result<(), String> {
-        let plan = |draft: &mut Draft| {
-            put_demo(draft, &self.store.region, subnet);
-            Ok(())
-        };
-        self.store.write(plan).await.map_err(|error| error.text)
-    }
-}
-
-fn put_demo(draft: &mut Draft, region: &str, subnet: u8) {
-    const QUERY_ID: &str = "5eed0000-0000-4000-8000-000000000001";
-    let services = [
-        ("web", 8080, &["v1", "http"][..], 3),
-        ("api", 9090, &["v2", "grpc"], 2),
-        ("cache", 6379, &["redis"], 1),
-    ];
-    let mut host = 0;
-    for (name, port, tags, count) in services {
-        for n in 1..=count {
-            host += 1;
-            let (id, node) = (format!("{name}-{n}"), format!("demo-{region}-{name}-{n}"));
-            let (address, zone) = (format!("10.{subnet}.0.{host}"), format!("{region}-{n}"));
-            draft.put_json(
-                keys::node(region, &node),
-                &json!({"Node": node, "Address": address, "Meta": {"zone": zone}}),
-            );
-            let service =
-                json!({"Node": node, "ID": id, "Service": name, "Tags": tags, "Port": port});
-            draft.put_json(keys::service(region, &node, &id), &service);
-            // One instance fails, to show that lookups omit it.
-            let (status, output) = if id == "web-3" {
-                ("critical", "connection refused")
-            } else {
-                ("passing", "ok")
-            };
-            let check_id = format!("service:{id}");
-            let check = json!({
-                "Node": node, "CheckID": check_id, "Name": format!("{name} health"), "Status": status,
-                "Output": output, "ServiceID": id, "ServiceName": name, "ServiceTags": tags,
-            });
-            draft.put_json(keys::check(region, &node, &check_id), &check);
-        }
-    }
-    let definition = json!({
-        "ID": QUERY_ID, "Name": "web",
-        "Service": {"Service": "web", "Failover": {"NearestN": 2}},
-        "DNS": {"TTL": "5s"}, "Meridian": {"Global": true},
-    });
-    draft.put_json(keys::query(None, QUERY_ID), &definition);
-    draft.put(keys::query_name(None, "web"), QUERY_ID.into());
 }

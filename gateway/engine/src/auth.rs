@@ -282,7 +282,7 @@ impl Authorizer {
                         tracing::warn!(
                             error = error.message,
                             "cannot read the home's users and roles, so all reads and watches are \
-                             forwarded. Set home.user and home.password_file (behind a hub: on the hub) \
+                             forwarded. Set home.user and home.password_file \
                              to a user with the role root"
                         );
                     }

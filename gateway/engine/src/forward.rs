@@ -207,7 +207,9 @@ impl Home for Forwarder {
     async fn stamps(&self, request: &StampRequest) -> StampResponse {
         let response = timeout(STAMPS_TIMEOUT, self.home.stamps(request)).await;
         let mut response = response.unwrap_or_default();
-        self.replica.stamps.lock().complete(request, &mut response);
+        let mut stamps = self.replica.stamps.lock();
+        let now_ms = stamps.now_ms();
+        stamps.complete(request, &mut response, now_ms);
         response
     }
 

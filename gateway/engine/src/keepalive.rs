@@ -13,7 +13,7 @@ use meridian_home::{
 use meridian_keyspace::LeaseId;
 use meridian_runtime::{
     TaskGroup,
-    limits::{FairQueue, Origin},
+    limits::{FairQueue, Origin, Turn},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -81,13 +81,10 @@ impl KeepAlives {
     /// may still have been renewed.
     pub async fn renew(&self, lease: LeaseId, origin: Origin) -> Result<Renewal, CallError> {
         HANDLES.keepalives.increment(1);
-        let _turn =
-            match &self.turns {
-                Some(turns) => Some(turns.acquire(origin, 1, 1).await.map_err(|_| {
-                    CallError::etcd(EtcdError::TOO_MANY_REQUESTS, Outcome::NotSent)
-                })?),
-                None => None,
-            };
+        let turn = match &self.turns {
+            Some(turns) => Some(turns.acquire(origin, 1, 1).await?),
+            None => None,
+        };
         let queue = &self.streams[lease.get().rem_euclid(self.streams.len() as i64) as usize];
         let renewal = || async move {
             let (responder, response) = oneshot::channel();
@@ -97,7 +94,9 @@ impl KeepAlives {
                 .await
                 .map_err(|_| no_response(EtcdError::STOPPED))?
         };
-        self.repeat(renewal).await
+        let renewed = self.repeat(renewal).await?;
+        turn.inspect(Turn::note_served);
+        Ok(renewed)
     }
 
     /// Runs `renew`. Repeats it once if it loses its member or hub, and then while a failover can follow.

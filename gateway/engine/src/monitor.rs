@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::TryFutureExt;
 use meridian_home::{Home, ReadIndex};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
@@ -28,6 +28,9 @@ use crate::{
 /// this node's certificate as a login, and therefore rejects no probes.
 const AUTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LOCAL_AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often an idle node checks its login while [`probe_for_users`] keeps the staleness current.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longer than the `Home`'s timeouts for a call and a read index together.
 const AUTH_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,9 +62,7 @@ impl Engine {
         tasks.spawn_until_stopped("probes", probe_anonymously(engine.clone()));
         tasks.spawn_until_stopped("floors", engine.clone().probe_floors());
         tasks.spawn_until_stopped("mode", track_mode(engine.clone(), installed));
-        if !engine.quotas().is_empty() {
-            tasks.spawn_until_stopped("quotas", engine.quotas().clone().run());
-        }
+        tasks.spawn_until_stopped("quotas", engine.quotas().clone().run());
         tasks.spawn_until_stopped("auth", maintain_authorization(engine.clone()));
         engine
     }
@@ -88,7 +89,7 @@ async fn probe_anonymously(engine: Arc<Engine>) {
             }
         }
     };
-    let interval = engine.probe_interval();
+    let interval = || engine.probe_interval();
     engine.probes.anonymous.run(interval, send, observe).await;
 }
 
@@ -156,7 +157,7 @@ async fn probe_for_users(engine: &Engine) {
     loop {
         auth.wait_for(|| auth.policy_age()).await;
         tokio::select! {
-            () = probes.run(engine.probe_interval(), send, |result| engine.record_probe(result)) => {}
+            () = probes.run(|| engine.probe_interval(), send, |result| engine.record_probe(result)) => {}
             () = auth.wait_for(|| auth.policy_age().is_none().then_some(())) => {}
         }
     }
@@ -164,10 +165,8 @@ async fn probe_for_users(engine: &Engine) {
 
 /// Lets `Reader::Node` read the replica while the home accepts the node's login.
 async fn probe_as_node(engine: &Engine) {
-    let send = |purpose| match purpose {
-        ProbePurpose::Read => engine.cluster().read_index().left_future(),
-        ProbePurpose::Staleness => engine.cluster().shared_read_index().right_future(),
-    };
+    // Any linearizable read will do. A read index would first be tried without the login.
+    let send = |_| engine.cluster().get(&[0]).map_ok(|(header, _)| header);
     let observe = |result: &ProbeResult| {
         engine.record_probe(result);
         let is_conclusive = result
@@ -178,6 +177,12 @@ async fn probe_as_node(engine: &Engine) {
             engine.mode.login_accepted.store(result.is_ok(), SeqCst);
         }
     };
-    let interval = engine.probe_interval();
+    let interval = || {
+        let is_accepted = engine.mode.login_accepted.load(SeqCst);
+        match is_accepted && engine.auth().policy_age().is_some() {
+            true => engine.probe_interval().max(LOGIN_CHECK_INTERVAL),
+            false => engine.probe_interval(),
+        }
+    };
     engine.probes.node.run(interval, send, observe).await;
 }

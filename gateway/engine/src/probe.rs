@@ -76,7 +76,7 @@ impl Probes {
     /// result before the reads do.
     pub(crate) async fn run<F: Future<Output = Result<ResponseHeader, CallError>>>(
         &self,
-        interval: Duration,
+        interval: impl Fn() -> Duration,
         send: impl Fn(ProbePurpose) -> F,
         observe: impl Fn(&ProbeResult),
     ) {
@@ -98,7 +98,7 @@ impl Probes {
                     let purpose = if batch.is_closed() { ProbePurpose::Staleness } else { ProbePurpose::Read };
                     let sent = Instant::now();
                     pacer.record_sent(sent);
-                    idle_due = Some(sent + interval);
+                    idle_due = Some(sent + interval());
                     in_flight.push(with_timeout(PROBE_TIMEOUT, send(purpose)).map(move |result| {
                         (batch, purpose, result.map(|header| Probe { sent, header }))
                     }));

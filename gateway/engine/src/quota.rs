@@ -4,9 +4,12 @@
 //! writes that it has admitted and that the replica does not show yet.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     ops::{Add, Sub},
-    sync::{Arc, Weak, atomic::Ordering::SeqCst},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
@@ -20,7 +23,10 @@ use meridian_keyspace::{
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 use tonic::Code;
 
 use crate::{
@@ -198,15 +204,22 @@ pub struct Write {
 
 /// The quotas of one node.
 pub struct Quotas {
+    /// Ordered by id.
     all: Mutex<Vec<Quota>>,
-    count: usize,
-    has_users: bool,
+    last_id: AtomicU64,
+    has_any: AtomicBool,
+    has_users: AtomicBool,
+    configured: Notify,
     replica: Arc<Replica>,
     auth: Arc<Authorizer>,
 }
 
 struct Quota {
+    /// Never reused, so that a reservation can outlive its quota.
+    id: u64,
     config: QuotaConfig,
+    /// The ranges before permissions or [`Quotas::extend_prefixes`] have changed them.
+    configured_ranges: Vec<(KeyRange, Content)>,
     /// The replica that `stored` describes, how often it had been rolled back, and its revision.
     counted: Option<(Weak<SharedKeyspace>, u64, Revision)>,
     stored: Size,
@@ -242,7 +255,7 @@ struct Second {
 /// Keeps the growth by an admitted write reserved.
 pub struct Reservation {
     quotas: Arc<Quotas>,
-    targets: Vec<(usize, Target)>,
+    targets: Vec<(u64, Target)>,
     until: Revision,
 }
 
@@ -255,11 +268,14 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        for (index, target) in self.targets.drain(..) {
+        for (id, target) in self.targets.drain(..) {
             let deadline = Instant::now() + UNKNOWN_OUTCOME_DELAY;
-            self.quotas.all.lock()[index]
-                .settling
-                .push_back((self.until, deadline, target));
+            let mut all = self.quotas.all.lock();
+            if let Ok(index) = all.binary_search_by_key(&id, |quota| quota.id) {
+                all[index]
+                    .settling
+                    .push_back((self.until, deadline, target));
+            }
         }
     }
 }
@@ -270,38 +286,46 @@ impl Quotas {
         replica: Arc<Replica>,
         auth: Arc<Authorizer>,
     ) -> Arc<Self> {
-        let quota = |config: &QuotaConfig| Quota {
-            config: config.clone(),
-            counted: None,
-            stored: Size::default(),
-            pending: HashMap::new(),
-            reserved: Size::default(),
-            settling: VecDeque::new(),
-            last_node_write: 0,
-            second: Second {
-                began: Instant::now(),
-                admitted: 0,
-                passed: 0,
-                logged: 0,
-            },
-            writes_last_second: 0,
-        };
-        let (all, has_users) = (
-            Mutex::new(configs.iter().map(quota).collect()),
-            configs.iter().any(|config| config.user.is_some()),
-        );
-        Arc::new(Self {
-            all,
-            count: configs.len(),
-            has_users,
+        let quotas = Self {
+            all: Mutex::default(),
+            last_id: AtomicU64::new(0),
+            has_any: AtomicBool::new(false),
+            has_users: AtomicBool::new(false),
+            configured: Notify::new(),
             replica,
             auth,
-        })
+        };
+        quotas.configure(configs);
+        Arc::new(quotas)
+    }
+
+    /// Replaces the quotas. One that differs only in its limits keeps its usage.
+    pub fn configure(&self, configs: &[QuotaConfig]) {
+        let mut all = self.all.lock();
+        let mut old = std::mem::take(&mut *all);
+        for config in configs {
+            let is_same = |quota: &Quota| {
+                quota.config.name == config.name
+                    && quota.config.user == config.user
+                    && quota.configured_ranges == config.ranges
+            };
+            let mut quota = match old.iter().position(is_same) {
+                Some(index) => old.remove(index),
+                None => Quota::new(self.last_id.fetch_add(1, SeqCst), config),
+            };
+            quota.config.limits = config.limits;
+            all.push(quota);
+        }
+        all.sort_by_key(|quota| quota.id);
+        self.has_any.store(!all.is_empty(), SeqCst);
+        self.has_users
+            .store(configs.iter().any(|config| config.user.is_some()), SeqCst);
+        self.configured.notify_one();
     }
 
     /// Whether none is configured.
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        !self.has_any.load(SeqCst)
     }
 
     /// Admits a write. `unstored` returns the growth of a range of znodes that the replica does not show yet.
@@ -358,7 +382,7 @@ impl Quotas {
                 let targets = quota.reserve(range.span(), *growth);
                 reservation
                     .targets
-                    .extend(targets.map(|target| (index, target)));
+                    .extend(targets.map(|target| (quota.id, target)));
             }
         }
         Ok(reservation)
@@ -417,7 +441,8 @@ impl Quotas {
                 .iter()
                 .any(|(range, _)| quota.content(range.span()).is_some())
         };
-        if !self.has_users && !self.all.lock().iter().any(is_covered) {
+        let has_users = self.has_users.load(SeqCst);
+        if !has_users && !self.all.lock().iter().any(is_covered) {
             return Ok(None);
         }
         // What etcd will deny must not use up a tenant's quota.
@@ -427,11 +452,11 @@ impl Quotas {
                 Some(name) => Some(Identity::User(name.into())),
                 None => return Ok(None),
             },
-            (Some(Access::HomeOnly), _) if self.has_users => return Err(QuotaError::NoUsers.into()),
-            (Some(Access::HomeOnly) | None, _) if !self.has_users => None,
+            (Some(Access::HomeOnly), _) if has_users => return Err(QuotaError::NoUsers.into()),
+            (Some(Access::HomeOnly) | None, _) if !has_users => None,
             (_, Some(token)) => match self.auth.identify(token).await {
                 // After a new login, the user is known.
-                Ok(Identity::Unknown) if self.has_users => {
+                Ok(Identity::Unknown) if has_users => {
                     return Err(EtcdError::INVALID_AUTH_TOKEN.into());
                 }
                 Ok(identity) => Some(identity),
@@ -511,12 +536,17 @@ impl Quotas {
 
     /// Keeps the usage and its metrics current. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
+        let mut limited = HashSet::new();
         loop {
-            for index in 0..self.count {
-                let quota = &mut self.all.lock()[index];
+            for index in 0.. {
+                let mut all = self.all.lock();
+                let Some(quota) = all.get_mut(index) else {
+                    break;
+                };
                 self.follow_permissions(quota);
                 self.refresh(quota);
             }
+            let limited_before = std::mem::take(&mut limited);
             for QuotaStatus { name, used, limits } in self.status() {
                 counter!(QUOTA_REJECTIONS, "quota" => name.clone()).increment(0);
                 for (resource, used, limit) in [
@@ -530,10 +560,20 @@ impl Quotas {
                 ] {
                     let labels = [("quota", name.clone()), ("resource", resource.to_owned())];
                     gauge!(QUOTA_USED, &labels).set(used as f64);
-                    limit.inspect(|limit| gauge!(QUOTA_LIMIT, &labels).set(*limit as f64));
+                    if let Some(limit) = limit {
+                        gauge!(QUOTA_LIMIT, &labels).set(limit as f64);
+                        limited.insert(labels);
+                    }
                 }
             }
-            sleep(REFRESH_INTERVAL).await;
+            // A series cannot be removed, and its last value would keep an alert firing.
+            for labels in limited_before.difference(&limited) {
+                gauge!(QUOTA_LIMIT, labels).set(f64::INFINITY);
+            }
+            match self.is_empty() {
+                true => self.configured.notified().await,
+                false => sleep(REFRESH_INTERVAL).await,
+            }
         }
     }
 
@@ -600,6 +640,27 @@ impl Quotas {
 }
 
 impl Quota {
+    fn new(id: u64, config: &QuotaConfig) -> Self {
+        Self {
+            id,
+            config: config.clone(),
+            configured_ranges: config.ranges.clone(),
+            counted: None,
+            stored: Size::default(),
+            pending: HashMap::new(),
+            reserved: Size::default(),
+            settling: VecDeque::new(),
+            last_node_write: 0,
+            second: Second {
+                began: Instant::now(),
+                admitted: 0,
+                passed: 0,
+                logged: 0,
+            },
+            writes_last_second: 0,
+        }
+    }
+
     fn content(&self, span: KeySpan<'_>) -> Option<Content> {
         let found = self
             .config

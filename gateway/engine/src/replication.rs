@@ -20,7 +20,7 @@ use meridian_revlog::{
         Topology, {self},
     },
 };
-use meridian_runtime::{Backoff, unix_ms};
+use meridian_runtime::Backoff;
 use metrics::{counter, gauge};
 use tokio::{sync::Notify, task::spawn_blocking, time::Instant};
 
@@ -261,11 +261,8 @@ impl Replicator {
             true => self.engine.watches.dispatcher.lock().skip_to(revision),
             false => self.engine.watches.dispatcher.lock().reset(revision),
         }
-        self.engine
-            .replica
-            .stamps
-            .lock()
-            .restart(revision, unix_ms().unsigned_abs());
+        let now_ms = self.engine.replica.stamps.lock().now_ms();
+        self.engine.replica.stamps.lock().restart(revision, now_ms);
         self.publish(keyspace);
         self.installed.notify_one();
         self.derived.iter().for_each(|state| state.on_installed());
@@ -387,8 +384,9 @@ impl Replicator {
             }
             self.adopt_topology(record);
         }
-        let (now_ms, staleness) = (unix_ms().unsigned_abs(), engine.staleness());
+        let staleness = engine.staleness();
         let mut stamps = engine.replica.stamps.lock();
+        let now_ms = stamps.now_ms();
         stamps.note_applied(revision, now_ms);
         if let Some(lag) = staleness.filter(|lag| *lag > LAG_MIN + engine.probe_interval()) {
             stamps.note_lag(now_ms.saturating_sub(lag.as_millis() as u64)..now_ms);

@@ -1,14 +1,17 @@
 //! The times and authors of recent revisions. etcd stores neither (decision 0031).
+//!
+//! Times are kept on a monotonic clock, so a step of the wall clock changes no revision's age (decision 0038).
 
 use std::{
     collections::{HashSet, VecDeque},
     ops::Range,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use meridian_home::{RevisionStamp, StampRequest, StampResponse};
 use meridian_keyspace::Revision;
-use meridian_runtime::audit::Author;
+use meridian_runtime::{audit::Author, unix_time};
 
 /// 16 MiB, and as many revisions as the replica keeps by default.
 const SLOTS_MAX: usize = 1 << 20;
@@ -21,6 +24,48 @@ const LAGS_MAX: usize = 1024;
 /// How far a response may be ahead of the replica.
 const AHEAD_MAX: usize = 1 << 16;
 
+/// The revision whose stamp is the present, on the clock of the response's other times.
+const NOW: i64 = 0;
+
+/// Clocks that differ by less than this agree.
+const CLOCK_TOLERANCE_MS: u64 = 2_000;
+
+/// A smaller step of the wall clock is ignored.
+const STEP_MS_MIN: u64 = 100;
+
+/// Reported times follow a step of the wall clock once it has lasted this long.
+const STEP_LASTS_MS: u64 = 600_000;
+
+#[derive(Clone, Copy, Default)]
+struct Clock {
+    /// The first reading of the monotonic clock and of the wall clock.
+    start: Option<(Instant, Duration)>,
+    /// What is added to a time when it is reported.
+    correction_ms: i64,
+    /// Since when the wall clock has asked for another correction.
+    stepped_ms: Option<u64>,
+    /// The last step forward. The machine may have been suspended instead, so earlier times select no revision.
+    doubtful_until_ms: u64,
+}
+
+impl Clock {
+    fn read(&mut self, now: Instant, wall: Duration) -> u64 {
+        let (start, start_wall) = *self.start.get_or_insert((now, wall));
+        let now_ms = (start_wall + (now - start)).as_millis() as u64;
+        let difference = wall.as_millis() as i64 - now_ms as i64;
+        if difference.abs_diff(self.correction_ms) < STEP_MS_MIN {
+            self.stepped_ms = None;
+        } else if now_ms >= *self.stepped_ms.get_or_insert(now_ms) + STEP_LASTS_MS {
+            if difference - self.correction_ms > CLOCK_TOLERANCE_MS as i64 {
+                self.doubtful_until_ms = self.stepped_ms.unwrap_or(now_ms);
+            }
+            self.correction_ms = difference;
+            self.stepped_ms = None;
+        }
+        now_ms
+    }
+}
+
 #[derive(Clone, Default)]
 struct Slot {
     time_ms: u64,
@@ -30,6 +75,7 @@ struct Slot {
 /// One slot per revision, starting at `first`.
 #[derive(Default)]
 pub(crate) struct StampLog {
+    clock: Clock,
     first: i64,
     slots: VecDeque<Slot>,
     /// How many slots the replica has applied. The others have only an author.
@@ -42,9 +88,15 @@ pub(crate) struct StampLog {
 }
 
 impl StampLog {
+    /// The present, on the clock that the other methods expect.
+    pub(crate) fn now_ms(&mut self) -> u64 {
+        self.clock.read(Instant::now(), unix_time())
+    }
+
     /// Starts over with a replica that is at `revision`.
     pub(crate) fn restart(&mut self, revision: Revision, now_ms: u64) {
         *self = Self {
+            clock: self.clock,
             first: revision.next().get(),
             loaded: Some((revision.get(), now_ms)),
             ..Self::default()
@@ -61,13 +113,8 @@ impl StampLog {
 
     /// Records when the replica applied its next revision.
     pub(crate) fn note_applied(&mut self, revision: Revision, now_ms: u64) {
-        let previous = self
-            .applied
-            .checked_sub(1)
-            .map(|last| self.slots[last].time_ms);
         if let Some(index) = self.reserve(revision) {
-            // The times stay sorted even if the clock goes back.
-            self.slots[index].time_ms = now_ms.max(previous.unwrap_or(0));
+            self.slots[index].time_ms = now_ms;
             self.applied = index + 1;
         }
     }
@@ -118,10 +165,27 @@ impl StampLog {
 
     /// Adds what this node knows to the `response` of the node towards the home. That one takes precedence, so
     /// that all nodes report the same.
-    pub(crate) fn complete(&self, request: &StampRequest, response: &mut StampResponse) {
+    pub(crate) fn complete(
+        &self,
+        request: &StampRequest,
+        response: &mut StampResponse,
+        now_ms: u64,
+    ) {
         response
             .stamps
             .resize(request.revisions.len(), RevisionStamp::default());
+        let mut correction_ms = self.clock.correction_ms;
+        if let Some(index) = request
+            .revisions
+            .iter()
+            .position(|revision| *revision == NOW)
+        {
+            let ours = now_ms.saturating_add_signed(correction_ms);
+            let theirs = *response.stamps[index].time_ms.get_or_insert(ours);
+            if theirs.abs_diff(ours) > CLOCK_TOLERANCE_MS {
+                correction_ms = theirs.wrapping_sub(now_ms) as i64;
+            }
+        }
         for (revision, stamp) in request.revisions.iter().zip(&mut response.stamps) {
             let Some(slot) = self
                 .index(*revision)
@@ -129,18 +193,21 @@ impl StampLog {
             else {
                 continue;
             };
-            stamp.time_ms = stamp.time_ms.or((slot.time_ms > 0).then_some(slot.time_ms));
+            let time_ms = slot.time_ms.saturating_add_signed(correction_ms);
+            stamp.time_ms = stamp.time_ms.or((slot.time_ms > 0).then_some(time_ms));
             if let Some(author) = slot.author.as_ref().filter(|_| stamp.author.is_empty()) {
                 stamp.author = author.fields().map(str::to_owned).into();
             }
         }
         response.revision = response
             .revision
-            .or_else(|| self.revision_at(request.time_ms?));
+            .or_else(|| self.revision_at(request.time_ms?.saturating_sub_signed(correction_ms)));
     }
 
     fn revision_at(&self, time_ms: u64) -> Option<i64> {
-        if self.lags.iter().any(|lag| lag.contains(&time_ms)) {
+        if time_ms < self.clock.doubtful_until_ms
+            || self.lags.iter().any(|lag| lag.contains(&time_ms))
+        {
             return None;
         }
         match self
@@ -183,12 +250,44 @@ mod tests {
             time_ms: Some(time_ms),
         };
         let mut response = StampResponse::default();
-        log.complete(&request, &mut response);
+        log.complete(&request, &mut response, 0);
         (
             response.stamps[0].time_ms,
             response.stamps[0].author.concat(),
             response.revision,
         )
+    }
+
+    #[test]
+    fn only_a_lasting_step_of_the_clock_moves_times_and_it_moves_all() {
+        let mut log = StampLog::default();
+        let start = Instant::now();
+        let apply = |log: &mut StampLog, revision, elapsed, wall| {
+            let now_ms = log.clock.read(
+                start + Duration::from_secs(elapsed),
+                Duration::from_secs(wall),
+            );
+            log.note_applied(Revision::new(revision), now_ms);
+        };
+        log.restart(Revision::new(1), 0);
+        apply(&mut log, 2, 0, 100);
+        apply(&mut log, 3, 1, 3701);
+        apply(&mut log, 4, 2, 102);
+        apply(&mut log, 5, 3, 53);
+        assert_eq!(
+            look_up(&log, 3, 102_500),
+            (Some(101_000), String::new(), Some(4))
+        );
+        apply(&mut log, 6, 700, 750);
+        assert_eq!(
+            look_up(&log, 3, 52_500),
+            (Some(51_000), String::new(), Some(4))
+        );
+        // Suspended for 100 s.
+        apply(&mut log, 7, 710, 860);
+        apply(&mut log, 8, 1400, 1550);
+        assert_eq!(look_up(&log, 6, 755_000).2, None);
+        assert_eq!(look_up(&log, 7, 900_000).2, Some(7));
     }
 
     #[test]

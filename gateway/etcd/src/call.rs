@@ -221,9 +221,12 @@ impl<'a> Call<'a> {
 
     /// Returns the credential, in etcd's order of precedence; `None` while authentication is off.
     pub(crate) fn credential(&self) -> Option<Credential<'a>> {
-        if !self.engine().requires_auth() {
-            return None;
-        }
+        self.engine()
+            .requires_auth()
+            .then(|| self.presented_credential())?
+    }
+
+    fn presented_credential(&self) -> Option<Credential<'a>> {
         let header = |name| self.headers.get(name);
         if let Some(token) = header("token").or_else(|| header("authorization")) {
             return Some(Credential::Token(token.as_bytes()));
@@ -238,8 +241,9 @@ impl<'a> Call<'a> {
     pub(crate) fn home_metadata(&self) -> MetadataMap {
         let mut metadata = to_home(self.headers);
         // Without authentication there are no permissions, and asking etcd for them would slow every call.
-        if let Some(Credential::CommonName(name)) = self.credential()
-            && self.engine().mode() != Mode::Local
+        // A gateway that is starting does not know yet whether it is enabled.
+        if self.engine().mode() != Mode::Local
+            && let Some(Credential::CommonName(name)) = self.presented_credential()
         {
             meridian_home::certificate_user::set(&mut metadata, name);
         }

@@ -248,10 +248,13 @@ pub(crate) async fn restore(
         }
     }
     let first = replica.revision().next();
-    for (commands, values) in &entries {
-        append(writer, commands, values).await?;
-    }
-    catch_up(writer).await?;
+    let write = async {
+        for (commands, values) in &entries {
+            append(writer, commands, values).await?;
+        }
+        catch_up(writer).await
+    };
+    let written = write.await;
     // The caller's random id makes the entries unique.
     let is_own = |value: &[u8]| entries.iter().any(|entry| value.ends_with(&entry.0));
     let since = replica.read(|keys| Vec::from_iter(keys.changes(first).cloned()));
@@ -265,6 +268,12 @@ pub(crate) async fn restore(
         })
     });
     let revisions = Vec::from_iter(own.map(|change| change.revision));
+    if let Err(error) = written {
+        let known = Vec::from_iter(revisions.iter().map(|revision| revision.get()));
+        return Err(format!(
+            "{error}. The last step wrote the revisions {known:?}, and perhaps later ones"
+        ));
+    }
     let content = |node: Option<&PastNode>| node.map(|node| (node.data(), node.acl()));
     let is_done = |change: &NodeChange| {
         content(current(&change.path).as_ref()) == content(change.after.as_ref())

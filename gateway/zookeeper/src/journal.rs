@@ -30,6 +30,10 @@ const STEP_BYTES: usize = 128;
 /// The largest epoch increase that `enter_epoch` counts. This limits how many zxids one entry can skip.
 const EPOCH_STEP_MAX: i64 = 1 << 20;
 
+/// The epochs that recoveries derive from the time in milliseconds. A zxid has room only for each ten seconds of it.
+const CLOCK_EPOCHS: std::ops::RangeInclusive<i64> = 1 << 34..=topology::CLOCK_EPOCH_MAX as i64;
+const CLOCK_EPOCHS_PER_STEP: i64 = 10_000;
+
 /// etcd serves no other write while it applies a checkpoint. One therefore has about a hundred keys, and grows to
 /// this fraction of the backlog only if checkpoints fall behind. etcd accepts 1.5 MiB by default.
 const CHECKPOINT_BYTES_MIN: usize = 16 << 10;
@@ -304,7 +308,7 @@ impl Journal {
             ..
         } = self.position;
         if epoch > previous {
-            let skipped = 2 * epoch.saturating_sub(previous).min(EPOCH_STEP_MAX);
+            let skipped = 2 * epoch_steps(previous, epoch);
             self.position.zxid = ((zxid >> 32) + skipped).saturating_mul(1 << 32);
             self.position.epoch = epoch;
             writes.put(id_key(ZXID_GAPS, zxid), self.position.zxid);
@@ -494,4 +498,32 @@ fn is_divisible(key: &str) -> bool {
 fn undo_value(key: &str, record: Option<&Record>) -> Option<Bytes> {
     let value = value_of(record.filter(|_| !key.starts_with(DATA))?);
     Some(value.slice(..value.len().min(UNDO_VALUE_BYTES_MAX)))
+}
+
+/// Grows with `epoch`, so that a second restore of one backup skips the zxids that followed the first.
+fn epoch_steps(previous: i64, epoch: i64) -> i64 {
+    let by_clock = epoch / CLOCK_EPOCHS_PER_STEP - previous.max(0) / CLOCK_EPOCHS_PER_STEP;
+    match (
+        CLOCK_EPOCHS.contains(&previous),
+        CLOCK_EPOCHS.contains(&epoch),
+    ) {
+        (_, false) => epoch.saturating_sub(previous).min(EPOCH_STEP_MAX),
+        (false, true) => EPOCH_STEP_MAX + by_clock,
+        (true, true) => by_clock.max(1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_restore_of_a_backup_skips_more_zxids_than_the_first_and_a_failover() {
+        let first = 31_000_000_000;
+        for backup in [1, first - 86_400_000] {
+            let used = epoch_steps(backup, first) + epoch_steps(first, first + 10_000);
+            assert!(epoch_steps(backup, first + 110_000) > used);
+        }
+        assert!(2 * epoch_steps(0, *CLOCK_EPOCHS.end()) < i64::from(i32::MAX));
+    }
 }

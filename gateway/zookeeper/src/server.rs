@@ -100,9 +100,7 @@ pub fn serve(
     limiter: &Arc<Limiter>,
     tasks: &TaskGroup,
 ) -> io::Result<FrontendHandle> {
-    if !engine.quotas().is_empty() {
-        let _ = state.quotas.set(engine.quotas().clone());
-    }
+    let _ = state.quotas.set(Arc::downgrade(engine.quotas()));
     let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
     let frontend = Arc::new(Frontend {
         config,

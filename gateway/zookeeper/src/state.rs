@@ -5,7 +5,7 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicI64, Ordering},
     },
     time::{Duration, Instant},
@@ -45,8 +45,8 @@ pub struct State {
     pub(crate) journal: RwLock<Journal>,
     pub(crate) sessions: Mutex<Sessions>,
     pub(crate) watches: Mutex<Watches>,
-    /// Set if there are any.
-    pub(crate) quotas: OnceLock<Arc<Quotas>>,
+    /// Set when the frontend starts.
+    pub(crate) quotas: OnceLock<Weak<Quotas>>,
     /// When the last entry or the probe changed while the journal ended in the old format.
     old_format_seen: Mutex<Option<Instant>>,
     started: Instant,
@@ -208,7 +208,9 @@ impl DerivedState for State {
         let mut journal = self.journal.write();
         let zxid = journal.position.zxid;
         let expected = journal.apply(change, &mut |mut executed| {
-            if let Some(quotas) = self.quotas.get() {
+            if let Some(quotas) = self.quotas.get().and_then(Weak::upgrade)
+                && !quotas.is_empty()
+            {
                 let keys = executed
                     .events
                     .iter()

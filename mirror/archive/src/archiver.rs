@@ -1,18 +1,21 @@
 //! Decides when this node writes the archive, and where it continues.
 
-use std::{sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use meridian_mirror::users::UserStore;
+use futures_util::FutureExt;
 use meridian_runtime::{Backoff, TaskGroup};
+use meridian_standby::users::UserStore;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     catalog::{Archive, Catalog, Link},
+    clock::Clock,
     format::{Header, RESTORED, log_name},
+    owner::{Claim, claim},
     session::{Context, End, FLUSH_INTERVAL, HEARTBEAT, STORE_LOG, Session},
     source::{Comparison, Source},
-    status::{ArchiveStatus, now_ms},
+    status::{AUDIT_INTERVAL, ArchiveStatus},
     store::{ArchiveError, MISSING, Result, Store},
 };
 
@@ -37,6 +40,8 @@ struct Turn {
     displacements: Option<(u32, Instant)>,
     /// The home no longer has the log after this revision.
     compacted: Option<i64>,
+    /// Whether another owner was seen to write. The loss of its newest objects must not make it look dead.
+    was_refused: bool,
 }
 
 impl Turn {
@@ -61,6 +66,9 @@ impl Archiver {
             retention,
             tracker: Mutex::default(),
             damage: Mutex::default(),
+            clock: Mutex::new(Clock::new()),
+            checked: Default::default(),
+            unused: Mutex::default(),
         }));
         let (writer, observer) = (this.clone(), this.clone());
         tasks.spawn_until_stopped("archive", async move { writer.run().await });
@@ -92,14 +100,22 @@ impl Archiver {
             Backoff::new(FLUSH_INTERVAL / 4, FLUSH_INTERVAL * 2),
         );
         loop {
-            let (started, result) = (Instant::now(), self.attempt(&mut turn).await);
+            let started = Instant::now();
+            let attempt = AssertUnwindSafe(self.attempt(&mut turn)).catch_unwind();
+            let result = attempt.await.map_err(ArchiveError::from_panic).flatten();
             self.0.tracker.lock().record(STORE_LOG, &result);
             if started.elapsed() > HEARTBEAT {
                 backoff.reset();
             }
             match result {
                 Ok(()) => {}
-                Err(ArchiveError::Invalid(_)) => sleep(HEARTBEAT / 4).await,
+                Err(ArchiveError::Owned(_)) => {
+                    turn.was_refused = true;
+                    sleep(AUDIT_INTERVAL).await;
+                }
+                Err(ArchiveError::Invalid(_) | ArchiveError::OwnerMayBeAlive(_)) => {
+                    sleep(HEARTBEAT / 4).await
+                }
                 Err(_) => backoff.pause().await,
             }
         }
@@ -109,21 +125,40 @@ impl Archiver {
         let (cx, takes_over) = (&self.0, std::mem::take(&mut turn.takes_over));
         let catalog = cx.catalog().await?;
         let head = catalog.chain.last();
-        let found = cx.source.compare(head.map(|head| &*head.header)).await?;
+        let mut found = cx.source.compare(head.map(|head| &*head.header)).await?;
+        let mut inherits = false;
+        if let Some(head) = head
+            && claim(&head.header, cx.source.owner.as_ref(), &found)? == Claim::Inherited
+        {
+            let store = &cx.archive.store;
+            let mut age_ms = 0;
+            if cx.source.owner.is_some() && !turn.was_refused {
+                age_ms = store
+                    .now_ms()
+                    .await?
+                    .saturating_sub(store.written_ms(&head.name()).await?);
+            }
+            cx.archive.check_silence(&head.header, age_ms)?;
+            inherits = true;
+            found.continues = false;
+            found.kept = head.header.last.min(found.position.revision.get());
+        }
         let is_others = |head: &&Link| turn.was_displaced || head.header.writer != cx.source.node;
         // After a restore, the last writer has had another cluster.
         let is_restored =
             head.is_some_and(|head| found.position.revision.get() > head.header.highest + RESTORED);
         if let Some(head) = head
             .filter(is_others)
-            .filter(|_| !takes_over && !is_restored)
+            .filter(|_| !takes_over && !inherits && !is_restored)
         {
-            cx.tracker.lock().stand_by();
+            cx.tracker.lock().clear_errors();
             let grace = TAKEOVER_MIN * (1 << turn.recent_displacements().unwrap_or(0));
             turn.takes_over = self.stand_by(head.clone(), grace.min(TAKEOVER_MAX)).await?;
             return Ok(());
         }
-        let first = first_object(&catalog, &found, turn.compacted.take(), &cx.source.node);
+        let first = self
+            .first_link(&catalog, &found, turn.compacted.take())
+            .await?;
         tracing::info!(
             after = first.header.after,
             needs_snapshot = first.header.is_break,
@@ -132,7 +167,10 @@ impl Archiver {
         let end = match Session::open(cx, first).await? {
             None => End::Displaced,
             Some(session) => tokio::select! {
+                biased;
                 end = session.run(found.position.revision) => end,
+                end = session.audit() => end,
+                never = session.follow_installation() => match never {},
                 never = session.follow_users() => match never {},
                 never = session.follow_leases() => match never {},
                 never = session.upkeep() => match never {},
@@ -150,12 +188,56 @@ impl Archiver {
         Ok(())
     }
 
+    /// Reads the bucket's clock and stores the installation's state, because the first object needs both.
+    async fn first_link(
+        &self,
+        catalog: &Catalog,
+        found: &Comparison,
+        compacted: Option<i64>,
+    ) -> Result<Link> {
+        let cx = &self.0;
+        let compared = cx.clock.lock().compared;
+        if compared.is_none() {
+            let started = Instant::now();
+            let bucket_ms = cx.archive.store.now_ms().await?;
+            cx.clock.lock().compare(bucket_ms, started);
+        }
+        let mut header = first_header(catalog, found, compacted, cx);
+        let state = (cx.source.installation)();
+        header.installation = cx
+            .store_installation(state.as_deref(), header.installation)
+            .await?;
+        Ok(Link {
+            first: catalog.end + 1,
+            last: catalog.end + 1,
+            header: Arc::new(header),
+        })
+    }
+
     /// Follows the headers of another node. Returns true if that has stopped, and false if the catalog is outdated.
     async fn stand_by(&self, mut head: Link, grace: Duration) -> Result<bool> {
         let (cx, started) = (&self.0, Instant::now());
         let (mut written, mut current) = (started, started);
-        while started.elapsed() < cx.upkeep_interval().max(HEARTBEAT * 3) {
+        let mut listed = started;
+        loop {
             sleep(FLUSH_INTERVAL).await;
+            if listed.elapsed() >= AUDIT_INTERVAL {
+                listed = Instant::now();
+                let catalog = cx.catalog().await?;
+                let newest = catalog.chain.last().filter(|newest| {
+                    newest.header.owner == head.header.owner && catalog.contains(&head)
+                });
+                let Some(newest) = newest else {
+                    return Ok(false);
+                };
+                if newest.last > head.last {
+                    written = Instant::now();
+                    if newest.header.last > head.header.last {
+                        current = written;
+                    }
+                    head = newest.clone();
+                }
+            }
             let position = (cx.source.position)();
             if position <= head.header.position() {
                 current = Instant::now();
@@ -172,6 +254,7 @@ impl Archiver {
                     result => result?,
                 };
                 if header.is_break
+                    || header.owner != head.header.owner
                     || !header.snapshots.is_empty()
                     || header.cuts != head.header.cuts
                 {
@@ -194,23 +277,31 @@ impl Archiver {
                 return Ok(true);
             }
         }
-        Ok(false)
     }
 }
 
 /// Returns the object with which a session starts. It says how the session's revisions relate to the earlier ones.
-fn first_object(catalog: &Catalog, found: &Comparison, compacted: Option<i64>, node: &str) -> Link {
-    let (head, number, now) = (catalog.chain.last(), catalog.end + 1, now_ms());
+fn first_header(
+    catalog: &Catalog,
+    found: &Comparison,
+    compacted: Option<i64>,
+    cx: &Context,
+) -> Header {
+    let head = catalog.chain.last();
+    let number = catalog.end + 1;
     let new = Header {
         archive: fastrand::u64(..),
         ..Header::default()
     };
-    let mut header = head.map_or(&new, |head| &*head.header).successor(now);
-    (header.writer, header.cluster_id) = (node.to_owned(), found.cluster_id);
-    // The previous writer's clock may be ahead.
-    header.made_ms = header.made_ms.min(now);
+    let mut header = head
+        .map_or(&new, |head| &*head.header)
+        .successor(&cx.clock.lock());
+    header.writer.clone_from(&cx.source.node);
+    header.owner = cx.source.owner.as_ref().map(|owner| owner.id);
+    header.cluster_id = found.cluster_id;
     if found.kept < header.last {
         header.cuts.push((number, found.kept));
+        planted!(KeepsLostRevisions, header.cuts.clear());
         header
             .cuts
             .drain(..header.cuts.len().saturating_sub(CUTS_MAX));
@@ -219,13 +310,11 @@ fn first_object(catalog: &Catalog, found: &Comparison, compacted: Option<i64>, n
     }
     if !found.continues || compacted == Some(header.last) {
         (header.epoch, header.last) = (found.position.epoch, found.position.revision.get());
-        (header.is_break, header.made_ms, header.probes, header.users) =
-            (true, now, Vec::new(), None);
+        header.is_break = true;
+        header.probes.clear();
+        header.users = None;
     }
-    (header.after, header.highest) = (header.last, header.highest.max(header.last));
-    Link {
-        first: number,
-        last: number,
-        header: Arc::new(header),
-    }
+    header.after = header.last;
+    header.highest = header.highest.max(header.last);
+    header
 }

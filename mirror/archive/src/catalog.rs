@@ -9,9 +9,10 @@ use futures_util::{StreamExt, stream};
 use object_store::ObjectMeta;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::{
-    format::{Header, Snapshot, data_name, log_name, parse_log_name},
+    format::{Header, Snapshot, UsersObject, data_name, log_name, parse_log_name},
     store::{ALTERED, ArchiveError, CONCURRENT_REQUESTS, FOREIGN, MISSING, Result, Store},
 };
 
@@ -52,6 +53,8 @@ pub(crate) struct Run {
     pub(crate) links: Vec<(Link, i64)>,
     /// Oldest first.
     pub(crate) snapshots: Vec<Snapshot>,
+    /// The digests of the users of which the archive has no copy left.
+    lost_users: BTreeSet<u64>,
 }
 
 impl Run {
@@ -63,14 +66,38 @@ impl Run {
         &self.links[self.links.len() - 1]
     }
 
+    /// Each object with users, and the first link that refers to it.
+    pub(crate) fn users(&self) -> Vec<(&Link, &UsersObject)> {
+        let mut all = Vec::from_iter(
+            self.links
+                .iter()
+                .filter_map(|(link, _)| Some((link, link.header.users.as_ref()?))),
+        );
+        all.dedup_by_key(|(_, users)| users.id);
+        all
+    }
+
+    /// Leaves out what precedes a failed test, or lost users.
     pub(crate) fn window(&self) -> Option<Window> {
-        let (base, (link, last)) = (self.snapshots.first()?, self.end());
-        Some(Window {
+        let failed = self.snapshots.iter().rfind(|snapshot| snapshot.differs);
+        let base = failed.or(self.snapshots.first())?;
+        let (link, last) = self.end();
+        let mut window = Window {
             first: base.revision,
             last: *last,
             from_ms: base.time_ms,
             until_ms: link.header.time_ms,
-        })
+        };
+        let users = self.users();
+        if let Some(lost) = users
+            .iter()
+            .rposition(|(_, users)| self.lost_users.contains(&users.digest))
+        {
+            let (_, next) = users.get(lost + 1)?;
+            window.first = window.first.max(next.after);
+            window.from_ms = window.from_ms.max(next.time_ms);
+        }
+        (window.first <= window.last).then_some(window)
     }
 
     /// The objects that lead from the keys and leases at `after` to those at `until`, each with its last such revision.
@@ -100,13 +127,12 @@ impl Run {
 pub(crate) struct Catalog {
     /// Oldest first.
     pub(crate) chain: Vec<Link>,
-    /// When the chain last changed, by the clock of the bucket.
-    pub(crate) modified_ms: u64,
-    /// The highest number in any name.
+    /// The last number of the chain, or of the unusable objects that directly follow it.
     pub(crate) end: u64,
     /// The names and numbers of all objects under `log/`.
     pub(crate) listed: BTreeMap<String, (u64, u64)>,
     pub(crate) data: Vec<ObjectMeta>,
+    pub(crate) log: Vec<ObjectMeta>,
     /// What is wrong with each object that cannot be used.
     pub(crate) damage: BTreeMap<String, &'static str>,
 }
@@ -114,6 +140,8 @@ pub(crate) struct Catalog {
 /// Reads an archive.
 pub struct Archive {
     pub(crate) store: Store,
+    /// The id of another owner's newest object, and since when it has been seen.
+    pub(crate) watched: Mutex<Option<(u64, Instant)>>,
     headers: Mutex<HashMap<String, (ObjectMeta, Arc<Header>)>>,
 }
 
@@ -122,6 +150,7 @@ impl Archive {
     pub fn new(store: Store) -> Self {
         Self {
             store,
+            watched: Mutex::default(),
             headers: Mutex::default(),
         }
     }
@@ -159,8 +188,7 @@ impl Archive {
             .buffer_unordered(CONCURRENT_REQUESTS);
         let mut links = Vec::new();
         while let Some(((first, last), name, meta, header)) = headers.next().await {
-            let modified_ms = meta.last_modified.timestamp_millis().unsigned_abs();
-            catalog.modified_ms = catalog.modified_ms.max(modified_ms);
+            catalog.log.push(meta.clone());
             match header {
                 // It was merged or has expired since the listing.
                 Err(ArchiveError::Damaged(_, MISSING)) => continue,
@@ -179,7 +207,6 @@ impl Archive {
                     });
                 }
             }
-            catalog.end = catalog.end.max(last);
             catalog.listed.insert(name, (first, last));
         }
         self.headers
@@ -249,6 +276,13 @@ impl Catalog {
             self.chain.push(link);
         }
         self.chain.reverse();
+        self.end = self.chain.last().map_or(0, |head| head.last);
+        while self
+            .listed
+            .contains_key(&log_name(self.end + 1, self.end + 1))
+        {
+            self.end += 1;
+        }
         let snapshots = self.chain.iter().flat_map(|link| &link.header.snapshots);
         let damaged = snapshots
             .clone()
@@ -264,14 +298,39 @@ impl Catalog {
         let missing = snapshots
             .flat_map(Snapshot::names)
             .chain(users)
+            .chain(self.installation())
             .filter(|name| !present.contains(&**name));
         self.damage.extend(missing.map(|name| (name, MISSING)));
         Ok(())
     }
 
+    /// The name of the installation's newest state.
+    pub(crate) fn installation(&self) -> Option<String> {
+        Some(data_name(self.chain.last()?.header.installation?.id, 0))
+    }
+
+    /// The name of a usable object with users, for each digest that has one.
+    pub(crate) fn users(&self) -> BTreeMap<u64, String> {
+        let all = self
+            .chain
+            .iter()
+            .filter_map(|link| link.header.users.as_ref());
+        all.map(|users| (users.digest, data_name(users.id, 0)))
+            .filter(|(_, name)| !self.damage.contains_key(name))
+            .collect()
+    }
+
+    /// Whether the chain has `link`, by itself or merged.
+    pub(crate) fn contains(&self, link: &Link) -> bool {
+        self.chain.iter().any(|other| {
+            other.header.id == link.header.id || (other.first..other.last).contains(&link.last)
+        })
+    }
+
     /// The history that had survived when object number `until` was written, oldest first.
     pub(crate) fn runs(&self, until: u64) -> Vec<Run> {
         let (mut runs, mut before) = (Vec::<Run>::new(), None::<&Link>);
+        let usable = self.users();
         for link in self.chain.iter().take_while(|link| link.first <= until) {
             let (header, seen) = (&link.header, before.map_or(0, |before| before.last));
             let count = runs.len();
@@ -293,10 +352,14 @@ impl Catalog {
                 runs.push(Run {
                     links: Vec::new(),
                     snapshots: Vec::new(),
+                    lost_users: BTreeSet::new(),
                 });
             }
             let run = runs.last_mut().expect("one was continued or added");
             run.links.push((link.clone(), header.last));
+            let digest = header.users.as_ref().map(|users| users.digest);
+            run.lost_users
+                .extend(digest.filter(|digest| !usable.contains_key(digest)));
             let start = run.start().after;
             let is_usable = |snapshot: &&Snapshot| {
                 snapshot.revision >= start

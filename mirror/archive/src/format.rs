@@ -9,6 +9,8 @@ use meridian_keyspace::{Record, Revision, varint};
 use meridian_revlog::{Epoch, Position, RAW_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
+use crate::clock::{Clock, ClockState};
+
 /// Target size of an object before compression.
 pub(crate) const OBJECT_BYTES: usize = 8 << 20;
 
@@ -32,10 +34,21 @@ pub(crate) struct Header {
     pub(crate) id: u64,
     pub(crate) previous: u64,
     pub(crate) writer: String,
+    /// The installation that may append. Without one, the archive belongs to the history of its cluster.
+    pub(crate) owner: Option<u64>,
+    pub(crate) installation: Option<InstallationObject>,
+    #[serde(default)]
+    pub(crate) clock: ClockState,
+    /// For how long archivers have written this chain, in monotonic time. Retention and snapshots go by this.
+    #[serde(default)]
+    pub(crate) uptime_ms: u64,
+    /// Whether the archiver had caught up with the revisions from before its session.
+    #[serde(default)]
+    pub(crate) is_current: bool,
     /// When the first and the last of the merged objects were written, in Unix milliseconds.
     pub(crate) since_ms: u64,
     pub(crate) time_ms: u64,
-    /// No revision up to `last` was made later.
+    /// No revision in the body was made later.
     pub(crate) made_ms: u64,
     pub(crate) cluster_id: u64,
     /// The epoch of `last`.
@@ -72,6 +85,13 @@ pub(crate) struct Probe {
     pub(crate) digest: Option<u64>,
 }
 
+/// Refers to an object with the installation's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InstallationObject {
+    pub(crate) id: u64,
+    pub(crate) digest: u64,
+}
+
 /// Refers to an object with users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsersObject {
@@ -80,6 +100,8 @@ pub(crate) struct UsersObject {
     /// The users changed after this revision, and before this time.
     pub(crate) after: i64,
     pub(crate) time_ms: u64,
+    #[serde(default)]
+    pub(crate) uptime_ms: u64,
 }
 
 /// Refers to the objects with all keys at one revision, in key order.
@@ -92,6 +114,8 @@ pub(crate) struct Snapshot {
     pub(crate) sequence: u64,
     pub(crate) revision: i64,
     pub(crate) time_ms: u64,
+    #[serde(default)]
+    pub(crate) uptime_ms: u64,
     pub(crate) test: TestRestore,
     /// The object that the test found damaged.
     pub(crate) damaged: Option<String>,
@@ -128,6 +152,7 @@ pub(crate) struct Body {
     pub(crate) listed: Vec<(i64, i64, i64)>,
     /// With the auth revision. `None` in an object with users if etcd cannot report them.
     pub(crate) users: Option<(u64, Users)>,
+    pub(crate) installation: Option<String>,
     #[serde(skip)]
     pub(crate) records: Vec<Record>,
 }
@@ -209,9 +234,25 @@ impl Header {
         }
     }
 
+    /// The objects under `data/` that this one refers to.
+    pub(crate) fn data_names(&self) -> impl Iterator<Item = String> {
+        let users = self.users.as_ref().map(|users| data_name(users.id, 0));
+        let installation = self.installation.map(|state| data_name(state.id, 0));
+        self.snapshots
+            .iter()
+            .flat_map(Snapshot::names)
+            .chain(users)
+            .chain(installation)
+    }
+
     /// The header of a next object without revisions.
-    pub(crate) fn successor(&self, time_ms: u64) -> Self {
+    pub(crate) fn successor(&self, clock: &Clock) -> Self {
+        let time_ms = clock.now_ms();
+        let is_same_clock = self.clock.id == clock.state.id;
         Self {
+            clock: clock.state,
+            made_ms: if is_same_clock { self.made_ms } else { 0 },
+            is_current: false,
             id: fastrand::u64(..),
             previous: self.id,
             since_ms: time_ms,

@@ -8,11 +8,12 @@ use meridian_history::{Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, V
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
 
 use crate::{
-    catalog::{Archive, Run, windows},
+    catalog::{Archive, Link, Run, windows},
     format::{Body, OBJECT_BYTES},
     replay::{OBJECTS_IN_FLIGHT, find},
     session::size,
     store::ArchiveError,
+    timeline::Timeline,
 };
 
 /// Changes beyond this size are read twice instead of being kept in memory.
@@ -33,14 +34,15 @@ impl Archive {
     fn commits<'a>(
         &'a self,
         run: &Run,
+        timeline: &'a Timeline<'a>,
         range: &'a KeyRange,
         (after, until): (Revision, Revision),
     ) -> impl Stream<Item = Result<(Vec<Record>, Stamp), ArchiveError>> + Send + use<'a> {
-        let split = move |(before, mut body): (i64, Body)| {
+        let split = move |(link, mut body): (Link, Body)| {
             body.records.retain(|record| range.contains(record.key()));
             let mut commits = Vec::new();
             for records in (body.records).chunk_by(|a, b| a.mod_revision() == b.mod_revision()) {
-                let stamp = stamp(&body, records[0].mod_revision().get() - before);
+                let stamp = stamp(timeline, &link, &body, records[0].mod_revision());
                 commits.push(Ok((records.to_vec(), stamp)));
             }
             stream::iter(commits)
@@ -50,12 +52,12 @@ impl Archive {
     }
 }
 
-/// The stamp of an object's `number`th revision.
-fn stamp(body: &Body, number: i64) -> Stamp {
+fn stamp(timeline: &Timeline<'_>, link: &Link, body: &Body, revision: Revision) -> Stamp {
+    let number = revision.get() - link.header.after;
     let stamp = body.stamps.get(number as usize - 1).cloned();
     let (time_ms, is_exact, author) = stamp.unwrap_or_default();
     Stamp {
-        time_ms: is_exact.then_some(time_ms),
+        time_ms: timeline.correct(link, time_ms).filter(|_| is_exact),
         author,
     }
 }
@@ -68,8 +70,10 @@ impl Stamps for Archive {
         if revisions.is_empty() {
             return stamps;
         }
-        let (runs, mut reads) = (self.runs().await.unwrap_or_default(), Vec::new());
-        for (link, last) in runs.into_iter().flat_map(|run| run.links) {
+        let runs = self.runs().await.unwrap_or_default();
+        let timeline = Timeline::new(&self.store, &runs);
+        let mut reads = Vec::new();
+        for (link, last) in runs.iter().flat_map(|run| run.links.clone()) {
             let [start, end] = [link.header.after, last]
                 .map(|bound| revisions.partition_point(|revision| revision.get() <= bound));
             if start < end {
@@ -79,7 +83,7 @@ impl Stamps for Archive {
         let mut bodies = stream::iter(reads).buffered(OBJECTS_IN_FLIGHT);
         while let Some((Ok(body), link, indexes)) = bodies.next().await {
             for index in indexes {
-                stamps[index] = stamp(&body, revisions[index].get() - link.header.after);
+                stamps[index] = stamp(&timeline, &link, &body, revisions[index]);
             }
         }
         stamps
@@ -115,10 +119,11 @@ impl Past for Archive {
             .0
             .base(until.get())
             .ok_or(PastError::OutOfReach(until))?;
+        let timeline = Timeline::new(&self.store, &runs);
         // The log lacks the records that its events have replaced. A first pass finds the keys that may have one.
         let (mut state, mut held) = (HashMap::<Vec<u8>, Option<Record>>::new(), 0);
         let (mut kept, mut kept_to, mut bytes) = (Vec::new(), after, 0);
-        let mut commits = self.commits(start.0, range, (after, until));
+        let mut commits = self.commits(start.0, &timeline, range, (after, until));
         while let Some((records, stamp)) = commits.try_next().await? {
             for record in &records {
                 if record.fields().create_revision <= after
@@ -151,7 +156,8 @@ impl Past for Archive {
                 .replay(start, (range, after.get()), &mut keep, &|| ()))
             .await?;
         }
-        let rest = (bytes > KEPT_BYTES_MAX).then(|| self.commits(start.0, range, (kept_to, until)));
+        let rest = (bytes > KEPT_BYTES_MAX)
+            .then(|| self.commits(start.0, &timeline, range, (kept_to, until)));
         let mut commits = stream::iter(kept).chain(stream::iter(rest).flatten());
         while let Some((records, stamp)) = commits.try_next().await? {
             let (revision, mut events) = (records[0].mod_revision(), Vec::new());
@@ -185,7 +191,10 @@ impl Past for Archive {
     }
 
     async fn revision_at(&self, time_ms: u64) -> Result<Option<Revision>, PastError> {
-        let revision = self.store.revision_at(&self.runs().await?, time_ms).await?;
+        let runs = self.runs().await?;
+        let revision = Timeline::new(&self.store, &runs)
+            .revision_at(time_ms..=time_ms)
+            .await?;
         Ok(revision.map(Revision::new))
     }
 }

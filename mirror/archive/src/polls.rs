@@ -1,19 +1,18 @@
-//! Archives what the log lacks: the users, and the leases without keys.
+//! Archives what the log lacks: the users, the leases without keys, and the installation's state.
 //!
-//! Both are polled. A change counts from the first revision after the previous poll.
+//! All are polled. A change counts from the first revision after the previous poll.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use meridian_home::cluster::{AuthVersion, Users};
 use meridian_keyspace::LeaseId;
-use meridian_mirror::users::UsersError;
+use meridian_standby::users::UsersError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     format::{Body, Ttls, UsersObject, data_name, digest_of, to_json},
     session::{FLUSH_INTERVAL, LISTED_BYTES, QUEUE_BYTES_MAX, Session},
     source::{HOME_TIMEOUT, within},
-    status::now_ms,
     store::ArchiveError,
 };
 
@@ -21,6 +20,34 @@ use crate::{
 const PAUSE_PER_LEASE: Duration = Duration::from_micros(100);
 
 impl Session<'_> {
+    pub(crate) async fn follow_installation(&self) -> Infallible {
+        let mut stored = self.head.borrow().header.installation;
+        let mut known = None;
+        loop {
+            sleep(FLUSH_INTERVAL).await;
+            let state = (self.cx.source.installation)();
+            let is_same = state
+                .as_ref()
+                .zip(known.as_ref())
+                .is_some_and(|(new, old)| Arc::ptr_eq(new, old));
+            if is_same && !stored.is_some_and(|stored| self.cx.is_damaged(stored.id)) {
+                continue;
+            }
+            let result = self.cx.store_installation(state.as_deref(), stored).await;
+            self.cx
+                .tracker
+                .lock()
+                .record("store the settings and CAs", &result);
+            if let Ok(object) = result {
+                if object != stored {
+                    self.enqueue(|queue| queue.installation = object);
+                }
+                stored = object;
+                known = state;
+            }
+        }
+    }
+
     pub(crate) async fn follow_leases(&self) -> Infallible {
         let (source, mut is_first) = (&self.cx.source, true);
         let mut unchanged_at = self.head.borrow().header.last;
@@ -111,12 +138,16 @@ impl Session<'_> {
                     }
                     Err(error) => return Err(ArchiveError::Home(error.to_string())),
                 };
-                let (is_known, time_ms) = (users.is_some(), now_ms());
+                let is_known = users.is_some();
+                let time_ms = self.cx.now_ms();
+                let uptime_ms = self.head.borrow().header.uptime_ms;
                 // A new copy for each snapshot limits what one damaged object affects.
                 let is_old = stored.as_ref().is_some_and(|stored| {
-                    Duration::from_millis(time_ms.saturating_sub(stored.time_ms))
+                    Duration::from_millis(uptime_ms.saturating_sub(stored.uptime_ms))
                         > self.cx.snapshot_interval()
-                        || self.cx.tracker.lock().is_damaged(&data_name(stored.id, 0))
+                        || self.cx.is_damaged(stored.id)
+                        // A failover has lost the revision from which they count.
+                        || stored.after > revision
                 });
                 if found.is_none() || found != version || is_old {
                     let users = users.map(|(at, users)| (at, Arc::unwrap_or_clone(users)));
@@ -125,7 +156,8 @@ impl Session<'_> {
                         let object = UsersObject {
                             id: fastrand::u64(..),
                             digest,
-                            after: unchanged_at,
+                            after: unchanged_at.min(revision),
+                            uptime_ms,
                             time_ms,
                         };
                         let body = Body {
@@ -136,6 +168,10 @@ impl Session<'_> {
                         let sealed = self.cx.archive.store.seal(&name, &(), body).await;
                         self.put_data(&name, &sealed).await;
                         stored = Some(object);
+                        planted!(
+                            KeepsOldUsers,
+                            stored = self.head.borrow().header.users.clone().or(stored.take())
+                        );
                         self.enqueue(|queue| queue.users.clone_from(&stored));
                     }
                 }

@@ -10,6 +10,7 @@ use meridian_keyspace::{KeyRange, KeySpan, Record, prefix_end};
 
 use crate::{
     catalog::{Link, Run},
+    clock::TOLERANCE_MS,
     format::{Body, Header, KeyBounds, Snapshot, Ttls},
     store::{ArchiveError, FOREIGN, Result, Store},
 };
@@ -19,7 +20,14 @@ pub(crate) const OBJECTS_IN_FLIGHT: usize = 4;
 
 impl Store {
     pub(crate) async fn body(&self, link: &Link) -> Result<Body> {
-        let (header, body) = self.get::<Header>(&link.name()).await?;
+        let (header, mut body) = self.get::<Header>(&link.name()).await?;
+        // Release 0.3 kept the highest time that its clock had ever shown.
+        for (time_ms, is_exact, _) in &mut body.stamps {
+            if *time_ms > header.time_ms + TOLERANCE_MS as u64 {
+                *time_ms = header.time_ms;
+                *is_exact = false;
+            }
+        }
         match header.id == link.header.id && body.stamps.len() as i64 == header.last - header.after
         {
             true => Ok(body),
@@ -27,20 +35,20 @@ impl Store {
         }
     }
 
-    /// Reads the revisions after `after`, up to `until`. Each body comes with the revision before its first stamp.
+    /// Reads the revisions after `after`, up to `until`. Each body comes with its link.
     pub(crate) fn log(
         &self,
         run: &Run,
         after: i64,
         until: i64,
-    ) -> BoxStream<'_, Result<(i64, Body)>> {
+    ) -> BoxStream<'_, Result<(Link, Body)>> {
         let read = move |(link, last): (Link, i64)| async move {
             let mut body = self.body(&link).await?;
             body.records
                 .retain(|record| (after + 1..=last).contains(&record.mod_revision().get()));
             body.leases.retain(|(revision, ..)| *revision <= last);
             body.listed.retain(|(revision, ..)| *revision <= last);
-            Ok((link.header.after, body))
+            Ok((link, body))
         };
         stream::iter(run.between(after, until))
             .map(read)
@@ -116,36 +124,6 @@ impl Store {
         }
         listed.retain(|_, ttl| *ttl > 0);
         changed.try_for_each(emit).map(|()| (ttls, listed))
-    }
-
-    /// Returns the last revision that was made at or before a time, unless the log has a gap then.
-    pub(crate) async fn revision_at(&self, runs: &[Run], time_ms: u64) -> Result<Option<i64>> {
-        let Some(index) = runs.iter().rposition(|run| run.start().since_ms <= time_ms) else {
-            return Ok(None);
-        };
-        let run = &runs[index];
-        if index + 1 < runs.len() && time_ms > run.end().0.header.time_ms {
-            return Ok(None);
-        }
-        for (link, last) in &run.links {
-            if link.header.made_ms > time_ms && *last > link.header.after {
-                let stamps = self.body(link).await?.stamps;
-                let count = stamps.partition_point(|stamp| stamp.0 <= time_ms);
-                let found = link.header.after + count as i64;
-                if found < *last {
-                    let late = stamps[count..].iter().take_while(|stamp| !stamp.1).count() as i64;
-                    if late > 0 {
-                        return Err(ArchiveError::Invalid(format!(
-                            "the revision at that time is between {found} and {}, which were archived late and have \
-                             no times. Choose one with --to-revision",
-                            found + late
-                        )));
-                    }
-                    return Ok(Some(found));
-                }
-            }
-        }
-        Ok(Some(run.end().1))
     }
 }
 

@@ -2,19 +2,26 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
+    ops::RangeInclusive,
     sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
 };
 
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
-use meridian_mirror::{bootstrap::Image, reserved::GUARD};
+use meridian_standby::{bootstrap::Image, reserved::GUARD};
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     catalog::{Archive, Catalog, Window, windows},
-    format::{BUMP, Snapshot, data_name, log_name},
+    clock::{TOLERANCE_MS, wall_ms},
+    format::{BUMP, Header, Snapshot, data_name, log_name},
     replay::find,
-    status::{describe, format_time, now_ms},
+    session::{FLUSH_INTERVAL, HEARTBEAT},
+    status::{describe, format_time},
     store::{ArchiveError, Result},
+    timeline::Timeline,
 };
 
 /// For a lease that had ended before the archiver could ask for its TTL.
@@ -41,13 +48,26 @@ pub enum Target {
     Revision(i64),
     /// The last revision that was made at or before this time, in Unix milliseconds.
     Time(u64),
+    /// The last revision that is at least this old. It takes a running archiver to confirm what time it is.
+    Ago(Duration),
 }
 
 /// The result of a restore.
-#[derive(Debug, Default, Serialize)]
+#[derive(Default, Serialize)]
 pub struct Plan {
     /// The restored revision.
     pub revision: i64,
+    /// When it was made, with the zone, or "an unknown time".
+    pub time: String,
+    /// The installation that owns the archive.
+    #[serde(skip)]
+    pub owner: Option<u64>,
+    /// The id of the archive's newest object, for [`Owner::restored_from`](crate::Owner::restored_from).
+    #[serde(skip)]
+    pub end: u64,
+    /// The installation's newest state. It contains secrets.
+    #[serde(skip)]
+    pub installation: Option<String>,
     /// The revision at which the new cluster starts.
     pub new_revision: i64,
     /// The number of keys.
@@ -67,6 +87,12 @@ pub struct Plan {
     pub warnings: Vec<String>,
 }
 
+impl fmt::Debug for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
+    }
+}
+
 impl Archive {
     /// Reads and checks everything that `target` needs. `branch` selects a history that the home has lost.
     /// `progress` receives the number of objects read, and their total.
@@ -78,27 +104,103 @@ impl Archive {
         branch: Option<u64>,
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<(Plan, Image)> {
+        let time = match target {
+            Target::Latest | Target::Revision(_) => 0..=u64::MAX,
+            Target::Time(time_ms) => time_ms..=time_ms,
+            Target::Ago(age) => self.time_before(age).await?,
+        };
         let (mut damage, mut attempts) = (BTreeMap::new(), 1);
+        let mut newest = None;
         loop {
             // A new listing also finds what an archiver has merged meanwhile.
             let catalog = self.catalog(damage.clone()).await?;
+            // An archiver continues after the newest header, even if that object's body is damaged.
+            let end = *newest.get_or_insert(catalog.chain.last().map_or(0, |head| head.header.id));
             match self
-                .restore_from(&catalog, target, branch.unwrap_or(u64::MAX), progress)
+                .restore_from(
+                    &catalog,
+                    target,
+                    &time,
+                    branch.unwrap_or(u64::MAX),
+                    progress,
+                )
                 .await
             {
                 Err(ArchiveError::Damaged(name, problem)) if attempts < ATTEMPTS => {
                     _ = damage.insert(name, problem)
                 }
-                result => return result,
+                result => return result.map(|(plan, image)| (Plan { end, ..plan }, image)),
             }
             attempts += 1;
         }
+    }
+
+    /// Returns what time it was `age` ago. This machine's clock may be wrong, so it waits for the archive's next object.
+    async fn time_before(&self, age: Duration) -> Result<RangeInclusive<u64>> {
+        let started = Instant::now();
+        let before = |now_ms: u64| {
+            Duration::from_millis(now_ms)
+                .saturating_sub(age.saturating_add(started.elapsed()))
+                .as_millis() as u64
+        };
+        let own = before(wall_ms());
+        planted!(TrustsTheReadersClock, return Ok(own..=own));
+        let catalog = self.catalog(BTreeMap::new()).await?;
+        let mut number = catalog.end + 1;
+        let mut was_missing = false;
+        let deadline = Instant::now() + HEARTBEAT * 2;
+        while !catalog.chain.is_empty() && Instant::now() < deadline {
+            match self.store.header::<Header>(&log_name(number, number)).await {
+                Ok(header) if was_missing => {
+                    let writers = before(header.time_ms);
+                    let buckets = writers.saturating_add_signed(header.clock.skew_ms);
+                    if own.abs_diff(writers).min(own.abs_diff(buckets)) <= TOLERANCE_MS as u64 {
+                        return Ok(own..=own);
+                    }
+                    // The object took a moment to appear.
+                    return Ok(writers.min(buckets)..=writers.max(buckets) + TOLERANCE_MS as u64);
+                }
+                Ok(_) => number += 1,
+                Err(ArchiveError::Damaged(..)) => {
+                    was_missing = true;
+                    sleep(FLUSH_INTERVAL / 2).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(ArchiveError::Invalid(format!(
+            "nothing writes to {}, so nothing confirms this machine's clock. If it is right, use --to {}; {}",
+            self.store.url,
+            format_time(own),
+            contents(&catalog, u64::MAX)
+        )))
+    }
+
+    /// Adds the owner, and the newest state of the installation that is left.
+    async fn add_installation(&self, catalog: &Catalog, plan: &mut Plan) -> Result {
+        if let Some(head) = catalog.chain.last() {
+            plan.owner = head.header.owner;
+        }
+        let name = catalog
+            .chain
+            .iter()
+            .filter_map(|link| Some(data_name(link.header.installation?.id, 0)))
+            .rfind(|name| !catalog.damage.contains_key(name));
+        if let Some(name) = &name {
+            plan.installation = self.store.get::<()>(name).await?.1.installation;
+        }
+        if name != catalog.installation() {
+            plan.warnings
+                .push("the archive has lost the newest settings and CAs".to_owned());
+        }
+        Ok(())
     }
 
     async fn restore_from(
         &self,
         catalog: &Catalog,
         target: Target,
+        time: &RangeInclusive<u64>,
         until: u64,
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<(Plan, Image)> {
@@ -108,22 +210,24 @@ impl Archive {
             .ok_or_else(|| ArchiveError::Invalid(format!("{url} has no archive. Check the URL")))?;
         // An unusable object at the end may have any revision and any time.
         let is_complete = end.last >= catalog.end.min(until);
+        let timeline = Timeline::new(&self.store, &runs);
+        let end_ms = *timeline.bounds(end, end.header.time_ms).start();
         let (what, revision) = match target {
             Target::Latest => (
                 "the newest revision".to_owned(),
                 is_complete.then_some(*last),
             ),
             Target::Revision(revision) => (format!("revision {revision}"), Some(revision)),
-            Target::Time(time) => {
-                let found = self.store.revision_at(&runs, time).await?;
+            Target::Time(_) | Target::Ago(_) => {
+                let found = timeline.revision_at(time.clone()).await?;
                 (
-                    format_time(time),
-                    found.filter(|_| is_complete || time <= end.header.time_ms),
+                    format_time(*time.start()),
+                    found.filter(|_| is_complete || *time.end() <= end_ms),
                 )
             }
         };
         let highest = catalog.chain.iter().map(|link| link.header.highest);
-        let age_ms = now_ms().saturating_sub(end.header.time_ms);
+        let age_ms = wall_ms().saturating_sub(end.header.time_ms);
         let mut plan = Plan {
             windows: windows(&runs),
             contents: contents(catalog, until),
@@ -141,6 +245,9 @@ impl Archive {
                 plan.contents
             )));
         };
+
+        plan.time = timeline.describe(revision).await?;
+        self.add_installation(catalog, &mut plan).await?;
 
         let (total, done) = (
             run.between(base.revision, revision).len() as u64 + u64::from(base.parts),
@@ -170,22 +277,37 @@ impl Archive {
                 header.users_age_ms / 1000
             ));
         }
-        let mut known = run
-            .links
-            .iter()
-            .filter_map(|(link, _)| link.header.users.as_ref());
-        let users = known.clone().rfind(|users| match target {
+        let known = run.users();
+        let position = known.iter().rposition(|(link, users)| match target {
             Target::Latest => true,
-            Target::Revision(revision) => users.after < revision,
-            Target::Time(time) => users.time_ms <= time,
+            Target::Revision(_) => users.after < revision,
+            Target::Time(_) | Target::Ago(_) => {
+                users.after <= revision
+                    && timeline.bounds(link, users.time_ms).start() <= time.end()
+            }
         });
-        let name = data_name(users.or(known.next()).map_or(0, |users| users.id), 0);
+        let Some(((_, wanted), later)) = known[position.unwrap_or(0)..].split_first() else {
+            return Err(ArchiveError::Invalid(format!(
+                "{url} has no users for {what}"
+            )));
+        };
+        // Any copy will do, and so will the users that the home had later at the same revision.
+        let copies = catalog.users();
+        let name = copies
+            .get(&wanted.digest)
+            .or_else(|| {
+                later
+                    .iter()
+                    .filter(|(_, users)| users.after <= revision)
+                    .find_map(|(_, users)| copies.get(&users.digest))
+            })
+            .map_or_else(|| data_name(wanted.id, 0), String::clone);
         let (auth_revision, users) = match self.store.get::<()>(&name).await {
             Ok(((), body)) => body.users.unwrap_or_else(|| {
                 plan.lacks_users = true;
                 Default::default()
             }),
-            Err(error @ ArchiveError::Damaged(..)) => {
+            Err(error @ ArchiveError::Damaged(..)) if catalog.damage.contains_key(&name) => {
                 return Err(ArchiveError::Invalid(format!(
                     "cannot restore {what} from {url}: {error}, and it has the users. Choose a time before they last \
                      changed, or after a later snapshot; {}",
@@ -195,11 +317,9 @@ impl Archive {
             Err(error) => return Err(error),
         };
 
-        if matches!(target, Target::Time(time) if time > end.header.time_ms) {
-            plan.warnings.push(format!(
-                "the archive ends at {}",
-                format_time(end.header.time_ms)
-            ));
+        if matches!(target, Target::Time(_) | Target::Ago(_)) && *time.end() > end_ms {
+            plan.warnings
+                .push(format!("the archive ends at {}", format_time(end_ms)));
         }
         (plan.revision, plan.keys, plan.leases) = (revision, records.len(), leases.len());
         plan.users = users.inventory.users.len();
@@ -246,7 +366,7 @@ fn contents(catalog: &Catalog, until: u64) -> String {
     {
         if let Some(window) = windows(&catalog.runs(branch)).pop() {
             text += &format!(
-                "\nbefore the home lost revisions (--branch {branch}): {}",
+                "\nbefore a restore or failover (--branch {branch}): {}",
                 describe(&[window])
             );
         }

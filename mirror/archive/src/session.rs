@@ -1,19 +1,22 @@
 //! Appends to the chain, for as long as the log is not interrupted and no other archiver appends.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
+use meridian_history::{NOW, Stamp};
 use meridian_home::{Follower, Watchdog};
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_mirror::{user_records, users::UserStore};
 use meridian_revlog::{Epoch, LogError};
 use meridian_runtime::Backoff;
+use meridian_standby::{user_records, users::UserStore};
+use object_store::ObjectMeta;
 use parking_lot::Mutex;
+use serde::de::IgnoredAny;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, sleep_until, timeout},
@@ -21,12 +24,13 @@ use tokio::{
 
 use crate::{
     catalog::{Archive, Catalog, Link},
+    clock::{Clock, TOLERANCE_MS},
     format::{
-        Body, HEADER_KEY_BYTES, Header, OBJECT_BYTES, Probe, Snapshot, Ttls, UsersObject,
-        digest_of, log_name, parse_log_name,
+        Body, HEADER_KEY_BYTES, Header, InstallationObject, OBJECT_BYTES, Probe, Snapshot, Ttls,
+        UsersObject, data_name, digest_of, log_name, parse_log_name,
     },
     source::{HOME_TIMEOUT, Source, leases},
-    status::{Tracker, now_ms},
+    status::Tracker,
     store::{ArchiveError, Result},
 };
 
@@ -40,7 +44,9 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client can use a lease's id again, with another TTL.
 const TTL_CACHE_TIME: Duration = Duration::from_secs(2);
 /// An author is known at most this long after the log has delivered the revision, unless the node is overloaded.
-const AUTHOR_DELAY_MS: u64 = 250;
+const AUTHOR_DELAY: Duration = Duration::from_millis(250);
+/// After this time, a listing leaves the remaining objects for the next one to check.
+const CHECK_TIME: Duration = Duration::from_secs(2);
 /// The size of an entry of [`Body::listed`].
 pub(crate) const LISTED_BYTES: usize = 24;
 
@@ -55,6 +61,11 @@ pub(crate) struct Context {
     pub(crate) tracker: Mutex<Tracker>,
     /// The objects whose bodies were found damaged. A listing shows only damaged headers.
     pub(crate) damage: Mutex<BTreeMap<String, &'static str>>,
+    pub(crate) clock: Mutex<Clock>,
+    /// The objects as they were when they were last checked. Locked while objects are listed, or expire.
+    pub(crate) checked: tokio::sync::Mutex<BTreeMap<String, ObjectMeta>>,
+    /// Since when the chain has not referred to each object under `data/`.
+    pub(crate) unused: Mutex<BTreeMap<String, Instant>>,
 }
 
 /// Why a session has ended.
@@ -69,8 +80,8 @@ pub(crate) enum End {
 struct Received {
     commit: Commit,
     epoch: Epoch,
-    time_ms: u64,
-    /// Whether it was made just before `time_ms`.
+    at: Instant,
+    /// Whether it was made just before `at`.
     is_new: bool,
     ttls: Vec<(i64, i64)>,
 }
@@ -85,6 +96,9 @@ pub(crate) struct Queue {
     pub(crate) users_read: Option<Instant>,
     /// Each entry of [`Body::listed`], after the revision that the chain must have first.
     pub(crate) listed: VecDeque<(i64, (i64, i64, i64))>,
+    /// The number of the last object that has taken such entries.
+    pub(crate) listed_in: Option<u64>,
+    pub(crate) installation: Option<InstallationObject>,
     snapshot: Option<Snapshot>,
     end: Option<End>,
 }
@@ -97,6 +111,8 @@ pub(crate) struct Session<'a> {
     pub(crate) leases: tokio::sync::Mutex<Ttls>,
     pub(crate) queue: Mutex<Queue>,
     wake: Notify,
+    /// Starts the next round of upkeep early.
+    pub(crate) repair: Notify,
 }
 
 impl<'a> Session<'a> {
@@ -112,7 +128,7 @@ impl<'a> Session<'a> {
             tracker.observe_break();
         }
         tracker.observe_head(&first);
-        tracker.record(STORE_LOG, &Ok(()));
+        tracker.clear_errors();
         Ok(Some(Self {
             cx,
             head: watch::Sender::new(first),
@@ -122,6 +138,7 @@ impl<'a> Session<'a> {
                 ..Queue::default()
             }),
             wake: Notify::new(),
+            repair: Notify::new(),
         }))
     }
 
@@ -133,9 +150,9 @@ impl<'a> Session<'a> {
             std::future::pending().await
         };
         tokio::select! {
-            end = self.write_log() => end,
+            biased;
+            end = self.write_log(old) => end,
             end = read => end,
-
         }
     }
 
@@ -179,10 +196,11 @@ impl<'a> Session<'a> {
         let mut watchdog = Watchdog::new(HOME_TIMEOUT / 2, HOME_TIMEOUT * 50);
         let (mut ttls, mut cleared) = (Ttls::new(), Instant::now());
         loop {
-            let commits = watchdog.next(&mut follower, || async {
+            let next = watchdog.next(&mut follower, || async {
                 Some((source.position)().revision)
             });
-            let (commits, time_ms) = (commits.await.map_err(|error| end(error, last))?, now_ms());
+            let commits = next.await.map_err(|error| end(error, last))?;
+            let at = Instant::now();
             if cleared.elapsed() > TTL_CACHE_TIME {
                 (ttls, cleared) = (Ttls::new(), Instant::now());
             }
@@ -209,7 +227,7 @@ impl<'a> Session<'a> {
                     queue.commits.push_back(Received {
                         commit,
                         epoch,
-                        time_ms,
+                        at,
                         is_new: last > old,
                         ttls,
                     });
@@ -227,13 +245,15 @@ impl<'a> Session<'a> {
         }
     }
 
-    async fn write_log(&self) -> End {
+    async fn write_log(&self, old: Revision) -> End {
         let (store, mut written) = (&self.cx.archive.store, Instant::now());
         loop {
             let (is_idle, is_full) = {
                 let mut queue = self.queue.lock();
-                let is_idle =
-                    queue.commits.is_empty() && queue.users.is_none() && queue.snapshot.is_none();
+                let is_idle = queue.commits.is_empty()
+                    && queue.users.is_none()
+                    && queue.installation.is_none()
+                    && queue.snapshot.is_none();
                 if let Some(end) = queue.end.take_if(|_| is_idle) {
                     return end;
                 }
@@ -245,13 +265,21 @@ impl<'a> Session<'a> {
             let due = written + if is_idle { HEARTBEAT } else { FLUSH_INTERVAL };
             if !is_full && Instant::now() < due {
                 tokio::select! {
+                    biased;
                     () = sleep_until(due) => {}
                     () = self.wake.notified() => {}
                 }
                 continue;
             }
             let (started, number) = (Instant::now(), self.head.borrow().last + 1);
-            let ((header, body), name) = (self.next_object().await, log_name(number, number));
+            let name = log_name(number, number);
+            let (mut header, body) = self.next_object(number).await;
+            header.uptime_ms += (started - written).as_millis() as u64;
+            planted!(
+                AgesByTheWallClock,
+                header.uptime_ms = crate::clock::wall_ms()
+            );
+            header.is_current = header.last >= old.get();
             let sealed = store.seal(&name, &header, body).await;
             let mut backoff = Backoff::new(FLUSH_INTERVAL / 4, HEARTBEAT / 4);
             loop {
@@ -274,6 +302,16 @@ impl<'a> Session<'a> {
             self.cx.tracker.lock().observe_head(&head);
             self.head.send_replace(head);
             written = started;
+            let compared = self.cx.clock.lock().compared;
+            if compared.is_none_or(|at| at.elapsed() > HEARTBEAT / 2)
+                && started.elapsed() < Duration::from_millis(TOLERANCE_MS as u64)
+            {
+                match timeout(FLUSH_INTERVAL * 2, store.written_ms(&name)).await {
+                    Ok(Ok(bucket_ms)) => self.cx.clock.lock().compare(bucket_ms, started),
+                    // A slow bucket must not delay every object.
+                    _ => self.cx.clock.lock().compared = Some(Instant::now()),
+                }
+            }
         }
     }
 
@@ -293,8 +331,31 @@ impl<'a> Session<'a> {
         store.create(&log_name(number, number), sealed).await
     }
 
-    async fn next_object(&self) -> (Header, Body) {
-        let (mut header, mut taken) = (self.head.borrow().header.successor(now_ms()), Vec::new());
+    /// Returns the stamps of revisions, with their times on this archiver's clock.
+    async fn stamps(&self, taken: &[Received]) -> Option<Vec<Stamp>> {
+        let mut revisions = Vec::from_iter(taken.iter().map(|next| next.commit.revision));
+        if revisions.is_empty() {
+            return None;
+        }
+        revisions.push(NOW);
+        let asked_ms = self.cx.now_ms();
+        let mut stamps = timeout(FLUSH_INTERVAL, self.cx.source.stamps.stamps(&revisions))
+            .await
+            .ok()?;
+        let theirs = stamps.pop()?.time_ms?;
+        let ours = theirs.max(asked_ms).min(self.cx.now_ms());
+        for stamp in &mut stamps {
+            stamp.time_ms = stamp
+                .time_ms
+                .map(|time_ms| time_ms.saturating_add(ours).saturating_sub(theirs));
+        }
+        Some(stamps)
+    }
+
+    async fn next_object(&self, number: u64) -> (Header, Body) {
+        let mut header = self.head.borrow().header.successor(&self.cx.clock.lock());
+        let started = Instant::now();
+        let mut taken = Vec::new();
         let mut body = Body::default();
         {
             let mut queue = self.queue.lock();
@@ -310,30 +371,38 @@ impl<'a> Session<'a> {
             let count = due.take(OBJECT_BYTES / LISTED_BYTES).count();
             body.listed = queue.listed.drain(..count).map(|(_, it)| it).collect();
             header.listed_from = body.listed.first().map(|(revision, ..)| *revision);
+            if count > 0 {
+                queue.listed_in = Some(number);
+            }
+            planted!(DropsLeases, body.listed.clear());
+            header.installation = queue.installation.take().or(header.installation);
             header.bytes += count * LISTED_BYTES;
             header.users_age_ms =
                 (queue.users_read).map_or(0, |at| at.elapsed().as_millis() as u64);
             header.users = queue.users.take().or(header.users);
             header.snapshots.extend(queue.snapshot.clone());
         }
-        let revisions = Vec::from_iter(taken.iter().map(|next| next.commit.revision));
-        let read = || timeout(FLUSH_INTERVAL, self.cx.source.stamps.stamps(&revisions));
-        let mut stamps = read().await.unwrap_or_default();
+        let mut stamps = self.stamps(&taken).await.unwrap_or_default();
         let mut pairs = taken.iter().zip(&stamps);
         if let Some((young, _)) = pairs.rfind(|(_, stamp)| stamp.author.is_none())
-            && let Some(wait) = AUTHOR_DELAY_MS.checked_sub(now_ms().saturating_sub(young.time_ms))
+            && let Some(wait) = AUTHOR_DELAY.checked_sub(young.at.elapsed())
         {
-            sleep(Duration::from_millis(wait)).await;
-            stamps = read().await.unwrap_or(stamps);
+            sleep(wait).await;
+            stamps = self.stamps(&taken).await.unwrap_or(stamps);
         }
         let (mut stamps, mut ttls) = (stamps.into_iter(), Ttls::new());
         let (mut put, mut deletion) = (None, None);
         for next in taken {
-            let (commit, time_ms) = (next.commit, next.time_ms);
+            let commit = next.commit;
+            let received_ms = header
+                .time_ms
+                .saturating_sub((started - next.at).as_millis() as u64);
             let stamp = stamps.next().unwrap_or_default();
             (header.epoch, header.last) = (next.epoch, commit.revision.get());
-            header.made_ms = header.made_ms.max(stamp.time_ms.unwrap_or(time_ms));
-            let is_exact = next.is_new || stamp.time_ms.is_some();
+            let made_ms = received_ms.min(stamp.time_ms.unwrap_or(u64::MAX));
+            header.made_ms = header.made_ms.max(made_ms);
+            let is_exact = (next.is_new || stamp.time_ms.is_some())
+                && header.made_ms - made_ms < TOLERANCE_MS as u64;
             body.stamps.push((header.made_ms, is_exact, stamp.author));
             let new =
                 (next.ttls.into_iter()).filter(|(id, ttl)| ttls.insert(*id, *ttl) != Some(*ttl));
@@ -369,13 +438,99 @@ impl<'a> Session<'a> {
 impl Context {
     /// Lists the archive, and updates the status.
     pub(crate) async fn catalog(&self) -> Result<Catalog> {
+        let mut checked = self.checked.lock().await;
         let damage = self.damage.lock().clone();
-        let catalog = self.archive.catalog(damage).await?;
+        let mut catalog = self.archive.catalog(damage.clone()).await?;
+        self.check_objects(&catalog, &mut checked).await?;
+        let found = self.damage.lock().clone();
+        if found != damage {
+            catalog = self.archive.catalog(found).await?;
+        }
+        self.tracker
+            .lock()
+            .observe_catalog(&catalog, self.retention);
+        Ok(catalog)
+    }
+
+    /// Reads the objects that were replaced since they were checked, and the headers of new ones under `data/`.
+    async fn check_objects(
+        &self,
+        catalog: &Catalog,
+        checked: &mut BTreeMap<String, ObjectMeta>,
+    ) -> Result {
+        let store = &self.archive.store;
+        let used = BTreeSet::from_iter(
+            catalog
+                .chain
+                .iter()
+                .flat_map(|link| link.header.data_names()),
+        );
+        let data = catalog
+            .data
+            .iter()
+            .filter(|meta| used.contains(meta.location.as_ref()));
+        let changed = Vec::from_iter(
+            data.chain(&catalog.log)
+                .filter(|meta| checked.get(meta.location.as_ref()) != Some(meta)),
+        );
+        let started = Instant::now();
+        for meta in changed {
+            let name = meta.location.to_string();
+            let result = match checked.contains_key(&name) {
+                false if !used.contains(&name) => Ok(()),
+                _ if started.elapsed() > CHECK_TIME => continue,
+                false => store.header::<IgnoredAny>(&name).await.map(drop),
+                true => store.get::<IgnoredAny>(&name).await.map(drop),
+            };
+            match result {
+                Ok(()) => self.damage.lock().remove(&name),
+                Err(ArchiveError::Damaged(name, problem)) => {
+                    self.damage.lock().insert(name, problem)
+                }
+                Err(error) => return Err(error),
+            };
+            checked.insert(name, meta.clone());
+        }
+        checked.retain(|name, _| used.contains(name) || catalog.listed.contains_key(name));
         self.damage
             .lock()
-            .retain(|name, _| catalog.listed.contains_key(name));
-        self.tracker.lock().observe_catalog(&catalog);
-        Ok(catalog)
+            .retain(|name, _| checked.contains_key(name));
+        Ok(())
+    }
+
+    /// Stores the installation's state, unless `stored` has it. Returns the object to refer to.
+    pub(crate) async fn store_installation(
+        &self,
+        state: Option<&str>,
+        stored: Option<InstallationObject>,
+    ) -> Result<Option<InstallationObject>> {
+        let store = &self.archive.store;
+        let Some(text) = state.filter(|_| store.has_key) else {
+            return Ok(stored);
+        };
+        let digest = digest_of(text.as_bytes());
+        if stored.is_some_and(|stored| stored.digest == digest && !self.is_damaged(stored.id)) {
+            return Ok(stored);
+        }
+        let id = fastrand::u64(..);
+        let name = data_name(id, 0);
+        let body = Body {
+            installation: Some(text.to_owned()),
+            ..Body::default()
+        };
+        store
+            .create(&name, &store.seal(&name, &(), body).await)
+            .await?;
+        Ok(Some(InstallationObject { id, digest }))
+    }
+
+    /// Whether the last listing found an object with users or with the installation's state unusable.
+    pub(crate) fn is_damaged(&self, id: u64) -> bool {
+        self.tracker.lock().is_damaged(&data_name(id, 0))
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.clock.lock().now_ms()
     }
 
     /// The longest time between two snapshots.
@@ -383,7 +538,7 @@ impl Context {
         (self.retention / 4).min(Duration::from_hours(24))
     }
 
-    /// The time between two listings of the archive, and the time that a merged object covers.
+    /// The time between two rounds of upkeep, and the time that a merged object covers.
     pub(crate) fn upkeep_interval(&self) -> Duration {
         (self.retention / 8).min(Duration::from_mins(5))
     }

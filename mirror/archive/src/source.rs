@@ -8,14 +8,14 @@ use meridian_home::cluster::{
     AuthVersion, Cluster, RangeRead, Users, is_compacted, is_future_revision,
 };
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
-use meridian_mirror::leases::extension;
 use meridian_revlog::{
     Epoch, Log, Position,
     topology::{self, Topology, Trust},
 };
+use meridian_standby::leases::extension;
 
 use crate::{
-    format::{Header, RESTORED, Ttls, digest_of},
+    format::{Header, Ttls, digest_of},
     store::{ArchiveError, CONCURRENT_REQUESTS, Result},
 };
 
@@ -23,10 +23,23 @@ pub(crate) const HOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 type HubUsers = BoxFuture<'static, Option<(AuthVersion, Option<Users>)>>;
 
+/// The installation on whose behalf a node writes.
+#[derive(Clone)]
+pub struct Owner {
+    /// The installation's id.
+    pub id: u64,
+    /// [`Plan::end`](crate::Plan::end) of the restore that has founded the installation.
+    pub restored_from: Option<u64>,
+}
+
 /// What an archiver needs from its node.
 pub struct Source {
     /// The node's name.
     pub node: String,
+    /// The node's installation, if it has one.
+    pub owner: Option<Owner>,
+    /// Returns the installation's state, which only an archive with a key stores. Called twice a second.
+    pub installation: Box<dyn Fn() -> Option<Arc<str>> + Send + Sync>,
     /// The released revisions.
     pub log: Arc<dyn Log>,
     /// Calls to the home, with the role `root`.
@@ -54,7 +67,7 @@ pub(crate) struct Comparison {
 }
 
 impl Source {
-    /// Fails if the home must not write to this archive. `head` is `None` for an empty one.
+    /// `head` is `None` for an empty archive.
     pub(crate) async fn compare(&self, head: Option<&Header>) -> Result<Comparison> {
         let (header, record) = within(self.home.get(topology::KEY)).await??;
         let record = record.and_then(|record| self.topology(&record));
@@ -91,26 +104,7 @@ impl Source {
             (found.continues, found.may_continue) =
                 (has_probes == Some(true), has_probes != Some(false));
         }
-        let problem = if found.continues || revision > head.highest + RESTORED {
-            return Ok(found);
-        } else if !is_same_cluster {
-            "it belongs to another cluster".to_owned()
-        } else if epoch < head.epoch {
-            format!(
-                "it has reached epoch {}, but this node's home is in epoch {epoch}",
-                head.epoch
-            )
-        } else if epoch == head.epoch && revision < head.last / 2 {
-            format!(
-                "it has reached revision {}, but the home is at {revision}",
-                head.last
-            )
-        } else {
-            return Ok(found);
-        };
-        Err(ArchiveError::Invalid(format!(
-            "{problem}. If the home has lost its data, run `meridian restore`. Otherwise choose another archive.url"
-        )))
+        Ok(found)
     }
 
     /// Returns `None` if all probes are compacted.

@@ -1,12 +1,11 @@
 //! What an archiver reports.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, UNIX_EPOCH},
 };
 
 use meridian_revlog::Position;
-use meridian_runtime::unix_time;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -21,7 +20,11 @@ const GRACE: Duration = Duration::from_secs(15);
 /// The node reports an outage of the home itself.
 const HOME_GRACE: Duration = Duration::from_secs(120);
 /// A gap or a damaged object is a problem for this long. Nothing can repair it.
-const GAP_REPORTED_MS: u64 = 3_600_000;
+const REPORTED: Duration = Duration::from_hours(1);
+/// The time between two listings, which show what has vanished from the bucket.
+pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(15);
+/// Nothing is called restorable on the evidence of an older listing.
+const LISTING_AGE_MAX: Duration = Duration::from_secs(35);
 const WINDOWS_MAX: usize = 32;
 
 /// The archive, as one node sees it.
@@ -34,8 +37,10 @@ pub struct ArchiveStatus {
     pub writer: String,
     /// What can be restored, oldest first.
     pub windows: Vec<Window>,
-    /// Whether the last window still grows. If not, the archive waits for a snapshot.
+    /// Whether the last window still grows, is this node's to continue, and was just seen in the bucket.
     pub is_restorable: bool,
+    /// Whether objects have vanished or were found damaged within the last hour, or the archive can no longer be used.
+    pub is_damaged: bool,
     /// For how long the node has had a revision that the archive lacks.
     pub lag_seconds: f64,
     /// The last test restore.
@@ -85,31 +90,71 @@ pub(crate) struct Tracker {
     pending: Option<(Position, Instant)>,
     /// The last error of each activity, and since when it has failed.
     errors: BTreeMap<&'static str, (ArchiveError, Instant)>,
-    /// The damaged objects, and when that list last changed.
-    damage: (Vec<String>, u64),
+    /// The names of the damaged objects.
+    damaged: BTreeSet<String>,
+    /// What is wrong with them, and when the last one was found.
+    damage: Option<(Vec<String>, Instant)>,
+    /// The oldest revision that has vanished before it was to expire, and when.
+    vanished: Option<(i64, Instant)>,
+    listed: Option<Instant>,
+    /// How far the bucket's clock is ahead of the writer's.
+    skew_ms: i64,
+    /// The last cut of the chain. A new one can take the oldest snapshot with it.
+    cut: Option<(u64, i64)>,
 }
 
 impl Tracker {
-    pub(crate) fn observe_catalog(&mut self, catalog: &Catalog) {
-        let (runs, status) = (catalog.runs(u64::MAX), &mut self.status);
+    pub(crate) fn observe_catalog(&mut self, catalog: &Catalog, retention: Duration) {
+        let runs = catalog.runs(u64::MAX);
+        let head = catalog.chain.last();
+        let status = &mut self.status;
+        let oldest = status.windows.first().map(|window| window.first);
         status.windows = windows(&runs);
         status
             .windows
             .drain(..status.windows.len().saturating_sub(WINDOWS_MAX));
-        status.is_restorable = runs.last().is_some_and(|run| !run.snapshots.is_empty());
+        status.is_restorable = runs
+            .last()
+            .is_some_and(|run| run.window().is_some() && run.end().0.last == catalog.end)
+            && catalog
+                .installation()
+                .is_none_or(|name| !catalog.damage.contains_key(&name));
         let mut snapshots = catalog.chain.iter().flat_map(|link| &link.header.snapshots);
         status.last_test = snapshots.next_back().map(|snapshot| snapshot.test.clone());
-        let damage = Vec::from_iter(catalog.problems());
-        if damage != self.damage.0 {
-            self.damage = (damage, now_ms());
+
+        let base = runs.iter().find_map(|run| run.snapshots.first());
+        let cut = head.and_then(|head| head.header.cuts.last().copied());
+        let is_full = base.zip(head).is_some_and(|(base, head)| {
+            base.uptime_ms + retention.as_millis() as u64 <= head.header.uptime_ms
+        });
+        if let Some(oldest) = oldest
+            && base.is_none_or(|base| base.revision > oldest)
+            && !is_full
+            && cut <= self.cut
+        {
+            self.vanished = Some((oldest, Instant::now()));
         }
-        (catalog.chain.last()).inspect(|head| self.observe_head(head));
+        self.cut = cut;
+
+        if catalog.damage.is_empty() {
+            self.damage = None;
+        } else if catalog
+            .damage
+            .keys()
+            .any(|name| !self.damaged.contains(name))
+        {
+            self.damage = Some((catalog.problems().collect(), Instant::now()));
+        }
+        self.damaged = catalog.damage.keys().cloned().collect();
+        self.listed = Some(Instant::now());
+        head.inspect(|head| self.observe_head(head));
     }
 
     /// Records the newest object. Only a new catalog shows what follows a break.
     pub(crate) fn observe_head(&mut self, Link { header, .. }: &Link) {
         self.status.writer.clone_from(&header.writer);
         self.archived = header.position();
+        self.skew_ms = header.clock.skew_ms;
         let window = self.status.windows.last_mut();
         if let Some(window) = window.filter(|_| self.status.is_restorable) {
             (window.last, window.until_ms) = (header.last, header.time_ms);
@@ -117,15 +162,15 @@ impl Tracker {
     }
 
     pub(crate) fn is_damaged(&self, name: &str) -> bool {
-        self.damage.0.iter().any(|problem| problem.contains(name))
+        self.damaged.contains(name)
     }
 
     pub(crate) fn is_restorable(&self) -> bool {
         self.status.is_restorable
     }
 
-    /// Drops the errors of this node's last session, because another node writes.
-    pub(crate) fn stand_by(&mut self) {
+    /// Drops the errors of this node's last session.
+    pub(crate) fn clear_errors(&mut self) {
         self.errors.clear();
     }
 
@@ -169,26 +214,57 @@ impl Tracker {
                 lag.as_secs()
             )
         }));
+        let mut is_restorable = self.status.is_restorable;
+        if self.listed.is_some_and(|at| at.elapsed() > LISTING_AGE_MAX) {
+            is_restorable = false;
+            problems.push(
+                "the archive cannot be listed in time, so it may not be restorable".to_owned(),
+            );
+        }
         for (activity, (error, since)) in &self.errors {
             let grace = if matches!(error, ArchiveError::Home(_)) {
                 HOME_GRACE
             } else {
                 GRACE
             };
-            if since.elapsed().max(lag) > grace {
+            is_restorable &= !matches!(
+                error,
+                ArchiveError::Owned(_) | ArchiveError::OwnerMayBeAlive(_)
+            );
+            if let ArchiveError::Owned(owner) = error {
+                problems.push(format!("{owner}. Choose another archive.url"));
+            } else if since.elapsed().max(lag) > grace {
                 problems.push(format!("the archive cannot {activity}: {error}"));
             }
         }
-        let damage = self
-            .damage
-            .0
-            .iter()
-            .filter(|_| now_ms() < self.damage.1 + GAP_REPORTED_MS);
-        problems.extend(damage.map(|problem| format!("the archive is damaged: {problem}")));
+        let mut damage = Vec::new();
+        if let Some((objects, found)) = &self.damage
+            && found.elapsed() < REPORTED
+        {
+            damage.clone_from(objects);
+        }
+        if let Some((first, found)) = self.vanished
+            && found.elapsed() < REPORTED
+        {
+            damage.push(format!("what it had from revision {first} on has vanished"));
+        }
+        problems.extend(
+            damage
+                .iter()
+                .map(|problem| format!("the archive is damaged: {problem}")),
+        );
+        if self.skew_ms != 0 {
+            problems.push(format!(
+                "the clocks of the archive's bucket and of {} differ by {} s, so a restore by time may be refused",
+                self.status.writer,
+                self.skew_ms.abs() / 1000
+            ));
+        }
         let status = &self.status;
+        let now_ms = status.windows.last().map_or(0, |window| window.until_ms);
         let recent = status
             .gaps()
-            .filter(|(_, after)| now_ms() < after.from_ms + GAP_REPORTED_MS);
+            .filter(|(_, after)| Duration::from_millis(now_ms.abs_diff(after.from_ms)) < REPORTED);
         problems.extend(recent.last().map(|(before, after)| {
             format!(
                 "the archive has a gap: revisions {} to {} cannot be restored",
@@ -202,6 +278,8 @@ impl Tracker {
         }
         ArchiveStatus {
             url: url.to_owned(),
+            is_restorable,
+            is_damaged: !damage.is_empty() || self.status.is_restorable && !is_restorable,
             lag_seconds: lag.as_secs_f64(),
             problems,
             ..status.clone()
@@ -225,8 +303,4 @@ pub fn format_time(time_ms: u64) -> String {
     const YEAR_9999_MS: u64 = 253_370_764_800_000;
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(YEAR_9999_MS)))
         .to_string()
-}
-
-pub(crate) fn now_ms() -> u64 {
-    unix_time().as_millis() as u64
 }

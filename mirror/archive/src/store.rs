@@ -5,24 +5,30 @@
 //! object's key follows from the archive's key, the salt and the name. An archive without a key uses the empty
 //! one, which detects damage but hides nothing.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
     hmac,
 };
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_home::CallError;
-use object_store::{
-    Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
-    aws::AmazonS3Builder, azure::MicrosoftAzureBuilder, gcp::GoogleCloudStorageBuilder,
-    local::LocalFileSystem, path::Path, prefix::PrefixStore,
-};
+use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
-use crate::format::{Body, to_json};
+use crate::{
+    bucket::connect,
+    format::{Body, to_json},
+};
 
 const MAGIC: &[u8; 4] = b"MRA1";
 const SALT_BYTES: usize = 24;
@@ -41,6 +47,9 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) const CONCURRENT_REQUESTS: usize = 16;
+
+/// Words with which buckets say that an object is too young to be deleted.
+const LOCKED: [&str; 4] = ["retention", "immutable", "object lock", "worm protected"];
 
 pub(crate) const MISSING: &str = "is missing";
 pub(crate) const FOREIGN: &str = "belongs to another archive";
@@ -61,6 +70,27 @@ pub enum ArchiveError {
     /// The object with this name cannot be used, for this reason.
     #[error("object {0} {1}")]
     Damaged(String, &'static str),
+    /// The archive has another owner, which the text names.
+    #[error("{0}")]
+    Owned(String),
+    /// The archive can be taken over if its owner stays silent for longer.
+    #[error("{0}")]
+    OwnerMayBeAlive(String),
+}
+
+impl ArchiveError {
+    pub(crate) fn in_step(self, step: &str) -> Self {
+        Self::Unavailable(format!("failed to {step}: {self}"))
+    }
+
+    pub(crate) fn from_panic(panic: Box<dyn Any + Send>) -> Self {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let message = text.or(panic.downcast_ref::<&str>().copied());
+        Self::Unavailable(format!(
+            "internal error: {}",
+            message.unwrap_or("no message")
+        ))
+    }
 }
 
 pub(crate) type Result<T = (), E = ArchiveError> = std::result::Result<T, E>;
@@ -80,25 +110,99 @@ pub struct Store {
     pub(crate) url: String,
     objects: Arc<dyn ObjectStore>,
     key: hmac::Key,
-    has_key: bool,
+    pub(crate) has_key: bool,
 }
 
 impl Store {
-    /// Reads the key and checks the URL. Sends no request.
-    pub fn open(url: &str, key_file: Option<&std::path::Path>) -> Result<Self> {
-        let invalid = |error| ArchiveError::Invalid(format!("cannot use {url}: {error}"));
-        let key = key_file.map(read_key).transpose()?;
-        Ok(Self {
+    /// Reads the key, and checks the URL. `ca` is a PEM file with more CAs to trust. Sends no request.
+    pub fn open(url: &str, key_file: Option<&Path>, ca: Option<&Path>) -> Result<Self> {
+        let read = |file: &Path| {
+            fs::read(file).map_err(|error| {
+                ArchiveError::Invalid(format!("cannot use the key {}: {error}", file.display()))
+            })
+        };
+        Self::with_key(url, key_file.map(read).transpose()?.as_deref(), ca)
+    }
+
+    /// Like [`Self::open`], with the contents of a key file.
+    pub fn with_key(url: &str, key: Option<&[u8]>, ca: Option<&Path>) -> Result<Self> {
+        let secret = key.map(<[u8]>::trim_ascii);
+        if secret.is_some_and(|secret| secret.len() < KEY_BYTES_MIN) {
+            return Err(ArchiveError::Invalid(format!(
+                "cannot use the key: it has fewer than {KEY_BYTES_MIN} bytes. Create one with `openssl rand -hex 32`"
+            )));
+        }
+        let objects = catch_unwind(|| connect(url, ca))
+            .unwrap_or_else(|panic| Err(ArchiveError::from_panic(panic).into()))
+            .map_err(|error| ArchiveError::Invalid(format!("cannot use {url}: {error}")))?;
+        Ok(Self::new(url, objects, secret))
+    }
+
+    pub(crate) fn new(url: &str, objects: Arc<dyn ObjectStore>, key: Option<&[u8]>) -> Self {
+        Self {
             url: url.to_owned(),
-            objects: connect(url).map_err(invalid)?,
+            objects,
             has_key: key.is_some(),
-            key: hmac::Key::new(hmac::HMAC_SHA256, &key.unwrap_or_default()),
-        })
+            key: hmac::Key::new(hmac::HMAC_SHA256, key.unwrap_or_default()),
+        }
+    }
+
+    /// Tries each kind of request on an object of its own. Returns the bucket's time.
+    pub(crate) async fn probe(&self) -> Result<u64> {
+        let name = probe_name();
+        let create = || async {
+            self.create_empty(&name)
+                .await
+                .map_err(|error| error.in_step("create an object with a conditional put"))
+        };
+        create().await?;
+        let steps = async {
+            let read = self.get::<()>(&name).await;
+            read.map_err(|error| error.in_step("read an object"))?;
+            if create().await? {
+                return Err(ArchiveError::Invalid(format!(
+                    "{} ignores the condition of a conditional put, so archivers would overwrite each other",
+                    self.url
+                )));
+            }
+            self.written_ms(&name).await
+        };
+        let result = steps.await;
+        match self.delete(vec![name]).await {
+            Err(error) if !is_locked(&error) => result.and(Err(error.in_step("delete an object"))),
+            _ => result,
+        }
+    }
+
+    /// Reads the bucket's clock, by writing an object.
+    pub(crate) async fn now_ms(&self) -> Result<u64> {
+        let name = probe_name();
+        self.create_empty(&name).await?;
+        let result = self.written_ms(&name).await;
+        // A bucket that refuses deletions can still take the log.
+        let _ = self.delete(vec![name]).await;
+        result
+    }
+
+    async fn create_empty(&self, name: &str) -> Result<bool> {
+        let sealed = self.seal(name, &(), Body::default()).await;
+        self.create(name, &sealed).await
+    }
+
+    /// When the bucket received an object, by its own clock.
+    pub(crate) async fn written_ms(&self, name: &str) -> Result<u64> {
+        let read = async { self.objects.head(&name.into()).await };
+        Ok(modified_ms(&self.request(name, SHORT_TIMEOUT, read).await?))
     }
 
     /// Lists the objects in `log` or `data`.
     pub(crate) async fn list(&self, directory: &str) -> Result<Vec<ObjectMeta>> {
-        let listed = self.objects.list(Some(&directory.into())).try_collect();
+        let listed = async {
+            self.objects
+                .list(Some(&directory.into()))
+                .try_collect()
+                .await
+        };
         self.request(directory, LIST_TIMEOUT, listed).await
     }
 
@@ -208,12 +312,13 @@ impl Store {
         limit: Duration,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T> {
-        let problem = match timeout(limit, request).await {
+        let caught = AssertUnwindSafe(timeout(limit, request)).catch_unwind();
+        let problem = match caught.await.map_err(ArchiveError::from_panic)? {
             Ok(Ok(result)) => return Ok(result),
             Ok(Err(Error::NotFound { .. })) => {
                 return Err(ArchiveError::Damaged(name.to_owned(), MISSING));
             }
-            Ok(Err(error)) => error.to_string().chars().take(400).collect(),
+            Ok(Err(error)) => explain(&error),
             Err(_) => format!("no response within {} s", limit.as_secs()),
         };
         Err(ArchiveError::Unavailable(format!(
@@ -254,75 +359,45 @@ impl Store {
     }
 }
 
+/// Adds the cause, which the library's message omits for a failed connection.
+fn explain(error: &Error) -> String {
+    let mut text = String::from_iter(error.to_string().chars().take(400));
+    let causes = std::iter::successors(std::error::Error::source(error), |it| it.source());
+    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    if !error.to_string().contains(&cause) {
+        text += &format!(": {cause}");
+    }
+    if cause.contains("UnknownIssuer") {
+        text += ". Name the server's CA with --archive-ca or archive.ca";
+    } else if matches!(error, Error::InvalidPath { .. }) {
+        text += ". Remove that object";
+    }
+    text
+}
+
 /// Each key seals one header and one body.
 fn nonce(index: u8) -> Nonce {
     Nonce::assume_unique_for_key([index; 12])
 }
 
-fn read_key(file: &std::path::Path) -> Result<Vec<u8>> {
-    let problem = match fs::read(file) {
-        Ok(key) if key.trim_ascii().len() >= KEY_BYTES_MIN => return Ok(key.trim_ascii().to_vec()),
-        Ok(_) => format!(
-            "it has fewer than {KEY_BYTES_MIN} bytes. Create one with `openssl rand -hex 32`"
-        ),
-        Err(error) => error.to_string(),
-    };
-    Err(ArchiveError::Invalid(format!(
-        "cannot use the key {}: {problem}",
-        file.display()
-    )))
+fn probe_name() -> String {
+    format!("probe-{:032x}", fastrand::u128(..))
 }
 
-fn connect(url: &str) -> Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>> {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    if scheme == "file" && rest.starts_with('/') {
-        // An object's path cannot contain `..`.
-        let mut dir = std::path::PathBuf::new();
-        for part in std::path::Path::new(rest).components() {
-            dir.push(part);
-            dir = dir.canonicalize().unwrap_or(dir);
-        }
-        let files = LocalFileSystem::new().with_fsync(true);
-        return Ok(Arc::new(PrefixStore::new(
-            files,
-            Path::from_absolute_path(dir)?,
-        )));
-    }
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-    // The archiver repeats requests itself, and reports why.
-    let retry = RetryConfig {
-        max_retries: 2,
-        ..RetryConfig::default()
-    };
-    let mut s3 = AmazonS3Builder::from_env().with_allow_http(true);
-    for option in query.split('&').filter(|option| !option.is_empty()) {
-        s3 = match (scheme, option.split_once('=')) {
-            ("s3", Some(("endpoint", endpoint))) => s3.with_endpoint(endpoint),
-            ("s3", Some(("region", region))) => s3.with_region(region),
-            _ => return Err("only s3:// has options: endpoint and region".into()),
-        };
-    }
-    let objects: Box<dyn ObjectStore> = match scheme {
-        "s3" => Box::new(s3.with_bucket_name(bucket).with_retry(retry).build()?),
-        "gs" => Box::new(
-            GoogleCloudStorageBuilder::from_env()
-                .with_bucket_name(bucket)
-                .with_retry(retry)
-                .build()?,
-        ),
-        "az" => Box::new(
-            MicrosoftAzureBuilder::from_env()
-                .with_container_name(bucket)
-                .with_retry(retry)
-                .build()?,
-        ),
-        _ => return Err("it must start with file:///, s3://, gs:// or az://".into()),
-    };
-    Ok(Arc::new(PrefixStore::new(objects, Path::parse(path)?)))
+fn is_locked(error: &ArchiveError) -> bool {
+    let text = error.to_string().to_lowercase();
+    LOCKED.iter().any(|word| text.contains(word))
+}
+
+pub(crate) fn modified_ms(meta: &ObjectMeta) -> u64 {
+    meta.last_modified.timestamp_millis().max(0) as u64
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    // Another thread would make the simulation depend on real time.
+    if cfg!(test) {
+        return work();
+    }
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

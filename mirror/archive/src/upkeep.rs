@@ -1,12 +1,13 @@
-//! Takes snapshots, tests restores, merges small objects and deletes old ones.
+//! Watches the bucket, takes snapshots, tests restores, merges small objects and deletes old ones.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use aws_lc_rs::digest::{Context as Hasher, SHA256};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_keyspace::{KeyRange, Record, Revision};
-use meridian_mirror::reserved;
 use meridian_runtime::Backoff;
+use meridian_standby::reserved;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     catalog::{Catalog, Link, Run},
@@ -14,10 +15,10 @@ use crate::{
         Body, HEADER_KEY_BYTES, Header, OBJECT_BYTES, Snapshot, TestRestore, Ttls, data_name,
         log_name,
     },
-    session::{Session, size},
-    source::leases,
-    status::now_ms,
-    store::{ArchiveError, CONCURRENT_REQUESTS, Result},
+    session::{End, FLUSH_INTERVAL, Session, size},
+    source::{leases, within},
+    status::AUDIT_INTERVAL,
+    store::{ArchiveError, CONCURRENT_REQUESTS, FOREIGN, MISSING, Result},
 };
 
 /// A snapshot is due when the log after the last one exceeds that snapshot's size and this. That bounds the time of a
@@ -26,6 +27,8 @@ const LOG_BYTES_MIN: usize = 256 << 20;
 /// The time until a failed test is repeated, and until an object that the chain does not refer to is deleted.
 const HOUR: Duration = Duration::from_hours(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a test waits for the home's users and leases to reach the chain.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Hashes records in key order. The keys of mirrors differ between sites.
 struct Summary(Hasher, u64);
@@ -45,6 +48,31 @@ impl Summary {
 }
 
 impl Session<'_> {
+    /// Lists the bucket, and has what is missing replaced. Ends if the chain no longer ends with this session.
+    pub(crate) async fn audit(&self) -> End {
+        loop {
+            sleep(AUDIT_INTERVAL).await;
+            planted!(NeverAudits, continue);
+            let head = self.head.borrow().clone();
+            let result = self.catalog().await;
+            self.cx.tracker.lock().record("list its objects", &result);
+            let Ok(catalog) = result else { continue };
+            if catalog.end > self.head.borrow().last + 1 {
+                return End::Displaced;
+            }
+            if !catalog.contains(&head) {
+                return End::Failed(ArchiveError::Damaged(head.name(), "is missing or altered"));
+            }
+            if catalog
+                .runs(u64::MAX)
+                .last()
+                .is_some_and(|run| run.snapshots.is_empty())
+            {
+                self.repair.notify_one();
+            }
+        }
+    }
+
     pub(crate) async fn upkeep(&self) -> Infallible {
         let interval = self.cx.upkeep_interval();
         let mut backoff = Backoff::new(Duration::from_millis(500), interval);
@@ -54,7 +82,7 @@ impl Session<'_> {
             match result {
                 Ok(()) => {
                     backoff.reset();
-                    tokio::time::sleep(interval).await;
+                    let _ = timeout(interval, self.repair.notified()).await;
                 }
                 Err(_) => backoff.pause().await,
             }
@@ -66,7 +94,10 @@ impl Session<'_> {
         let mut catalog = self.catalog().await?;
         let mut runs = catalog.runs(u64::MAX);
         if let Some(run) = runs.last().filter(|run| self.needs_snapshot(run)) {
-            let snapshot = self.snapshot(&head, run).await?;
+            let snapshot = match run.snapshots.is_empty() {
+                true => self.snapshot(&head, run, None).await?,
+                false => self.next_snapshot().await?,
+            };
             tracing::info!(
                 revision = snapshot.revision,
                 keys = snapshot.test.keys,
@@ -90,8 +121,11 @@ impl Session<'_> {
     }
 
     async fn catalog(&self) -> Result<Catalog> {
+        let head = self.head.borrow().clone();
         let catalog = self.cx.catalog().await?;
-        self.cx.tracker.lock().observe_head(&self.head.borrow());
+        if catalog.contains(&head) {
+            self.cx.tracker.lock().observe_head(&self.head.borrow());
+        }
         Ok(catalog)
     }
 
@@ -118,15 +152,59 @@ impl Session<'_> {
             } else {
                 interval
             };
-            last.time_ms <= ago(interval)
+            self.age(last) >= interval
                 || later.map(|(link, _)| link.header.bytes).sum::<usize>()
                     > last.bytes.max(LOG_BYTES_MIN)
         })
     }
 
+    fn age(&self, snapshot: &Snapshot) -> Duration {
+        Duration::from_millis(
+            self.head
+                .borrow()
+                .header
+                .uptime_ms
+                .saturating_sub(snapshot.uptime_ms),
+        )
+    }
+
+    /// Takes a snapshot at an object up to which the chain has exactly the leases that the home has last listed.
+    async fn next_snapshot(&self) -> Result<Snapshot> {
+        let settle = async {
+            let mut heads = self.head.subscribe();
+            while self.queue.lock().listed_in.is_none() {
+                let _ = heads.changed().await;
+            }
+            let list = self.leases.lock().await;
+            loop {
+                let head = heads.borrow_and_update().clone();
+                let is_written = {
+                    let queue = self.queue.lock();
+                    queue.listed.is_empty() && queue.listed_in <= Some(head.last)
+                };
+                if is_written {
+                    return (head, Some(list.clone()));
+                }
+                let _ = heads.changed().await;
+            }
+        };
+        // The poll reports its own failure, which must not hold up snapshots.
+        let (head, list) = timeout(POLL_TIMEOUT, settle)
+            .await
+            .unwrap_or_else(|_| (self.head.borrow().clone(), None));
+        let run = self
+            .catalog()
+            .await?
+            .runs(head.last)
+            .pop()
+            .filter(|run| run.end().0.header.id == head.header.id)
+            .ok_or_else(|| ArchiveError::Damaged(head.name(), MISSING))?;
+        self.snapshot(&head, &run, list.as_ref()).await
+    }
+
     /// Copies the home's keys at the end of `head`, and compares them with two restores of that revision: from the
-    /// copy, and from the previous snapshot and the log.
-    async fn snapshot(&self, head: &Link, run: &Run) -> Result<Snapshot> {
+    /// copy, and from the previous snapshot and the log. `settled` has the home's leases then, if they are known.
+    async fn snapshot(&self, head: &Link, run: &Run, settled: Option<&Ttls>) -> Result<Snapshot> {
         let (source, revision) = (&self.cx.source, head.header.last);
         let mut snapshot = Snapshot {
             id: fastrand::u64(..),
@@ -135,6 +213,7 @@ impl Session<'_> {
             sequence: head.last,
             revision,
             time_ms: head.header.time_ms,
+            uptime_ms: head.header.uptime_ms,
             damaged: None,
             differs: false,
             test: TestRestore {
@@ -142,7 +221,10 @@ impl Session<'_> {
                 ..TestRestore::default()
             },
         };
-        let list = self.leases.lock().await.clone();
+        let list = match settled {
+            Some(list) => list.clone(),
+            None => self.leases.lock().await.clone(),
+        };
         let mut listed = Vec::from_iter(list.into_iter().map(|(id, ttl)| (revision, id, ttl)));
         // The parts wait in memory, because a slow upload must not keep the scan open until a compaction ends it.
         let mut parts = Vec::new();
@@ -150,7 +232,7 @@ impl Session<'_> {
         let (mut home, mut ttls, mut records, mut bytes) =
             (Summary::new(), Ttls::new(), Vec::new(), 0);
         loop {
-            let page = tokio::time::timeout(PAGE_TIMEOUT, scan.next_page()).await;
+            let page = timeout(PAGE_TIMEOUT, scan.next_page()).await;
             let page = page.map_err(|_| ArchiveError::Home("it does not respond".to_owned()))??;
             let (is_last, page) = (page.is_none(), page.unwrap_or_default());
             source.add_ttls(leases(&page).collect(), &mut ttls).await?;
@@ -191,9 +273,13 @@ impl Session<'_> {
         for (name, sealed) in snapshot.names().zip(parts) {
             self.put_data(&name, &sealed).await;
         }
-        self.test(run, &snapshot, revision, &home).await?;
+        self.test(run, &snapshot, revision, &home, None).await?;
         if let Some(base) = run.base(revision) {
-            match self.test(run, base, revision, &home).await {
+            let tested = async {
+                self.test(run, base, revision, &home, settled).await?;
+                self.test_users_and_installation().await
+            };
+            match tested.await {
                 Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
                 Err(error) => {
                     snapshot.test.failure = Some(error.to_string());
@@ -202,26 +288,36 @@ impl Session<'_> {
                         _ => snapshot.differs = true,
                     }
                 }
-                Ok(()) => {}
+                Ok(failure) => snapshot.test.failure = failure,
             }
         }
-        (snapshot.test.time_ms, snapshot.test.keys) = (now_ms(), home.1);
+        snapshot.test.time_ms = self.cx.now_ms();
+        snapshot.test.keys = home.1;
         Ok(snapshot)
     }
 
-    async fn test(&self, run: &Run, base: &Snapshot, revision: i64, home: &Summary) -> Result {
+    async fn test(
+        &self,
+        run: &Run,
+        base: &Snapshot,
+        revision: i64,
+        home: &Summary,
+        leases: Option<&Ttls>,
+    ) -> Result {
         let (store, mut restored) = (&self.cx.archive.store, Summary::new());
         let mut add = |record: Record| {
             restored.add(&record);
             Ok::<_, ArchiveError>(())
         };
-        store
+        let (_, listed) = store
             .replay((run, base), (&KeyRange::all(), revision), &mut add, &|| ())
             .await?;
-        let users = self.head.borrow().header.users.clone();
-        // Only the test from an earlier snapshot may fail without holding up the new one.
-        if let Some(users) = users.filter(|_| base.test.time_ms > 0) {
-            store.get::<()>(&data_name(users.id, 0)).await?;
+        if let Some(leases) = leases.filter(|leases| **leases != listed) {
+            return Err(ArchiveError::Invalid(format!(
+                "its {} leases differ from the home's {}",
+                listed.len(),
+                leases.len()
+            )));
         }
         match restored.0.finish().as_ref() == home.0.clone().finish().as_ref() {
             true => Ok(()),
@@ -230,6 +326,34 @@ impl Session<'_> {
                 restored.1, home.1
             ))),
         }
+    }
+
+    /// Reads both back, and says so if the users are not the home's. A recent change gets time to reach the chain.
+    async fn test_users_and_installation(&self) -> Result<Option<String>> {
+        let store = &self.cx.archive.store;
+        let installation = self.head.borrow().header.installation;
+        if let Some(object) = installation {
+            store.get::<()>(&data_name(object.id, 0)).await?;
+        }
+        let mut first_seen = None;
+        for _ in 0..POLL_TIMEOUT.as_millis() / FLUSH_INTERVAL.as_millis() {
+            let object = self.head.borrow().header.users.clone();
+            let name = data_name(object.map_or(0, |object| object.id), 0);
+            let stored = store.get::<()>(&name).await?.1.users;
+            // The poll reports users that cannot be read.
+            let (Some((revision, users)), Ok(Ok(home))) =
+                (stored, within(self.cx.users.observe()).await)
+            else {
+                return Ok(None);
+            };
+            let wanted = *first_seen.get_or_insert(home.version.revision);
+            let keeps_changing = (wanted..home.version.revision).contains(&revision);
+            if keeps_changing || home.users.is_none_or(|home| *home == users) {
+                return Ok(None);
+            }
+            sleep(FLUSH_INTERVAL).await;
+        }
+        Ok(Some("its users differ from the home's".to_owned()))
     }
 
     /// Writes one object for each complete group of small ones. All archivers form the same groups.
@@ -245,6 +369,7 @@ impl Session<'_> {
                     link.follows(last)
                         && (link.first, first.first) == (link.last, first.last)
                         && !header.is_break
+                        && header.clock == last.header.clock
                         && (&header.cuts, &header.users) == (&last.header.cuts, &last.header.users)
                         && header.time_ms < first.header.time_ms + span
                         && bytes + header.bytes <= OBJECT_BYTES
@@ -303,22 +428,25 @@ impl Session<'_> {
     /// Deletes what an earlier round has merged, and what precedes the snapshot that the retention needs.
     async fn delete(&self, catalog: &Catalog, runs: &[Run]) -> Result {
         let store = &self.cx.archive.store;
-        // A node whose clock is ahead must not cut into the window.
-        let ago = |time: Duration| {
-            ago(time).min(catalog.modified_ms.saturating_sub(time.as_millis() as u64))
-        };
         let mut snapshots = runs.iter().flat_map(|run| &run.snapshots);
-        let base = snapshots.rfind(|snapshot| snapshot.time_ms <= ago(self.cx.retention));
+        let base = snapshots.rfind(|snapshot| self.age(snapshot) >= self.cx.retention);
         let start = base.map_or(0, |base| base.sequence);
-        let expired = catalog.listed.iter().filter(|(_, (_, last))| *last < start);
-        store
-            .delete(expired.map(|(name, _)| name.clone()).collect())
-            .await?;
+        let expired = Vec::from_iter(
+            catalog
+                .listed
+                .iter()
+                .filter(|(_, (_, last))| *last < start)
+                .map(|(name, _)| name.clone()),
+        );
+        for names in expired.chunks(CONCURRENT_REQUESTS) {
+            // A listing in between would show holes in the chain.
+            let _listing = self.cx.checked.lock().await;
+            store.delete(names.to_vec()).await?;
+        }
 
         let mut used = BTreeSet::new();
         for link in catalog.chain.iter().filter(|link| link.last >= start) {
-            used.extend(link.header.snapshots.iter().flat_map(Snapshot::names));
-            used.extend(link.header.users.iter().map(|users| data_name(users.id, 0)));
+            used.extend(link.header.data_names());
             let within = catalog
                 .listed
                 .range(log_name(link.first, 0)..=log_name(link.last, link.last));
@@ -330,19 +458,25 @@ impl Session<'_> {
             }
         }
         // An object that cannot be read may refer to data, so nothing within the retention is certain to be unused.
-        let age = if catalog.damage.is_empty() {
+        let age = if catalog.damage.values().all(|problem| *problem == FOREIGN) {
             HOUR.min(self.cx.retention)
         } else {
             self.cx.retention * 2
         };
-        let old = catalog
-            .data
-            .iter()
-            .filter(|meta| meta.last_modified.timestamp_millis() < ago(age) as i64);
-        let unused = old
-            .map(|meta| meta.location.to_string())
-            .filter(|name| is_data_name(name) && !used.contains(name));
-        store.delete(unused.collect()).await
+        let mut old = Vec::new();
+        {
+            let mut unused = self.cx.unused.lock();
+            let before = std::mem::take(&mut *unused);
+            let names = catalog.data.iter().map(|meta| meta.location.to_string());
+            for name in names.filter(|name| is_data_name(name) && !used.contains(name)) {
+                let since = before.get(&name).copied().unwrap_or_else(Instant::now);
+                if since.elapsed() > age {
+                    old.push(name.clone());
+                }
+                unused.insert(name, since);
+            }
+        }
+        store.delete(old).await
     }
 }
 
@@ -354,8 +488,4 @@ fn is_data_name(name: &str) -> bool {
     let numbers =
         parts.and_then(|(id, part)| u64::from_str_radix(id, 16).ok().zip(part.parse().ok()));
     numbers.is_some_and(|(id, part)| data_name(id, part) == name)
-}
-
-fn ago(time: Duration) -> u64 {
-    now_ms().saturating_sub(time.as_millis() as u64)
 }

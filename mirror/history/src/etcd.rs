@@ -227,28 +227,29 @@ pub async fn write_guarded(
             None => (guard, WriteOp::Delete { key }),
         }
     }));
-    let commits = Vec::from_iter(
-        runs(edits, TXN_OPS_MAX, TXN_BYTES)
-            .into_iter()
-            .map(|run| commit(cluster, &writes, run)),
-    );
-    let (mut commits, mut all) = (
-        stream::iter(commits).buffered(CALLS_IN_FLIGHT),
-        Written::default(),
-    );
-    while let Some(written) = commits.try_next().await? {
+    let mut waiting = runs(edits, TXN_OPS_MAX, TXN_BYTES).into_iter();
+    let mut commits = stream::FuturesOrdered::new();
+    let mut all = Written::default();
+    loop {
+        // After a failure, the calls in flight still report their revisions.
+        while all.failure.is_none()
+            && commits.len() < CALLS_IN_FLIGHT
+            && let Some(run) = waiting.next()
+        {
+            commits.push_back(commit(cluster, &writes, run));
+        }
+        let Some(written) = commits.next().await else {
+            break;
+        };
         all.revisions.extend(written.revisions);
         all.skipped.extend(written.skipped);
+        all.failure = all.failure.or(written.failure);
     }
     Ok(all)
 }
 
 /// Commits a run of writes. Halves it until those that cannot be made stand alone.
-async fn commit(
-    cluster: &Cluster,
-    writes: &[(Guard, WriteOp)],
-    run: Range<usize>,
-) -> Result<Written, CallError> {
+async fn commit(cluster: &Cluster, writes: &[(Guard, WriteOp)], run: Range<usize>) -> Written {
     let (mut pending, mut written) = (vec![run], Written::default());
     while let Some(run) = pending.pop() {
         let (guards, operations): (Vec<_>, Vec<_>) = writes[run.clone()].iter().cloned().unzip();
@@ -264,12 +265,15 @@ async fn commit(
             }
             Ok(_) => CHANGED_MEANWHILE.to_owned(),
             Err(error) if limits.into_iter().any(|limit| error.is(limit)) => error.message,
-            Err(error) => return Err(error),
+            Err(error) => {
+                written.failure = Some(error);
+                break;
+            }
         };
         match run.start + run.len() / 2 {
             middle if middle == run.start => written.skipped.push((run.start, reason)),
             middle => pending.extend([middle..run.end, run.start..middle]),
         }
     }
-    Ok(written)
+    written
 }

@@ -8,8 +8,8 @@ use meridian_runtime::{escape, escape_lines, unix_time};
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
-    past::{Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps},
-    point::{Point, format_time},
+    past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps},
+    point::{CLOCK_TOLERANCE_MS, Point, format_time},
     protocol::{KeyChange, Line, SHOWN_BYTES_MAX, Value},
     space::{Edit, Error, Item, Selection, Space},
 };
@@ -33,7 +33,7 @@ pub struct Job<'a> {
     pub selection: Selection,
     /// The sources of the past, fastest first. The first is the replica, whose records take no additional memory.
     pub sources: Vec<Arc<dyn Past>>,
-    /// The times and authors that the sources lack, fastest first.
+    /// The times and authors that the sources lack, fastest first. The first are the replica's.
     pub stamps: Vec<Arc<dyn Stamps>>,
     /// The home, with the operator's login.
     pub cluster: Cluster,
@@ -162,16 +162,56 @@ impl Job<'_> {
     /// Returns the point, and the last revision at or before it unless the time is too early to know that.
     pub(crate) async fn resolve(&self, text: &str) -> Result<(Point, Option<Revision>), Error> {
         let point = Point::parse(text, unix_time()).map_err(Error::Other)?;
-        let time_ms = match point {
-            Point::Revision(revision) => return Ok((point, Some(revision))),
-            Point::Time(time_ms) => time_ms,
-        };
-        for source in &self.sources {
-            if let Some(revision) = source.revision_at(time_ms).await? {
+        let (own_ms, replica_ms) = self.clocks().await;
+        for (index, source) in self.sources.iter().enumerate() {
+            // Either clock may be the wrong one. The replica's stands still while its machine is suspended.
+            let is_replica = index == 0;
+            let [time_ms, other_ms] = match point {
+                Point::Revision(revision) => return Ok((point, Some(revision))),
+                Point::Time(time_ms) if is_replica => [
+                    time_ms,
+                    time_ms.saturating_add(replica_ms).saturating_sub(own_ms),
+                ],
+                Point::Time(time_ms) => [time_ms; 2],
+                Point::Ago(age) => [replica_ms, own_ms].map(|now_ms| {
+                    Duration::from_millis(now_ms)
+                        .saturating_sub(age)
+                        .as_millis() as u64
+                }),
+            };
+            let found = source.revision_at(time_ms).await?;
+            if time_ms.abs_diff(other_ms) > CLOCK_TOLERANCE_MS {
+                let other = source.revision_at(other_ms).await?;
+                if other != found {
+                    let [first, second] = [found, other].map(|revision| {
+                        revision.map_or("unknown".to_owned(), |revision| revision.to_string())
+                    });
+                    return Err(Error::Other(format!(
+                        "the clock of this node or its hub is wrong by {} s, or has just been set. The revision at {text:?} is either {first} or {second}. Give a revision",
+                        own_ms.abs_diff(replica_ms) / 1000
+                    )));
+                }
+            }
+            if let Some(revision) = found {
                 return Ok((point, Some(revision.min(self.now))));
             }
         }
         Ok((point, None))
+    }
+
+    /// Whether the times of the replica's stamps agree with this machine's clock.
+    pub(crate) async fn do_clocks_agree(&self) -> bool {
+        let (own_ms, replica_ms) = self.clocks().await;
+        own_ms.abs_diff(replica_ms) <= CLOCK_TOLERANCE_MS
+    }
+
+    /// Returns the present on this machine's wall clock, and on the clock of the replica's stamps.
+    async fn clocks(&self) -> (u64, u64) {
+        let asked_ms = unix_time().as_millis() as u64;
+        let stamp = self.stamps[0].stamps(&[NOW]).await.pop();
+        let answered_ms = unix_time().as_millis() as u64;
+        let replica_ms = stamp.and_then(|stamp| stamp.time_ms).unwrap_or(answered_ms);
+        (replica_ms.max(asked_ms).min(answered_ms), replica_ms)
     }
 
     /// Like [`Job::resolve`], for a point that must be known.

@@ -16,7 +16,7 @@ mod undo;
 pub use etcd::{EtcdKeys, EtcdPast, RESERVED, write_guarded};
 pub use job::Job;
 pub use meridian_runtime::audit::Author;
-pub use past::{Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
+pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
 pub use point::Point;
 pub use space::{Decoder, Edit, Error, Item, Selection, Space, Written};
 

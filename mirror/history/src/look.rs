@@ -83,7 +83,7 @@ pub(crate) async fn history(
     };
     let after = match since {
         Some((Point::Revision(first), _)) => first.previous(),
-        Some((Point::Time(_), last)) => last.unwrap_or_default(),
+        Some((Point::Time(_) | Point::Ago(_), last)) => last.unwrap_or_default(),
         None => Revision::ZERO,
     };
     let after = after.max(Revision::new(1));

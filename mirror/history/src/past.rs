@@ -17,6 +17,9 @@ pub struct Stamp {
     pub author: Option<Author>,
 }
 
+/// No revision. A replica stamps it with the present, on the clock that its other times are from.
+pub const NOW: Revision = Revision::ZERO;
+
 /// Provides the stamps of revisions.
 #[async_trait]
 pub trait Stamps: Send + Sync + 'static {

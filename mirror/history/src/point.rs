@@ -10,6 +10,9 @@ use meridian_keyspace::Revision;
 /// The end of the year 9999, after which a time cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
+/// Clocks that differ by less than this agree.
+pub(crate) const CLOCK_TOLERANCE_MS: u64 = 2_000;
+
 /// A point in the past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
@@ -17,34 +20,47 @@ pub enum Point {
     Revision(Revision),
     /// Milliseconds since 1970.
     Time(u64),
+    /// This long before the present.
+    Ago(Duration),
 }
 
 impl Point {
-    /// Parses a revision, a time, or a duration before `now`.
+    /// Parses a revision, a duration, or a time that has an offset and is not after `now`.
     pub fn parse(text: &str, now: Duration) -> Result<Self, String> {
         let text = text.trim();
         if let Ok(number @ 1..) = text.parse::<i64>() {
             return Ok(Self::Revision(Revision::new(number)));
         }
-        let age = humantime::parse_duration(text.trim_end_matches("ago")).ok();
-        let time = age
-            .filter(|_| text != "0")
-            .map(|age| now.saturating_sub(age))
-            .or_else(|| parse_time(text));
-        time.map(|time| Self::Time(time.as_millis() as u64)).ok_or_else(|| {
-            format!("{text:?} is not a revision, a duration such as 10m, or a time such as 2026-05-04T12:30:00Z")
-        })
+        if let Ok(age) = humantime::parse_duration(text.trim_end_matches("ago"))
+            && text != "0"
+        {
+            return Ok(Self::Ago(age));
+        }
+        let now_ms = now.as_millis() as u64;
+        match parse_time(text).map(|time| time.as_millis() as u64) {
+            Some(time_ms) if time_ms <= now_ms + CLOCK_TOLERANCE_MS => Ok(Self::Time(time_ms)),
+            Some(_) => Err(format!(
+                "{text:?} is in the future: it is now {}. Check the offset and this machine's clock, or give a revision",
+                format_time(now_ms)
+            )),
+            None if humantime::parse_rfc3339_weak(text).is_ok() => Err(format!(
+                "{text:?} has no time zone. Append Z for UTC, or an offset such as +09:00"
+            )),
+            None => Err(format!(
+                "{text:?} is not a revision, a duration such as 10m, or a time such as 2026-05-04T12:30:00Z"
+            )),
+        }
     }
 }
 
-/// Parses RFC 3339. A time without an offset is in UTC.
+/// Parses RFC 3339.
 fn parse_time(text: &str) -> Option<Duration> {
     let (local, offset) = match text
         .rfind(['+', '-'])
         .filter(|at| *at >= "2026-05-04T12:30:00".len())
     {
         Some(at) => text.split_at(at),
-        None => (text, "+00:00"),
+        None => (text.strip_suffix('Z')?, "+00:00"),
     };
     let time = humantime::parse_rfc3339_weak(local)
         .ok()?
@@ -96,20 +112,33 @@ mod tests {
 
     #[test]
     fn points_are_revisions_durations_or_times() {
-        let parse = |text| Point::parse(text, Duration::from_secs(1000));
+        let parse = |text| Point::parse(text, Duration::from_secs(90_000));
         assert_eq!(parse("42"), Ok(Point::Revision(Revision::new(42))));
         assert_eq!(
             [parse("10m"), parse("10m ago")],
-            [Ok(Point::Time(400_000)), Ok(Point::Time(400_000))]
+            [
+                Ok(Point::Ago(Duration::from_mins(10))),
+                Ok(Point::Ago(Duration::from_mins(10)))
+            ]
         );
         for text in [
             "1970-01-02T00:00:00.5Z",
-            "1970-01-02 00:00:00.5",
+            "1970-01-02 00:00:00.5Z",
             "1970-01-02T02:30:00.5+02:30",
             "1970-01-01T23:00:00.5-0100",
         ] {
             assert_eq!(parse(text), Ok(Point::Time(86_400_500)), "{text}");
         }
+        assert!(
+            parse("1970-01-02 00:00:00")
+                .unwrap_err()
+                .contains("Append Z")
+        );
+        assert!(
+            parse("1970-01-02T09:00:00Z")
+                .unwrap_err()
+                .contains("future")
+        );
         for text in [
             "",
             "0",

@@ -112,6 +112,8 @@ pub struct Written {
     pub revisions: Vec<Revision>,
     /// The index of each edit that was not made, and why.
     pub skipped: Vec<(usize, String)>,
+    /// Why the remaining edits were given up.
+    pub failure: Option<CallError>,
 }
 
 /// Turns each next revision into edits, with their authors if the revision itself names them.

@@ -103,7 +103,9 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     }
     send_skipped(job, &skipped).await?;
     let mut stamp = Stamp::default();
-    if let Some(to) = to {
+    if let Some(to) = to
+        && job.do_clocks_agree().await
+    {
         job.fill(&mut [(to, &mut stamp)], |stamp| stamp.time_ms.is_some())
             .await;
     }
@@ -258,9 +260,16 @@ async fn apply(
         })
         .await?;
         let edits = &edits[run];
-        let written = job.space.write(&job.cluster, edits).await?;
+        let written = job
+            .space
+            .write(&job.cluster, edits)
+            .await
+            .map_err(|error| interrupted(error, &revisions))?;
         changed += edits.len() - written.skipped.len();
         revisions.extend(written.revisions);
+        if let Some(error) = written.failure {
+            return Err(interrupted(error.into(), &revisions));
+        }
         skipped.extend(
             written
                 .skipped
@@ -276,6 +285,24 @@ async fn apply(
         skipped: skipped.len(),
         revisions,
     })
+}
+
+/// Adds to an error what the undo had written by then.
+fn interrupted(error: Error, revisions: &[Revision]) -> Error {
+    let Some((first, last)) = revisions.iter().min().zip(revisions.iter().max()) else {
+        return error;
+    };
+    let mut list = format_revisions(revisions.to_vec());
+    if list.len() > REVISIONS_BYTES_MAX {
+        list = format!("between {first} and {last}");
+    }
+    let text = format!(
+        "{error}. The undo is incomplete: it wrote revisions {list}, and a call without a response may have written more"
+    );
+    match error {
+        Error::Call(error) if error.is_auth_required() => Error::Denied(text),
+        _ => Error::Other(text),
+    }
 }
 
 async fn send_skipped(job: &Job<'_>, skipped: &[(Vec<u8>, String)]) -> Result<(), Error> {

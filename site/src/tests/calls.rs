@@ -9,7 +9,10 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream, stream::BoxStream, stream::FuturesUnordered};
 use meridian_delegate::{Node, NodeConfig, NodeName, SiteService, StandbyPosition};
 use meridian_etcd_api::{
-    etcdserverpb::PutRequest,
+    Service,
+    etcdserverpb::{
+        AlarmRequest, AlarmType, MoveLeaderRequest, PutRequest, alarm_request::AlarmAction,
+    },
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
 use meridian_home::{
@@ -78,7 +81,7 @@ fn kind<T>(result: Result<T, CallError>) -> Option<(Code, Outcome)> {
 #[test]
 fn calls_wait_for_a_long_pause_within_their_deadline_and_the_limits() {
     scenario(SMALL, async |world| {
-        let (gate, _stalled) = (gate(world, US), world.etcd[EU].stall());
+        let (gate, _stalled) = (gate(world, US), world.stall_at_fence(EU));
         let calls = async {
             world
                 .until_site(US, "pauses", |status| status.stage == Stage::Draining)
@@ -436,7 +439,11 @@ impl SiteService for Liar {
         None
     }
 
-    fn respond_to_sibling(self: Arc<Self>, _: &str) -> BoxStream<'static, String> {
+    fn respond_to_sibling(
+        self: Arc<Self>,
+        _: &meridian_delegate::NodeName,
+        _: &str,
+    ) -> BoxStream<'static, String> {
         stream::empty().boxed()
     }
 }
@@ -504,4 +511,70 @@ fn only_a_hub_of_a_listed_site_can_confirm_a_write_and_no_node_can_forge_a_recor
             Ok(())
         },
     );
+}
+
+#[test]
+fn no_call_of_a_client_administers_a_managed_etcd() {
+    const READS: [Method; 5] = [
+        Method::ClusterMemberList,
+        Method::MaintenanceStatus,
+        Method::MaintenanceHash,
+        Method::MaintenanceHashKv,
+        Method::MaintenanceSnapshot,
+    ];
+    let alarm = |action: AlarmAction, alarm: AlarmType| {
+        let request = AlarmRequest {
+            action: action.into(),
+            alarm: alarm.into(),
+            member_id: 1,
+        };
+        Call::encode(Method::MaintenanceAlarm, &request)
+    };
+    let methods = Method::ALL
+        .iter()
+        .copied()
+        .filter(|method| matches!(method.service(), Service::Cluster | Service::Maintenance));
+    // Each call, and whether it is allowed.
+    let mut calls = vec![
+        (alarm(AlarmAction::Get, AlarmType::None), true),
+        (alarm(AlarmAction::Deactivate, AlarmType::Nospace), true),
+        (alarm(AlarmAction::Deactivate, AlarmType::Corrupt), false),
+        (alarm(AlarmAction::Activate, AlarmType::Nospace), false),
+        (alarm(AlarmAction::Activate, AlarmType::Corrupt), false),
+    ];
+    let special = [
+        Method::MaintenanceAlarm,
+        Method::MaintenanceMoveLeader,
+        Method::MaintenanceSnapshot,
+    ];
+    let plain = methods.clone().filter(|method| !special.contains(method));
+    calls.extend(plain.map(|method| (Call::encode(method, &()), READS.contains(&method))));
+
+    scenario(SMALL, async |world| {
+        let denied = Some((Code::PermissionDenied, Outcome::Rejected));
+        for node in [world.hub(US), world.hub(EU), world.gateway(SA)] {
+            let home = node.engine().unwrap().home().clone();
+            for (call, is_allowed) in &calls {
+                let is_denied = kind(home.unary(call.clone()).await) == denied;
+                assert_eq!(is_denied, !is_allowed, "{call:?}");
+            }
+            // etcd would do nothing for the id of its leader, and would move the leader for that of another member.
+            let status = world.etcd[US].direct().unwrap().status().await.unwrap();
+            let target_id = status.header.member_id;
+            let request = MoveLeaderRequest { target_id };
+            let moved = home.unary(Call::encode(Method::MaintenanceMoveLeader, &request));
+            let error = moved.await.unwrap_err();
+            assert!(error.is(EtcdError::BAD_LEADER_TRANSFEREE), "{error}");
+        }
+        // For etcd, a stream with one request is the same as a unary call.
+        for method in methods {
+            let call = StreamCall {
+                method,
+                ..keepalives(stream::iter([Bytes::new()]).boxed())
+            };
+            let is_denied = kind(gate(world, US).stream(call).await) == denied;
+            assert_eq!(is_denied, !READS.contains(&method), "{method:?}");
+        }
+        Ok(())
+    });
 }

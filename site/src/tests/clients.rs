@@ -11,8 +11,8 @@ use meridian_home::{
     Call, CallError, EPOCH, Method, Outcome, Reply, call::decode, cluster::RangeRead,
 };
 use meridian_keyspace::{Change, KeyRange, KeySpan, LeaseId, Record, Revision, SharedKeyspace};
-use meridian_mirror::reserved;
 use meridian_revlog::{Epoch, Position};
+use meridian_standby::reserved;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 

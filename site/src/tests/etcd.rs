@@ -67,7 +67,11 @@ pub(super) struct Etcd {
     pub(super) has_auth: Mutex<bool>,
     outages: Rules<()>,
     stalls: Rules<()>,
+    /// The most time that a call takes longer.
+    slowdowns: Rules<Duration>,
     interceptors: Rules<Interceptor>,
+    /// A watch that starts at or before the revision delivers nothing for that long.
+    pub(super) slow_history: Rules<(Revision, Duration)>,
     /// Called when a hub has checked the deadline of a write, and has not sent it yet.
     pub(super) before_sending: Rules<Hook>,
     /// The revisions of writes that a fault has delayed after they had left their hub.
@@ -93,7 +97,9 @@ impl Etcd {
             has_auth: Mutex::default(),
             outages: Rules::default(),
             stalls: Rules::default(),
+            slowdowns: Rules::default(),
             interceptors: Rules::default(),
+            slow_history: Rules::default(),
             before_sending: Rules::default(),
             delayed: Mutex::default(),
         });
@@ -149,6 +155,17 @@ impl Etcd {
     /// Keeps connections open, but executes nothing.
     pub(super) fn stall(self: &Arc<Self>) -> Heal {
         self.update_during(self.stalls.add(Arc::new(())))
+    }
+
+    /// Delays every call by up to `longest`.
+    pub(super) fn slow_down(&self, longest: Duration) -> Heal {
+        self.slowdowns.add(Arc::new(longest))
+    }
+
+    async fn wait_if_slow(&self) {
+        if let Some(longest) = self.slowdowns.find(|longest| Some(*longest)) {
+            sleep(longest.mul_f64(fastrand::f64())).await;
+        }
     }
 
     pub(super) fn intercept(
@@ -254,6 +271,7 @@ impl Client {
                 let server = wait_for_server(&self.connection).await;
                 error = CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown);
                 if self.transfer(&server).await.is_ok() {
+                    self.etcd.wait_if_slow().await;
                     let response = call(server.home.clone()).await;
                     if self.transfer(&server).await.is_ok() {
                         return (response, server);
@@ -295,6 +313,7 @@ impl Client {
             sleep_until(arrival).await;
             let is_open = client.wait_until_open(&target).await.is_ok();
             drop(in_order);
+            client.etcd.wait_if_slow().await;
             match client.etcd.interceptors.find(|rule| rule(&call)) {
                 _ if !is_open => return,
                 None => {}
@@ -445,7 +464,16 @@ impl Log for Client {
     async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let open = |home: Arc<EmbeddedHome>| async move { home.follow(from, None).await };
         let (commits, server) = self.query(CALL_TIMEOUT, open).await?;
-        Ok(self.receive(server, commits?))
+        let commits = self.receive(server, commits?);
+        let slow = &self.etcd.slow_history;
+        let Some(delay) = slow.find(|(until, delay)| (from <= *until).then_some(*delay)) else {
+            return Ok(commits);
+        };
+        let delayed = async move {
+            sleep(delay).await;
+            commits
+        };
+        Ok(stream::once(delayed).flatten().boxed())
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {

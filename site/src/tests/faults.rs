@@ -1,6 +1,6 @@
 //! The faults, what the contract promises during each, and the runs that a seed makes of them.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::future::join_all;
@@ -48,9 +48,7 @@ pub(super) enum Fault {
     Arbiter(EtcdFault),
     RollBackDisk(Rollback),
     SwitchOver(usize),
-    FailOver {
-        force: bool,
-    },
+    FailOver,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +79,7 @@ impl Setup {
     pub(super) fn random(random: &mut Rng) -> Self {
         Self {
             sites: random.usize(2..=3),
-            hubs: random.u8(1..=2),
+            hubs: random.u8(1..=3),
             mode: [Mode::Asynchronous, Mode::Wait, Mode::Wait, Mode::Continue][random.usize(..4)],
             has_arbiter: random.u8(..4) > 0,
             home_lease: ms([2_000, 2_000, 5_000][random.usize(..3)]),
@@ -93,7 +91,7 @@ impl Setup {
 
 impl Fault {
     /// The caller sets the target of a switchover.
-    fn random(random: &mut Rng) -> Self {
+    pub(super) fn random(random: &mut Rng) -> Self {
         let region = random.usize(..=ARBITER);
         let slow = EtcdFault::Slow(random.u64(20..1_500));
         let etcd = [
@@ -121,9 +119,7 @@ impl Fault {
                 reuse: [None, Some(Reuse::LeaseExpiry), Some(Reuse::Delete)][random.usize(..3)],
             }),
             20..24 => Self::SwitchOver(0),
-            _ => Self::FailOver {
-                force: random.bool(),
-            },
+            _ => Self::FailOver,
         }
     }
 
@@ -141,8 +137,21 @@ impl Fault {
                 tolerates_site
             }
             Self::Arbiter(_) | Self::Partition(ARBITER) | Self::PartitionOneWay(ARBITER) => true,
+            // The region reaches the home through a standby. A standby needs a third site for that.
+            Self::Partition(other) | Self::PartitionOneWay(other) => other == SA || setup.sites > 2,
             _ => false,
         }
+    }
+
+    pub(super) fn hits_one_hub(self) -> bool {
+        matches!(
+            self,
+            Self::CrashHub
+                | Self::RestartHub
+                | Self::FreezeHub
+                | Self::BlockPort
+                | Self::CutHubFromEtcd
+        )
     }
 
     /// Returns when the fault is in effect. A command has then ended.
@@ -188,7 +197,7 @@ impl Fault {
             Self::Arbiter(fault) => fault.inject(&world.arbiter),
             Self::RollBackDisk(rollback) => return log_outcome(rollback.inject(world, site).await),
             Self::SwitchOver(to) => return log_outcome(world.switch_over(site, to).await),
-            Self::FailOver { force } => return log_outcome(world.fail_over(site, force).await),
+            Self::FailOver => return log_outcome(world.fail_over(site).await),
         };
         Heal::from_iter([
             Heal::by(move || tracing::info!("{self:?} at {name} ends")),
@@ -202,9 +211,7 @@ impl EtcdFault {
         match self {
             Self::Down => etcd.crash(),
             Self::Stalled => etcd.stall(),
-            Self::Slow(delay) => {
-                etcd.intercept(move |_| Some(Interference::Delay(ms(fastrand::u64(..=delay)))))
-            }
+            Self::Slow(delay) => etcd.slow_down(ms(delay)),
             Self::Unreliable => etcd.intercept(|call| match fastrand::u8(..8) {
                 _ if !is_write(call) => None,
                 0 => Some(Interference::Respond(Err(CallError::connection_lost()))),
@@ -360,9 +367,7 @@ pub(super) async fn recover(world: &World) -> Checked {
                 history.last(),
             )
         });
-        let _ = Fault::FailOver { force: true }
-            .inject(world, best.unwrap())
-            .await;
+        let _ = Fault::FailOver.inject(world, best.unwrap()).await;
         *world.excuses.lock() = excuses;
     };
     tokio::select! {
@@ -371,12 +376,16 @@ pub(super) async fn recover(world: &World) -> Checked {
     }
 }
 
+/// `None` stands for the home, which gets most faults.
+fn choose_site(setup: Setup, random: &mut Rng) -> Option<usize> {
+    (random.u8(..3) == 0).then(|| random.usize(..setup.sites))
+}
+
 /// One tolerated fault, and then several that overlap.
 pub(super) async fn run(world: &World, random: &mut Rng) -> Checked {
     let setup = world.setup;
-    let choose_site = |random: &mut Rng| (random.u8(..3) == 0).then(|| random.usize(..setup.sites));
     world.settle().await?;
-    let site = choose_site(random).unwrap_or(0);
+    let site = choose_site(setup, random).unwrap_or(0);
     let mut faults = std::iter::repeat_with(|| Fault::random(random));
     let fault = faults
         .find(|fault| fault.is_tolerated(setup, site == 0))
@@ -384,17 +393,37 @@ pub(super) async fn run(world: &World, random: &mut Rng) -> Checked {
     tolerate(world, fault, site).await?;
     recover(world).await?;
 
+    drop(storm(world, random, Fault::random, 0.0).await);
+    recover(world).await
+}
+
+/// A fault that has not ended.
+pub(super) struct Lasting {
+    pub(super) fault: Fault,
+    pub(super) site: usize,
+    /// The site's elected hub when the fault began.
+    pub(super) hub: IpAddr,
+    _heal: Heal,
+}
+
+/// Injects several faults that overlap. About the share `lasting` of them does not end, and is returned.
+pub(super) async fn storm(
+    world: &World,
+    random: &mut Rng,
+    choose_fault: impl Fn(&mut Rng) -> Fault,
+    lasting: f64,
+) -> Vec<Lasting> {
+    let setup = world.setup;
     let (mut storm, mut start) = (Vec::new(), 0);
     for _ in 0..random.usize(3..10) {
         // Some faults start together, or in the middle of a move.
         start += [random.u64(..50), random.u64(..500), random.u64(..6_000)][random.usize(..3)];
-        let (fault, length) = (
-            Fault::random(random),
-            [random.u64(..2_000), random.u64(..10_000)][random.usize(..2)],
-        );
+        let fault = choose_fault(random);
+        let length = [random.u64(..2_000), random.u64(..10_000)][random.usize(..2)];
+        let lasts = random.f64() < lasting;
         let site = match fault {
             Fault::RollBackDisk(_) => None,
-            _ => choose_site(random),
+            _ => choose_site(setup, random),
         };
         let distance = random.usize(1..setup.sites);
         storm.push(async move {
@@ -404,14 +433,21 @@ pub(super) async fn run(world: &World, random: &mut Rng) -> Checked {
             let (fault, site) = match fault {
                 Fault::SwitchOver(_) => (Fault::SwitchOver(standby), home),
                 Fault::FreezeWithWrite(_) => (Fault::FreezeWithWrite(standby), home),
-                Fault::FailOver { .. } => (fault, standby),
+                Fault::FailOver => (fault, standby),
                 _ => (fault, site.unwrap_or(home)),
             };
+            let hub = world.hub(site).ip;
             // A command can take a minute to give up, and continues without its caller.
-            let _heal = timeout(ms(12_000), fault.inject(world, site)).await;
+            let heal = timeout(ms(12_000), fault.inject(world, site)).await;
             sleep(ms(length)).await;
+            let _heal = heal.ok().filter(|_| lasts)?;
+            Some(Lasting {
+                fault,
+                site,
+                hub,
+                _heal,
+            })
         });
     }
-    join_all(storm).await;
-    recover(world).await
+    join_all(storm).await.into_iter().flatten().collect()
 }

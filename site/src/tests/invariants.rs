@@ -7,11 +7,11 @@ use std::{
 
 use meridian_home::authority::{self, Authority, Writes};
 use meridian_keyspace::{Change, Record, Revision};
-use meridian_mirror::reserved;
 use meridian_revlog::{
     Position,
     topology::{KEY, Phase, Topology},
 };
+use meridian_standby::reserved;
 use tokio::time::{Instant, sleep};
 
 use super::{

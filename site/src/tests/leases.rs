@@ -1,18 +1,21 @@
 //! Leases end on time and keys stay unchanged, whatever happens to the home.
 
-use std::time::Duration;
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
+use futures_util::{StreamExt, stream};
+use meridian_home::{EtcdError, Method};
 use meridian_keyspace::LeaseId;
-use meridian_mirror::leases::{extension, override_id};
+use meridian_standby::leases::{MARKER, extension, override_id};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Checked, SMALL,
     clients::Client,
+    etcd::Interference,
     faults::Fault,
     invariants::History,
     ms, scenario,
-    world::{EU, Mode, SA, Setup, US, World},
+    world::{EU, Mode, SA, Setup, US, World, assert_refused, switchover},
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -140,10 +143,24 @@ fn new_home_applies_an_override_and_then_removes_it() {
         };
         sleep(ms(8_000)).await;
         assert!(has_override().await);
+        // Clients ask before the new home has found the override.
+        let slow = world.etcd[EU].intercept(|call| {
+            (call.method == Method::LeaseLeases).then_some(Interference::Delay(ms(1_000)))
+        });
         world.switch_over(US, EU).await?;
+        let home = world.hub(EU).site().unwrap().home_client();
+        let ids = [lease];
+        let (found, renewed) = tokio::join!(
+            home.lease_time_to_live(lease, false),
+            home.lease_keep_alive(&ids)
+        );
+        assert_eq!(found.unwrap().unwrap().granted_ttl, 20);
+        assert_eq!(renewed.unwrap()[0].ttl, 20);
+        drop(slow);
         let moved = Instant::now();
         expires(world, "reused", moved + ms(19_000), moved + ms(22_000)).await?;
-        sleep(ms(5_000)).await;
+        // A slow list delays the next one.
+        sleep(ms(15_000)).await;
         assert!(!has_override().await);
         Ok(())
     });
@@ -192,6 +209,97 @@ fn silent_region_is_replaced_within_three_seconds() {
             sleep(ms(10)).await;
         }
         assert!(killed.elapsed() < ms(3_000), "{:?}", killed.elapsed());
+        Ok(())
+    });
+}
+
+async fn leases_of(world: &World, site: usize) -> BTreeSet<LeaseId> {
+    let (_, ids) = world.etcd[site].direct().unwrap().leases().await.unwrap();
+    ids.into_iter().filter(|id| *id != MARKER).collect()
+}
+
+#[test]
+fn pause_of_a_switchover_does_not_depend_on_the_number_of_leases() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(SA));
+        let cluster = client.engine().cluster().clone();
+        let cluster = &cluster;
+        let mut expected = BTreeSet::new();
+        for (round, (from, to)) in (0..).zip([(US, EU), (EU, US), (US, EU), (EU, US)]) {
+            // Each round replaces all leases just before the move.
+            let old = stream::iter(std::mem::take(&mut expected));
+            let revoke = |id| async move { assert!(cluster.lease_revoke(id).await.unwrap()) };
+            old.for_each_concurrent(500, revoke).await;
+            expected.extend((1..=1_000).map(|n| LeaseId::new(round * 10_000 + n)));
+            let grant = |id| async move { _ = cluster.lease_grant(id, 900).await.unwrap() };
+            let new = stream::iter(expected.clone());
+            new.for_each_concurrent(500, grant).await;
+
+            let is_moving = Cell::new(true);
+            let moving = async {
+                let result = world.switch_over(from, to).await;
+                is_moving.set(false);
+                result
+            };
+            let changes = async {
+                let mut longest = Duration::ZERO;
+                for n in (5_000..).take_while(|_| is_moving.get()) {
+                    let id = LeaseId::new(round * 10_000 + n);
+                    let started = Instant::now();
+                    grant(id).await;
+                    expected.insert(id);
+                    revoke(expected.pop_first().unwrap()).await;
+                    longest = longest.max(started.elapsed());
+                }
+                longest
+            };
+            let (moved, longest) = tokio::join!(moving, changes);
+            moved?;
+            assert_eq!(leases_of(world, to).await, expected, "round {round}");
+            assert!(
+                longest < 10 * SMALL.round_trip,
+                "round {round}: {longest:?}"
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn switchover_does_not_happen_unless_the_target_stores_every_lease() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(SA));
+        let cluster = client.engine().cluster().clone();
+        let reject_grants = || {
+            world.etcd[EU].intercept(|call| {
+                let timeout = Interference::Respond(Err(EtcdError::TIMEOUT.into()));
+                (call.method == Method::LeaseGrant).then_some(timeout)
+            })
+        };
+        let rejecting = reject_grants();
+        cluster.lease_grant(LeaseId::new(1), 900).await.unwrap();
+        assert_refused(world.switch_over(US, EU).await, "did not copy");
+        drop(rejecting);
+        while leases_of(world, EU).await.is_empty() {
+            sleep(ms(100)).await;
+        }
+
+        // This grant is still in flight when the pause begins.
+        let rejecting = reject_grants();
+        let slow = world.etcd[US].intercept(|call| {
+            (call.method == Method::LeaseGrant).then_some(Interference::Delay(ms(2_000)))
+        });
+        let (granted, moved) = tokio::join!(
+            cluster.lease_grant(LeaseId::new(2), 900),
+            world.command(US, switchover(EU, Some(ms(4_000))), false)
+        );
+        granted.unwrap();
+        assert_refused(moved, "did not store the newest leases");
+        drop((rejecting, slow));
+
+        world.settle().await?;
+        world.switch_over(US, EU).await?;
+        assert_eq!(leases_of(world, EU).await, [1, 2].map(LeaseId::new).into());
         Ok(())
     });
 }

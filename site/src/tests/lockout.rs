@@ -21,7 +21,7 @@ use super::{
     ms, simulate,
     world::{EU, US, World, assert_refused, switchover},
 };
-use crate::{DIRECT_ROLE, Stage, lockout::Lockout};
+use crate::{DIRECT_ROLE, Stage, serve::lockout::Lockout};
 
 /// [`DIRECT_ROLE`] in one cluster.
 #[derive(Default)]
@@ -100,7 +100,7 @@ fn only_the_home_accepts_direct_writes_and_an_unanswered_grant_prevents_a_switch
 fn rollback_unlocks_direct_clients_even_after_a_crash() {
     with_lockout(async |world, roles| {
         for crashes in [false, true] {
-            let stalled = world.etcd[EU].stall();
+            let stalled = world.stall_at_fence(EU);
             let pause = async {
                 world
                     .until("us is locked", || writable(roles) == [false, false])

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use meridian_engine::{Level, Reader};
-use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
+use meridian_home::{EtcdError, ReadIndex, authority::Authority, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_mirror::status::State;
 use meridian_revlog::{
     Epoch,
     topology::{KEY, Phase},
 };
+use meridian_standby::status::State;
 use tokio::time::{sleep, timeout};
 
 use super::{
     Checked, SMALL,
-    etcd::Interference,
+    etcd::{Interference, is_write},
     faults::{EtcdFault, Fault, Rollback, recover},
     invariants::History,
     ms,
@@ -25,7 +25,7 @@ use super::{
 use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Progress, Stage};
 
 /// Writes to a cluster without its hub.
-async fn write_directly(world: &World, site: usize, op: WriteOp) {
+pub(super) async fn write_directly(world: &World, site: usize, op: WriteOp) {
     world.excuses.lock().wrote_directly = true;
     world.etcd[site]
         .direct()
@@ -49,7 +49,11 @@ async fn catches_up(world: &World, site: usize, home: usize) -> Checked {
 }
 
 /// Runs `work`, and fails if a hub of `site` serves meanwhile.
-async fn never_serves(world: &World, site: usize, work: impl Future<Output = Checked>) -> Checked {
+pub(super) async fn never_serves(
+    world: &World,
+    site: usize,
+    work: impl Future<Output = Checked>,
+) -> Checked {
     let serves = || {
         world
             .hub(site)
@@ -60,6 +64,37 @@ async fn never_serves(world: &World, site: usize, work: impl Future<Output = Che
         result = work => result,
         Ok(()) = world.until("", serves) => Err("the former home serves".to_owned()),
     }
+}
+
+/// The home loses a write, and has later revisions when its hub reaches it again. The hub is slow to serve them.
+pub(super) async fn restore_home_past_its_copies(world: &World) -> Checked {
+    let etcd = &world.etcd[US];
+    let disk = etcd.disk.lock().clone();
+    let index = disk.index();
+    world.excuses.lock().disk_rolled_back = true;
+    world.excuses.lock().lost_by_disk = Some(History::of(world, US).last().next());
+    world.client(world.gateway(SA)).put("lost").await.unwrap();
+    catches_up(world, EU, US).await?;
+
+    let address = etcd.address;
+    let unreachable = world.network.cut(move |_, to| to == address);
+    let down = etcd.crash();
+    disk.roll_back(index);
+    drop(down);
+    for _ in 0..3 {
+        write_directly(world, US, put("direct", "x", LeaseId::NONE)).await;
+    }
+    let _slow = etcd.intercept(|call| {
+        let key = crate::LocalReads::KEY;
+        let precedes_serving = call.message.windows(key.len()).any(|word| word == key);
+        precedes_serving.then_some(Interference::Delay(ms(2_000)))
+    });
+    drop(unreachable);
+    let has_dropped = || {
+        let replica = world.gateway(SA).engine().unwrap().replica();
+        replica.is_some_and(|replica| replica.read(|keys| keys.get(b"lost").is_none()))
+    };
+    world.until("sa drops the lost write", has_dropped).await
 }
 
 /// Switches over to `EU`, whose hub crashes when the hand-over is about to be written.
@@ -79,6 +114,18 @@ async fn hand_over_to_a_crashed_site(world: &World) -> Result<Heal, String> {
         result = world.until_site(US, "hands over", is_ready) => result?,
     }
     Ok(world.hub(EU).crash())
+}
+
+#[test]
+fn switchover_back_is_accepted_as_soon_as_the_new_home_leads() {
+    scenario(SMALL, async |world| {
+        let back = async {
+            let leads = |status: crate::SiteStatus| status.stage == Stage::Leading;
+            world.until_site(EU, "leads", leads).await?;
+            world.command(EU, switchover(US, None), true).await
+        };
+        tokio::try_join!(world.switch_over(US, EU), back).map(drop)
+    });
 }
 
 #[test]
@@ -129,22 +176,22 @@ fn switchovers_keep_replicas_leases_and_the_cluster_id() {
 }
 
 #[test]
-fn switchover_warns_if_it_cannot_copy_the_leases() {
+fn clients_can_free_space_although_the_home_cannot_store_a_rollback() {
     scenario(SMALL, async |world| {
-        let warns = |site| {
-            let problems = world.status(site).unwrap().problems;
-            problems.iter().any(|text| text.contains("lease not found"))
+        let _stalled = world.stall_at_fence(EU);
+        let fill = async {
+            let is_draining = |status: crate::SiteStatus| status.stage == Stage::Draining;
+            world.until_site(US, "pauses", is_draining).await.unwrap();
+            let _full = world.etcd[US].intercept(|call| {
+                let is_record = call.message.windows(KEY.len()).any(|word| word == KEY);
+                let no_space = Interference::Respond(Err(EtcdError::NO_SPACE.into()));
+                (is_record && is_write(call)).then_some(no_space)
+            });
+            world.client(world.gateway(SA)).put("small").await.unwrap();
+            assert_ne!(world.status(US).unwrap().stage, Stage::Leading);
         };
-        world.switch_over(US, EU).await?;
-        world.settle().await?;
-        assert!(!warns(EU));
-        let _slow = world.etcd[EU].intercept(|call| {
-            (call.method == Method::LeaseLeases).then_some(Interference::Delay(ms(60_000)))
-        });
-        world.switch_over(EU, US).await?;
-        assert!(warns(US));
-        // A site with a warning has not settled.
-        drop(world.hub(US).crash());
+        let moving = world.command(US, switchover(EU, Some(ms(700))), false);
+        assert!(tokio::join!(moving, fill).0.is_err());
         Ok(())
     });
 }
@@ -210,7 +257,7 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
 #[test]
 fn switchover_is_rolled_back_if_the_target_does_not_catch_up() {
     scenario(SMALL, async |world| {
-        let (client, stalled) = (world.client(world.gateway(SA)), world.etcd[EU].stall());
+        let (client, stalled) = (world.client(world.gateway(SA)), world.stall_at_fence(EU));
         let write = async {
             world
                 .until_site(US, "pauses", |status| status.stage == Stage::Draining)
@@ -237,12 +284,10 @@ fn refused_moves_and_dry_runs_change_nothing() {
         assert_refused(world.switch_over(US, US).await, "already the home");
         assert_refused(world.switch_over(US, AP).await, "not a configured site");
         assert_refused(world.switch_over(EU, US).await, "eu is not the home");
-        assert_refused(world.fail_over(EU, false).await, "has a quorum");
+        assert_refused(world.fail_over(EU).await, "has a quorum");
         world.command(US, switchover(EU, None), true).await?;
-        let failover = |accept_loss| MoveRequest::Failover {
-            accept_loss,
-            force: true,
-        };
+        let _cut = Fault::Isolate.inject(world, EU).await;
+        let failover = |accept_loss| MoveRequest::Failover { accept_loss };
         world
             .command(EU, failover(Some(AcceptedLoss::Any)), true)
             .await?;
@@ -375,7 +420,7 @@ fn hub_without_a_list_of_sites_never_serves_a_cluster_with_a_record() {
         let explains = |status: crate::SiteStatus| {
             status
                 .problem
-                .is_some_and(|problem| problem.contains("Add [move]"))
+                .is_some_and(|problem| problem.contains("meridian join"))
         };
         never_serves(
             world,
@@ -442,7 +487,7 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
         ] {
             write_directly(world, US, op).await;
         }
-        world.fail_over(EU, false).await?;
+        world.fail_over(EU).await?;
         write_directly(world, EU, put("busy", "new", lease)).await;
         drop(isolated);
         let expected = [
@@ -455,7 +500,7 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
             world.hub(EU).driver().unwrap().lost_tail().await,
             Err(LostTailError::NotDiverged)
         ));
-        assert_refused(world.fail_over(US, true).await, "diverged");
+        assert_refused(world.fail_over(US).await, "diverged");
 
         // The list survives a compaction, and the other site's answer replaces a lost state file.
         let (dir, last) = (world.hub(US).state_dir(), History::of(world, US).last());
@@ -471,7 +516,7 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
             .await
             .unwrap();
         let down = world.hub(US).crash();
-        std::fs::remove_file(dir.join(crate::state::FILE)).unwrap();
+        std::fs::remove_file(dir.join(crate::role::state::FILE)).unwrap();
         drop(down);
         never_serves(world, US, async {
             assert_eq!(lost_keys(world, US).await, expected);
@@ -489,7 +534,7 @@ fn former_home_steps_down_while_the_etcd_of_its_successor_is_down() {
     scenario(SMALL, async |world| {
         let former = Fault::CrashSite.inject(world, US).await;
         let _gateways = [US, SA].map(|region| world.gateway(region).crash());
-        world.fail_over(EU, false).await?;
+        world.fail_over(EU).await?;
         let _etcd = world.etcd[EU].crash();
         drop((world.hub(EU).crash(), former));
         never_serves(
@@ -525,7 +570,7 @@ fn standby_with_a_foreign_write_cannot_become_the_home() {
             world
                 .until_site(EU, "follows", |status| status.stage == Stage::Following)
                 .await?;
-            assert_refused(world.fail_over(EU, false).await, "not a copy of the home");
+            assert_refused(world.fail_over(EU).await, "not a copy of the home");
             drop(world.hub(EU).crash());
         }
         *world.rebuilds.lock() = true;
@@ -567,7 +612,7 @@ fn standby_behind_the_compaction_can_take_over() {
         world
             .until_site(EU, "follows", |status| status.stage == Stage::Following)
             .await?;
-        world.fail_over(EU, false).await?;
+        world.fail_over(EU).await?;
         assert_eq!(
             world.status(EU).unwrap().record.unwrap().base,
             had.next().get()
@@ -682,18 +727,11 @@ fn failover_can_skip_an_epoch_only_with_any_loss_accepted() {
         let accept_loss = Some(AcceptedLoss::Revisions(u64::MAX));
         assert_refused(
             world
-                .command(
-                    US,
-                    MoveRequest::Failover {
-                        accept_loss,
-                        force: false,
-                    },
-                    false,
-                )
+                .command(US, MoveRequest::Failover { accept_loss }, false)
                 .await,
             "epoch 2",
         );
-        world.fail_over(US, false).await?;
+        world.fail_over(US).await?;
         drop(down);
         assert!(
             lost_keys(world, EU)

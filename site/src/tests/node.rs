@@ -111,14 +111,14 @@ struct Running {
 }
 
 impl Node {
-    /// Installs a node without starting it. The first two machines of a region are hubs.
+    /// Installs a node without starting it. The first three machines of a region are hubs.
     pub(super) fn new(
         (region, region_name): (usize, &str),
         machine: u8,
         installer: &Installer,
         environment: std::sync::Weak<dyn Environment>,
     ) -> Arc<Self> {
-        let is_hub = machine <= 2;
+        let is_hub = machine <= 3;
         let name = NodeName {
             region: region_name.to_owned(),
             name: match is_hub {

@@ -3,12 +3,13 @@
 use std::{cell::Cell, str::FromStr, sync::Arc};
 
 use futures_util::{FutureExt, StreamExt, stream};
+use meridian_delegate::link::simulation;
 use tokio::time::{sleep, timeout};
 
 use super::{
     Checked, SMALL,
     faults::{Fault, Reuse, Rollback, tolerate},
-    local_reads, ms,
+    links, liveness, local_reads, ms,
     network::Heal,
     simulate,
     world::{AP, ARBITER, EU, Mode, SA, Setup, US, World},
@@ -46,6 +47,7 @@ bugs! {
     PositionIsOnlyANumber in home_that_reuses_a_lost_revision_does_not_serve,
     /// The hub does not compare its log with an etcd that has restarted.
     TrustsNewConnection in running_hub_notices_that_its_etcd_has_lost_revisions,
+    TrustsReplicaUntilServing in no_copy_continues_in_the_log_of_a_restored_home,
     RenewsAfterDataLoss in standby_takes_over_from_a_home_that_is_behind_it,
     KeepsUnreachableHub in sibling_replaces_a_hub_whose_port_is_blocked,
     WriteHasNoDeadline in thawed_hub_sends_no_write_after_a_switchover,
@@ -58,6 +60,10 @@ bugs! {
     IgnoresPromises in standby_waits_for_its_promise_to_expire,
     ElectedWithoutWaiting in hub_waits_for_its_predecessor_to_expire,
     ReplacesElectingHome in standby_waits_while_the_home_elects_a_leader_or_a_hub,
+    DeposesCandidate in hubs_elect_one_of_them_after_an_outage_of_etcd,
+    ReplacesHomeWithMajority in loss_of_one_machine_does_not_move_the_home,
+    NewHubNeedsArbiter in new_hub_serves_without_the_arbiter,
+    IgnoresRemovedSite in home_needs_the_arbiter_while_that_may_name_a_removed_site,
     VouchesForEveryStandby in only_the_required_standby_releases_a_revision_by_itself,
     /// A response that waits for its revision leaves when a later commit with that number is released.
     ReleasesAnotherHistory in waiting_write_fails_if_the_home_loses_it,
@@ -71,6 +77,10 @@ bugs! {
     FloorIsPerKey in local_read_covers_every_write_to_its_prefix,
     OffersFloorsToBypassedHome in direct_writer_ends_local_reads,
     VouchIgnoresHolds in standby_does_not_release_a_held_revision,
+    FetchesOwnWritesAgain in former_home_continues_the_log_after_its_own_writes,
+    GivesUpBeforeTheHub in subscriber_waits_for_a_hub_with_slow_history,
+    RetriesWithSameTimeout in subscriber_waits_longer_after_each_stall,
+    NoTunnelThroughSites in region_reaches_the_home_through_another_site,
 }
 
 const SYNCHRONOUS: Setup = Setup {
@@ -89,7 +99,11 @@ impl Bug {
     /// Plants the bug in all simulated processes of this thread.
     pub(super) fn plant(self) -> Heal {
         PLANTED.set(Some(self));
-        Heal::by(|| PLANTED.set(None))
+        simulation::plant(Some(format!("{self:?}")));
+        Heal::by(|| {
+            PLANTED.set(None);
+            simulation::plant(None);
+        })
     }
 
     /// Checks that the faults do no harm without the bug, and the expected harm with it.
@@ -158,6 +172,22 @@ impl Bug {
                 },
                 "needless failover",
             ),
+            Self::DeposesCandidate => (
+                Setup {
+                    has_arbiter: false,
+                    ..liveness::THREE_MACHINES
+                },
+                "succeeds at",
+            ),
+            Self::ReplacesHomeWithMajority => (liveness::THREE_MACHINES, "the home has moved"),
+            Self::NewHubNeedsArbiter => (liveness::THREE_MACHINES, "succeeds at"),
+            Self::IgnoresRemovedSite => (
+                Setup {
+                    sites: 3,
+                    ..SYNCHRONOUS
+                },
+                "two hubs serve",
+            ),
             Self::ElectedWithoutWaiting => (two_hubs, "two hubs serve"),
             Self::VouchesForEveryStandby => (
                 Setup {
@@ -180,6 +210,12 @@ impl Bug {
                 },
                 STALE_READ,
             ),
+            Self::NoTunnelThroughSites => (SYNCHRONOUS, "during Partition"),
+            Self::TrustsReplicaUntilServing => (SMALL, "sa drops the lost write"),
+            Self::FetchesOwnWritesAgain => (SMALL, "fetched its own writes"),
+            Self::GivesUpBeforeTheHub | Self::RetriesWithSameTimeout => {
+                (SMALL, "timed out: sa catches up")
+            }
             Self::VouchIgnoresHolds => (SYNCHRONOUS, STALE_READ),
             Self::HoldsOnlyResponses
             | Self::HoldsOnlyRequests
@@ -315,8 +351,53 @@ impl Bug {
                 }
                 Ok(())
             }
+            Self::DeposesCandidate => {
+                let _lost = liveness::lose_machine(world, US, ms(10_000)).await;
+                liveness::stays_home(world, US).await
+            }
+            Self::ReplacesHomeWithMajority => {
+                let (_lost, ()) = tokio::join!(
+                    liveness::lose_machine(world, US, liveness::ELECTION_MAX),
+                    liveness::elect_leader(&world.arbiter, liveness::ELECTION_MAX),
+                );
+                liveness::stays_home(world, US).await
+            }
+            Self::NewHubNeedsArbiter => {
+                let _down = world.arbiter.crash();
+                let _lost = liveness::lose_machine(world, US, ms(1_000)).await;
+                liveness::stays_home(world, US).await
+            }
+            Self::IgnoresRemovedSite => {
+                let (in_sync, other) = standbys();
+                let _cuts = [
+                    Fault::Partition(ARBITER).inject(world, US).await,
+                    Fault::Partition(in_sync).inject(world, US).await,
+                    Fault::Partition(in_sync).inject(world, other).await,
+                    Fault::Partition(SA).inject(world, in_sync).await,
+                ];
+                let no_arbiter = Fault::Partition(ARBITER).inject(world, in_sync).await;
+                let _removed = liveness::remove_site(world, in_sync);
+                sleep(world.setup.home_lease * 3).await;
+                drop(no_arbiter);
+                world
+                    .until("the removed site takes over", || {
+                        world.home() == Some(in_sync)
+                    })
+                    .await?;
+                sleep(world.setup.home_lease).await;
+                Ok(())
+            }
             // The sibling replaces a hub that still confirms its election.
             Self::ElectedWithoutWaiting => tolerate(world, Fault::BlockPort, US).await,
+            Self::NoTunnelThroughSites => tolerate(world, Fault::Partition(SA), US).await,
+            Self::TrustsReplicaUntilServing => {
+                super::moves::restore_home_past_its_copies(world).await
+            }
+            Self::FetchesOwnWritesAgain => links::switch_over_and_back(world).await,
+            Self::GivesUpBeforeTheHub => links::catch_up_from_slow_history(world, ms(1_500)).await,
+            Self::RetriesWithSameTimeout => {
+                links::catch_up_from_slow_history(world, ms(12_000)).await
+            }
             _ => local_reads::provoke(self, world).await,
         }
     }

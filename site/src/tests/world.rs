@@ -10,9 +10,9 @@ use std::{
 use meridian_embedded::simulation::MemoryDisk;
 use meridian_engine::{DerivedState, Engine};
 use meridian_home::{Durability, cluster::Cluster};
-use meridian_mirror::{Standby, status::State};
 use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
+use meridian_standby::{Standby, status::State};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +22,7 @@ use super::{
     etcd::Etcd,
     invariants::{self, Excuses},
     ms,
-    network::Network,
+    network::{Heal, Network},
     node::{Environment, HUB_PORT, Installer, Node},
 };
 use crate::{
@@ -303,13 +303,25 @@ impl World {
         }
     }
 
+    /// Stalls the etcd of `site` as soon as the home in `US` pauses writes for a switchover.
+    pub(super) fn stall_at_fence(&self, site: usize) -> Heal {
+        let etcd = self.etcd[site].clone();
+        let stalled = std::sync::OnceLock::new();
+        self.etcd[US].intercept(move |call| {
+            if call.message.windows(6).any(|word| word == b"fenced") {
+                stalled.get_or_init(|| etcd.stall());
+            }
+            None
+        })
+    }
+
     pub(super) async fn switch_over(&self, from: usize, to: usize) -> Checked {
         self.command(from, switchover(to, None), false).await
     }
 
-    pub(super) async fn fail_over(&self, to: usize, force: bool) -> Checked {
+    pub(super) async fn fail_over(&self, to: usize) -> Checked {
         let accept_loss = Some(crate::AcceptedLoss::Any);
-        self.command(to, MoveRequest::Failover { accept_loss, force }, false)
+        self.command(to, MoveRequest::Failover { accept_loss }, false)
             .await
     }
 
@@ -426,8 +438,10 @@ impl Environment for World {
             ),
             state_dir: Some(node.state_dir().to_owned()),
 
+            recovery: None,
             lockout: false,
             maintenance: false,
+            is_managed: true,
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,
                 sites_can_change: false,

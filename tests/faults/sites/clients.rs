@@ -2,26 +2,29 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use meridian_tests::{
-    client::Client,
+    client::{Client, as_root},
     consul::Consul,
-    deployment::{Component, Deployment, poll},
     linearize::{self, Histories, Operation},
-    regions::{Watcher, compare, home_events},
     registers::{self, Registers},
     request,
-    sites::REGIONS,
-    wait::TIMEOUT,
+    wait::{TIMEOUT, poll},
+    watcher::{Watcher, compare, home_events},
 };
 use tokio::{
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
 
+use super::{
+    expiry, requests,
+    world::{USERS, World},
+};
+
 const REGISTERS: u64 = 2;
-const INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client that gives up early continues during a fault. One that waits receives the responses of a process
 /// that was frozen for a whole failover. Rounds alternate between them.
@@ -50,42 +53,52 @@ pub(super) struct Clients {
     prefix: String,
     /// The round's first revision, and the keyspace at that revision.
     start: (i64, Vec<KeyValue>),
-    protocols: [Protocol; 2],
+    protocols: [Protocol; 3],
     inserts: JoinSet<Result<Vec<Insert>>>,
-    expiries: JoinSet<Result<usize>>,
-    watchers: Vec<Watcher>,
+    /// Clients that check their own results, and count them under a label.
+    others: Vec<(&'static str, JoinHandle<Result<usize>>)>,
+    /// With the machine that each one uses.
+    watchers: Vec<(usize, Watcher)>,
 }
 
 impl Clients {
-    /// Starts clients at the gateway and at one hub of each region. Each round has its own keys.
+    /// Starts etcd clients at every machine, and the others at one machine of each region. Each round has its own keys.
     pub(super) async fn start(
-        sites: &Deployment,
-        home: usize,
+        world: &World,
+        hub: usize,
         round: usize,
         rng: &mut fastrand::Rng,
     ) -> Result<Self> {
         let prefix = format!("round/{round}/");
-        let from = sites.write(home, &format!("{prefix}mark"), "start").await?;
-        let start = (from, keyspace(sites, home, from).await?);
-        let (mut etcd, mut watchers) = (Vec::new(), Vec::new());
-        for (region, name) in REGIONS.iter().enumerate() {
-            for part in [Component::Gateway, Component::Hub(rng.usize(..2))] {
-                let url = sites.url(region, part);
-                watchers.push(Watcher::start(
-                    &format!("the watch at {part:?} in {name}"),
-                    &url,
-                    &prefix,
-                    from,
-                ));
-                etcd.push(url);
-            }
+        let from = world.write(hub, &format!("{prefix}mark")).await?;
+        let start = (from, keyspace(world, hub, from).await?);
+        let mut etcd = Vec::new();
+        let mut watchers = Vec::new();
+        for n in world.gateways() {
+            let user = rng.usize(..USERS);
+            let url = &world.ports[n].users[user];
+            let name = format!("the watch of user-{user} at {}", world.machine(n).id);
+            let watch = [Watcher::start, Watcher::requiring_leader][(n + round) % 2];
+            watchers.push((n, watch(&name, url, &prefix, from)));
+            etcd.push(url.clone());
         }
-        let consul = sites
-            .consul
+        let mut regional = world.gateways();
+        rng.shuffle(&mut regional);
+        regional.sort_by_key(|n| &world.machine(*n).region);
+        regional.dedup_by_key(|n| &world.machine(*n).region);
+        let regional = Vec::from_iter(regional.iter().map(|n| &world.ports[*n]));
+        let consul = regional
             .iter()
-            .map(|address| format!("consul://{address}"))
-            .collect();
-        let protocols = [("etcd", etcd), ("Consul", consul)].map(|(name, urls)| {
+            .map(|ports| format!("consul://{}", ports.consul.address));
+        let zookeeper = regional
+            .iter()
+            .map(|ports| format!("zookeeper://{}", ports.zookeeper));
+        let protocols = [
+            ("etcd", etcd),
+            ("Consul", consul.collect()),
+            ("ZooKeeper", zookeeper.collect()),
+        ];
+        let protocols = protocols.map(|(name, urls)| {
             let registers = Registers::paced(
                 urls,
                 rng.u64(..),
@@ -104,29 +117,27 @@ impl Clients {
             }
         });
         let mut inserts = JoinSet::new();
-        for (region, address) in sites.consul.iter().enumerate() {
-            let (etcd, consul) = (
-                sites.connect(region, Component::Gateway)?,
-                Consul { address: *address },
-            );
-            inserts.spawn(insert(
-                etcd,
-                consul,
-                format!("{prefix}{}/", REGIONS[region]),
-                protocols[0].registers.clone(),
-            ));
+        let mut others = Vec::new();
+        let mut gateways = Vec::new();
+        let registers = || protocols[0].registers.clone();
+        for (n, ports) in regional.iter().enumerate() {
+            let user = rng.usize(..USERS);
+            let etcd = Client::connect(&ports.users[user])?;
+            let own = format!("{prefix}inserts/{n}/");
+            inserts.spawn(insert(etcd.clone(), ports.consul, own, registers()));
+            let locks = requests::lock(etcd.clone(), prefix.clone(), registers());
+            others.push(("locks", tokio::spawn(locks)));
+            let lists = requests::list(etcd.clone(), user, world.size, registers());
+            others.push(("paged lists", tokio::spawn(lists)));
+            gateways.push(etcd);
         }
-        let gateways = (0..REGIONS.len()).map(|region| sites.connect(region, Component::Gateway));
-        let (gateways, registers) = (
-            gateways.collect::<Result<_>>()?,
-            protocols[0].registers.clone(),
-        );
+        let writer = gateways[rng.usize(..gateways.len())].clone();
+        let deletes = requests::delete_many(writer, round, world.size, registers());
+        others.push(("large deletes and revocations", tokio::spawn(deletes)));
+        let expiries = expiry::run(gateways, format!("local/{round}/"), registers());
+        others.push(("expiries", tokio::spawn(expiries)));
         Ok(Self {
-            expiries: JoinSet::from_iter([super::expiry::run(
-                gateways,
-                format!("local/{round}/"),
-                registers,
-            )]),
+            others,
             round,
             prefix,
             start,
@@ -136,11 +147,16 @@ impl Clients {
         })
     }
 
+    /// The checks need the history after this revision.
+    pub(super) fn compactable(&self) -> i64 {
+        self.start.0 - 1
+    }
+
     /// Stops the clients and returns the violations. The sites must have settled.
     pub(super) async fn check(
         self,
-        sites: &mut Deployment,
-        home: usize,
+        world: &World,
+        hub: usize,
         counts: &mut Counts,
     ) -> Result<Vec<String>> {
         let mut violations = Vec::new();
@@ -149,17 +165,24 @@ impl Clients {
             .for_each(|protocol| protocol.registers.stop());
         for Protocol { name, clients, .. } in self.protocols {
             let mut histories = Histories::new();
-            for history in clients.join_all().await {
-                for (register, operation) in history? {
-                    let outcome = operation
-                        .returned
-                        .map_or("unknown outcome", |_| "completed");
-                    count(counts, format!("{name} registers, {outcome}"), 1);
-                    histories.entry(register).or_default().push(operation);
+            let results = clients.join_all().await.into_iter();
+            let operations = match results.collect::<Result<Vec<_>>>() {
+                Ok(operations) => operations.concat(),
+                Err(error) => {
+                    violations.push(format!("a client of {name}: {error:#}"));
+                    continue;
                 }
+            };
+            for (register, operation) in operations {
+                let outcome = operation
+                    .returned
+                    .map_or("unknown outcome", |_| "completed");
+                count(counts, format!("{name} registers, {outcome}"), 1);
+                histories.entry(register).or_default().push(operation);
             }
-            let file = sites
-                .dir()
+            let file = world
+                .dir
+                .path()
                 .join(format!("round-{}-{name}.json", self.round));
             let found =
                 tokio::task::spawn_blocking(move || linearize::violations(&histories, &file))
@@ -170,9 +193,9 @@ impl Clients {
                     .map(|line| format!("the {name} history is not linearizable: {line}")),
             );
         }
-        for result in self.expiries.join_all().await {
-            match result {
-                Ok(expiries) => count(counts, "expiries", expiries),
+        for (label, client) in self.others {
+            match client.await? {
+                Ok(n) => count(counts, label, n),
                 Err(error) => violations.push(format!("{error:#}")),
             }
         }
@@ -185,12 +208,8 @@ impl Clients {
             .concat();
         count(counts, "acknowledged inserts", inserts.len());
 
-        let until = sites
-            .write(home, &format!("{}mark", self.prefix), "end")
-            .await?;
-        // A stall of the test machine can cause another failover.
-        let home = sites.settle().await?.home;
-        let stored = keyspace(sites, home, until).await?;
+        let until = world.write(hub, &format!("{}mark", self.prefix)).await?;
+        let stored = keyspace(world, hub, until).await?;
         let is_lost = |(key, revision): &&Insert| {
             let found = stored.iter().find(|kv| kv.key == *key);
             !found.is_some_and(|kv| {
@@ -205,28 +224,29 @@ impl Clients {
             ));
         }
         let (from, initial) = self.start;
-        for (region, name) in REGIONS.iter().enumerate() {
-            if keyspace(sites, region, from).await? != initial
-                || keyspace(sites, region, until).await? != stored
+        for member in world.members() {
+            let name = &world.machine(member).id;
+            if keyspace(world, member, from).await? != initial
+                || keyspace(world, member, until).await? != stored
             {
                 violations.push(format!(
-                    "the cluster of {name} has other keys at revision {from} or {until}"
+                    "the etcd of {name} has other keys at revision {from} or {until}"
                 ));
             }
         }
 
-        let events = home_events(
-            &sites.connect(home, Component::Etcd)?,
-            &self.prefix,
-            from,
-            until,
-        )
-        .await?;
+        let home = Client::connect(&as_root(&world.ports[hub].member))?;
+        let events = home_events(&home, &self.prefix, from, until).await;
+        let events = events.context("cannot read the home's history")?;
         count(counts, "watch events", events.len() * self.watchers.len());
-        let checks = self.watchers.into_iter().map(async |watcher| {
-            let (name, reached) = (watcher.name.clone(), watcher.wait_for(until, TIMEOUT).await);
+        let checks = self.watchers.into_iter().map(async |(machine, watcher)| {
+            let name = watcher.name.clone();
+            let is_lost = world.lost.contains(&machine);
+            let until = if is_lost { watcher.revision() } else { until };
+            let reached = watcher.wait_for(until, TIMEOUT).await;
             let received = watcher.stop().await?;
-            reached.and(compare(&name, &received, &events))
+            let expected = events.partition_point(|event| event.revision <= until);
+            reached.and(compare(&name, &received, &events[..expected]))
         });
         let results = futures_util::future::join_all(checks).await;
         violations.extend(
@@ -237,17 +257,12 @@ impl Clients {
         );
 
         // Keeps the cost of a round constant.
-        let (etcd, consul) = (
-            sites.connect(home, Component::Gateway)?,
-            Consul {
-                address: sites.consul[home],
-            },
-        );
-        let old = format!("round/{}/", self.round.wrapping_sub(2));
+        let etcd = world.ports[hub].root()?;
+        let consul = world.ports[hub].consul;
+        let old = format!("round/{}/", self.round.wrapping_sub(1));
         poll("old keys are deleted", || async {
             etcd.delete(request::delete_all(&old.clone().into()))
                 .await?;
-            etcd.remove("ballast").await?;
             let response = consul
                 .request(http::Method::DELETE, &format!("/v1/kv/{old}?recurse"), "")
                 .await?;
@@ -285,11 +300,11 @@ async fn insert(
     Ok(acknowledged)
 }
 
-/// Waits until a site's cluster has `revision`, and returns the clients' keys at that revision.
-async fn keyspace(sites: &Deployment, region: usize, revision: i64) -> Result<Vec<KeyValue>> {
-    let client = sites.connect(region, Component::Etcd)?;
+/// Waits until a machine's etcd has `revision`, and returns the clients' keys at that revision.
+async fn keyspace(world: &World, member: usize, revision: i64) -> Result<Vec<KeyValue>> {
+    let client = Client::connect(&as_root(&world.ports[member].member))?;
     poll(
-        &format!("{} reaches revision {revision}", REGIONS[region]),
+        &format!("{} reaches revision {revision}", world.machine(member).id),
         || async {
             let mut keys = Vec::new();
             for prefix in [CONSUL_PREFIX, "round/"] {

@@ -15,7 +15,7 @@ use meridian_etcd_api::etcdserverpb::PutRequest;
 use meridian_tests::{client::Client, registers::Registers, request};
 use tokio::time::{sleep, timeout};
 
-const INTERVAL: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until `registers` stops, and returns the number of expiries. Fails if a key is read after a read has missed it.
 pub(super) async fn run(

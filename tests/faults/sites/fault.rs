@@ -1,200 +1,166 @@
 //! The faults of the campaign.
 
-use std::{fmt, net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use anyhow::Result;
-use meridian_tests::{
-    deployment::{Component, Deployment, Network, Roles},
-    sites::REGIONS,
+use meridian_tests::{installation::Role, plain_http, wait::poll};
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use super::{
+    disk, requests,
+    world::{Roles, World},
 };
 
 const BALLAST_WRITES: usize = 8;
-const BALLAST_BYTES: usize = 128 << 10;
-
-/// The processes of a region that a fault affects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
-    ElectedHub,
-    Hubs,
-    Etcd,
-    Gateway,
-    Region,
-    /// The arbiter's members in all regions.
-    Arbiter,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    Kill(Scope),
-    Freeze(Scope),
+    Kill,
+    /// The node starts its etcd members again.
+    KillEtcd,
+    Freeze,
+    FreezeNode,
+    FreezeEtcd,
+    Isolate,
     CutOutgoing,
     CutIncoming,
-    /// One direction between the region and one other region.
-    CutOnePath,
-    Isolate,
-    /// Other regions cannot reach the elected hub's UDP port.
+    /// Only the path to the home's region, from another one.
+    CutFromHome,
+    /// Other regions cannot reach the hub's UDP port.
     BlockHubPort,
-    Loss,
+    PacketLoss,
     FullDisk,
     RollingRestart,
 }
 
 impl Kind {
-    /// A short run injects the first [`Self::SHORT_RUN`] of these at the home.
-    pub(super) const ALL: [Self; 19] = [
+    /// These take a machine away at once and completely, so the result of several at a time is predictable.
+    pub(super) const COMPLETE: [Self; 3] = [Self::Kill, Self::Freeze, Self::Isolate];
+
+    pub(super) const PARTIAL: [Self; 10] = [
+        Self::KillEtcd,
+        Self::FreezeNode,
+        Self::FreezeEtcd,
         Self::CutOutgoing,
-        Self::Kill(Scope::Region),
-        Self::Freeze(Scope::ElectedHub),
-        Self::Loss,
+        Self::CutIncoming,
+        Self::CutFromHome,
+        Self::BlockHubPort,
+        Self::PacketLoss,
         Self::FullDisk,
         Self::RollingRestart,
-        Self::Kill(Scope::ElectedHub),
-        Self::Kill(Scope::Hubs),
-        Self::Kill(Scope::Etcd),
-        Self::Kill(Scope::Gateway),
-        Self::Kill(Scope::Arbiter),
-        Self::Freeze(Scope::Hubs),
-        Self::Freeze(Scope::Etcd),
-        Self::Freeze(Scope::Region),
-        Self::Freeze(Scope::Arbiter),
-        Self::CutIncoming,
-        Self::CutOnePath,
-        Self::Isolate,
-        Self::BlockHubPort,
     ];
-    pub(super) const SHORT_RUN: usize = 6;
-
-    /// Whether the other regions must be able to write while this is the only fault.
-    pub(super) fn is_tolerated(self) -> bool {
-        !matches!(self, Self::CutOnePath | Self::Loss)
-    }
 }
 
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |scope| match scope {
-            Scope::ElectedHub => "the elected hub",
-            Scope::Hubs => "both hubs",
-            Scope::Etcd => "etcd",
-            Scope::Gateway => "the gateway",
-            Scope::Region => "the region",
-            Scope::Arbiter => "the whole arbiter",
-        };
-        f.write_str(match *self {
-            Self::Kill(scope) => return write!(f, "kill {}", name(scope)),
-            Self::Freeze(scope) => return write!(f, "freeze {}", name(scope)),
-            Self::CutOutgoing => "cut outgoing traffic",
-            Self::CutIncoming => "cut incoming traffic",
-            Self::CutOnePath => "cut one direction of one path",
-            Self::Isolate => "cut both directions",
-            Self::BlockHubPort => "block the elected hub's port",
-            Self::Loss => "packet loss",
-            Self::FullDisk => "full disk",
-            Self::RollingRestart => "rolling restart",
-        })
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Fault {
     pub(super) kind: Kind,
-    pub(super) region: usize,
+    /// One machine, or all of a region.
+    pub(super) machines: Vec<usize>,
 }
 
 impl Fault {
-    /// Chooses the region: mostly the home, otherwise mostly the standby that is in sync.
-    pub(super) fn random(kind: Kind, roles: Roles, rng: &mut fastrand::Rng) -> Self {
-        let any = rng.usize(..REGIONS.len());
-        let regions = [roles.home, roles.home, roles.home, roles.in_sync, any];
+    pub(super) fn new(kind: Kind, machines: impl Into<Vec<usize>>) -> Self {
         Self {
             kind,
-            region: regions[rng.usize(..regions.len())],
+            machines: machines.into(),
         }
     }
 
-    pub(super) fn other_regions(self) -> [usize; 2] {
-        [1, 2].map(|n| (self.region + n) % REGIONS.len())
+    /// Strikes one of `candidates`, or as often its whole region.
+    pub(super) fn random(
+        kind: Kind,
+        candidates: &[usize],
+        world: &World,
+        rng: &mut fastrand::Rng,
+    ) -> Self {
+        let machine = candidates[rng.usize(..candidates.len())];
+        match rng.bool() || kind == Kind::CutFromHome {
+            true => Self::new(kind, world.region(&world.machine(machine).region)),
+            false => Self::new(kind, [machine]),
+        }
+    }
+
+    /// Whether the fault leaves it clear which machines reach each other.
+    pub(super) fn is_predictable(&self, world: &World) -> bool {
+        let region = world.region(&world.machine(self.machines[0]).region);
+        match self.kind {
+            Kind::PacketLoss => false,
+            // With all its hubs blocked, a home keeps its lease at the arbiter and serves only its own region.
+            Kind::BlockHubPort => self.machines != region,
+            _ => true,
+        }
+    }
+
+    /// Returns the machines that the installation cannot count on during the fault.
+    pub(super) fn unavailable(&self, world: &World) -> &[usize] {
+        match self.kind {
+            Kind::RollingRestart => &self.machines[..1],
+            // It reaches the home through the standby.
+            Kind::CutFromHome if world.machine(self.machines[0]).role == Role::Gateway => &[],
+            _ => &self.machines,
+        }
     }
 
     pub(super) async fn inject(
-        self,
-        sites: &mut Deployment,
-        network: &Network,
+        &self,
+        world: &mut World,
+        roles: &Roles,
         rng: &mut fastrand::Rng,
     ) -> Result<()> {
-        let region = self.region;
-        let [a, b] = self.other_regions();
-        let paths = [(region, a), (region, b), (a, region), (b, region)];
-        let lose = |paths: &[(usize, usize)], percent| {
-            paths
-                .iter()
-                .for_each(|(from, to)| network.set_loss(*from, *to, percent));
+        let inside = &self.machines[..];
+        let mut outside = world.alive(|_| true);
+        outside.retain(|n| !inside.contains(n));
+        let host = |n: &usize| world.machine(*n).host.expect("the machines have hosts");
+        let lose = |from: &[usize], to: &[usize], percent| {
+            for from in from.iter().map(host) {
+                for to in to.iter().map(host) {
+                    world.network.set_loss(from, to, percent);
+                }
+            }
         };
+        let lose_both_ways = |others: &[usize], percent| {
+            lose(inside, others, percent);
+            lose(others, inside, percent);
+        };
+        let mut machines = inside.iter().map(|n| world.machine(*n));
         match self.kind {
-            Kind::Kill(scope) => {
-                for (region, part) in self.victims(scope, sites).await {
-                    sites.server(region, part).kill();
-                }
+            Kind::Kill => {
+                let ids = world.ids(inside);
+                world.installation.kill(&ids).await?;
             }
-            Kind::Freeze(scope) => {
-                for (region, part) in self.victims(scope, sites).await {
-                    sites.server(region, part).freeze()?;
-                }
-            }
-            Kind::CutOutgoing => lose(&paths[..2], 100),
-            Kind::CutIncoming => lose(&paths[2..], 100),
-            Kind::CutOnePath => lose(&[paths[rng.usize(..paths.len())]], 100),
-            Kind::Isolate => lose(&paths, 100),
-            Kind::BlockHubPort => {
-                if let [(_, Component::Hub(n))] = self.victims(Scope::ElectedHub, sites).await[..] {
-                    network.block_udp(sites.hub_addresses[region][n].parse::<SocketAddr>()?.port());
-                }
-            }
-            Kind::Loss => lose(&paths, rng.u8(5..=40)),
+            Kind::KillEtcd => machines.for_each(|one| one.signal_members(Signal::KILL)),
+            Kind::Freeze => machines.try_for_each(|one| one.freeze())?,
+            Kind::FreezeNode => machines.try_for_each(|one| one.signal_node(Signal::STOP))?,
+            Kind::FreezeEtcd => machines.for_each(|one| one.signal_members(Signal::STOP)),
+            Kind::Isolate => lose_both_ways(&outside, 100),
+            Kind::CutOutgoing => lose(inside, &outside, 100),
+            Kind::CutIncoming => lose(&outside, inside, 100),
+            Kind::CutFromHome => lose_both_ways(&world.region(&roles.home), 100),
+            Kind::BlockHubPort => inside.iter().for_each(|n| world.network.block_hub(host(n))),
+            Kind::PacketLoss => lose_both_ways(&outside, rng.u8(5..=40)),
             Kind::FullDisk => {
-                sites.fill_disk(region)?;
+                machines.try_for_each(disk::fill)?;
                 // etcd reuses free pages, so small writes would succeed for a long time.
-                let client = sites.connect(region, Component::Gateway)?;
-                for _ in 0..BALLAST_WRITES {
-                    let write = client.write("ballast", vec![b'x'; BALLAST_BYTES]);
-                    if !matches!(
-                        tokio::time::timeout(Duration::from_secs(2), write).await,
-                        Ok(Ok(_))
-                    ) {
+                let client = world.ports[roles.hub].root()?;
+                for n in 0..BALLAST_WRITES {
+                    let write = timeout(Duration::from_secs(2), requests::write_large(&client, n));
+                    if !matches!(write.await, Ok(Ok(_))) {
                         break;
                     }
                 }
             }
             Kind::RollingRestart => {
-                for part in sites.hubs().chain([Component::Gateway]) {
-                    sites.server(region, part).restart().await?;
+                for n in inside {
+                    let machine = world.machine_mut(*n);
+                    machine.signal_node(Signal::TERM)?;
+                    machine.wait_exit().await?;
+                    machine.start()?;
+                    let what = format!("{} is ready after its restart", machine.id);
+                    poll(&what, || plain_http::check_ready(machine.admin())).await?;
                 }
             }
         }
         Ok(())
-    }
-
-    async fn victims(self, scope: Scope, sites: &Deployment) -> Vec<(usize, Component)> {
-        let parts = match scope {
-            Scope::ElectedHub => vec![
-                sites
-                    .status(self.region)
-                    .await
-                    .map_or(Component::Hub(0), |(hub, _)| hub),
-            ],
-            Scope::Hubs => sites.hubs().collect(),
-            Scope::Etcd => vec![Component::Etcd],
-            Scope::Gateway => vec![Component::Gateway],
-            Scope::Region => sites
-                .hubs()
-                .chain([Component::Etcd, Component::Gateway, Component::Arbiter])
-                .collect(),
-            Scope::Arbiter => {
-                return (0..REGIONS.len())
-                    .map(|region| (region, Component::Arbiter))
-                    .collect();
-            }
-        };
-        parts.into_iter().map(|part| (self.region, part)).collect()
     }
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use meridian_tests::{
     client::Client,
-    deployment::{Component, Deployment, Roles, poll},
-    sites::REGIONS,
     users::{self, PASSWORD},
+    wait::poll,
 };
 use tokio::{
     sync::oneshot,
@@ -15,7 +14,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-const INTERVAL: Duration = Duration::from_millis(500);
+use super::world::{Roles, World};
+
+const INTERVAL: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGED: &str = "changed";
 
@@ -27,47 +28,46 @@ type Outcome = (String, &'static [Option<&'static str>]);
 
 pub(super) struct Administrator {
     epoch: u64,
-    /// Never logs in again.
-    holder: Client,
+    token: String,
     stop: oneshot::Sender<()>,
     task: JoinHandle<Vec<Outcome>>,
 }
 
 impl Administrator {
-    /// Starts to change users through the gateway of `region`.
+    /// Starts to change users through `machine`.
     pub(super) async fn start(
-        sites: &Deployment,
-        roles: Roles,
-        region: usize,
+        world: &World,
+        roles: &Roles,
+        machine: usize,
         round: usize,
     ) -> Result<Self> {
-        let at_home = sites.connect_anonymously(roles.home, Component::Gateway)?;
-        let token = poll("root logs in", || users::token(&at_home, "root")).await?;
+        let anonymous = Client::connect(&world.ports[machine].anonymous())?;
+        let token = poll("root logs in", || users::token(&anonymous, "root")).await?;
         let (stop, stopped) = oneshot::channel();
-        let admin = sites.connect(region, Component::Gateway)?;
+        let admin = world.ports[machine].root()?;
         Ok(Self {
             epoch: roles.epoch,
-            holder: sites
-                .connect_anonymously(region, Component::Gateway)?
-                .with("token", &token)?,
+            token,
             stop,
             task: tokio::spawn(change_users(admin, round, stopped)),
         })
     }
 
     /// Returns the number of users that were checked. The sites must have settled.
-    pub(super) async fn check(self, sites: &Deployment, roles: Roles) -> Result<usize> {
+    pub(super) async fn check(self, world: &World, roles: &Roles) -> Result<usize> {
         drop(self.stop);
         let outcomes = self.task.await?;
         // As without Meridian, a restart of the home's etcd ends its tokens.
         if roles.epoch != self.epoch {
-            poll("a token survives the move", || {
-                self.holder.write("probe", "x")
-            })
-            .await?;
+            let holder = Client::connect(&world.ports[roles.hub].anonymous())?;
+            let holder = holder.with("token", &self.token)?;
+            poll("a token survives the move", || holder.write("probe", "x")).await?;
         }
-        for (region, name) in REGIONS.iter().enumerate() {
-            let etcd = sites.connect_anonymously(region, Component::Etcd)?;
+        let mut members = world.members();
+        members.dedup_by_key(|n| &world.machine(*n).region);
+        for member in members {
+            let name = &world.machine(member).id;
+            let etcd = Client::connect(&world.ports[member].member)?;
             poll(
                 &format!("{name} has all acknowledged changes of users"),
                 || async {
@@ -88,7 +88,7 @@ impl Administrator {
             )
             .await?;
         }
-        let admin = sites.connect(roles.home, Component::Gateway)?;
+        let admin = world.ports[roles.hub].root()?;
         for (user, _) in &outcomes {
             // Keeps the cost of a round constant.
             let _ = users::delete(&admin, user).await;

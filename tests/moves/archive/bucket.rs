@@ -1,4 +1,4 @@
-//! Three sites archive to a real S3 server, while archivers are killed, the bucket fails or hangs, and failovers
+//! Two sites archive to a real S3 server, while archivers are killed, the bucket fails or hangs, and failovers
 //! lose writes. `cargo xtask archive` runs many rounds with a hostile client, and restores 50 revisions.
 
 use std::{fs, net::SocketAddr, path::Path, time::Instant};
@@ -13,15 +13,11 @@ use meridian_testkit::{
 };
 use meridian_tests::{
     campaign::Campaign,
-    deployment::{
-        Component::{Etcd, Gateway, Hub},
-        Deployment, poll,
-    },
     gateway::run_cli,
     hostile::{self, Protocol, Target},
-    plain_http,
-    sites::REGIONS,
-    users,
+    installation::{Installation, Plan, REGIONS, SITES},
+    plain_http, users,
+    wait::poll,
     wan::{Conditions, Gate, TcpWan},
 };
 
@@ -83,13 +79,10 @@ async fn random_revisions_equal_the_home_after_faults() -> Result<()> {
     // The short run shares its machine, so it has users but no logins.
     let start = async {
         if Campaign::from_env().is_timed() {
-            return Deployment::start_with_users(1, "", None).await;
+            return Installation::start(&Plan::two_sites()?.with_users()).await;
         }
-        let mut sites = Deployment::start(1, "", None).await?;
-        // No failover may lose the users.
-        sites.run_move(0, &["pause"]).await?;
-        let home = sites.settle().await?.home;
-        let home = sites.connect(home, Etcd)?;
+        let sites = Installation::start(&Plan::two_sites()?).await?;
+        let home = sites.site("us").connect()?;
         for user in ["root", "node"] {
             users::add(&home, user, "root").await?;
         }
@@ -100,7 +93,7 @@ async fn random_revisions_equal_the_home_after_faults() -> Result<()> {
     let (key, bucket) = (dir.path().join("key"), TcpWan::start(address).await?);
     fs::write(&key, KEY)?;
     let result = run(&mut sites, &bucket, &key).await;
-    result.with_context(|| sites.keep_logs())
+    sites.explain(result)
 }
 
 /// The lease that is granted after a round, and never gets a key.
@@ -109,8 +102,8 @@ fn keyless(round: usize) -> (i64, i64) {
 }
 
 /// How many snapshots a region's etcd has sent.
-async fn snapshots(sites: &Deployment, region: usize) -> Result<String> {
-    let page = plain_http::get(sites.address(region, Etcd), "/metrics")
+async fn snapshots(sites: &Installation, region: usize) -> Result<String> {
+    let page = plain_http::get(sites.clusters[region].address(0), "/metrics")
         .await?
         .body;
     let mut lines = str::from_utf8(&page)?.lines();
@@ -119,24 +112,29 @@ async fn snapshots(sites: &Deployment, region: usize) -> Result<String> {
     Ok(line.context("etcd counts no snapshots")?.to_owned())
 }
 
-async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> {
+async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()> {
     let (campaign, started) = (Campaign::from_env(), Instant::now());
     let (restores, mut random) = (
         if campaign.is_timed() { 50 } else { 2 },
         fastrand::Rng::with_seed(campaign.seed),
     );
     let url = format!("s3://archive/sites?endpoint={}", bucket.endpoint());
-    sites.run_move(0, &["pause"]).await?;
-    for region in 0..REGIONS.len() {
-        let hub = sites.server(region, Hub(0));
-        hub.command
-            .envs(CREDENTIALS)
-            .env("MERIDIAN__ARCHIVE__URL", &url)
-            .env("MERIDIAN__ARCHIVE__KEY_FILE", key);
-        hub.restart().await?;
+    let mut plaintext = Vec::new();
+    for site in 0..SITES.len() {
+        let hub = &mut sites.hubs[site];
+        hub.process
+            .env
+            .extend(CREDENTIALS.map(|(name, value)| (name, value.to_owned())));
+        hub.restart_with(&format!("[archive]\nurl = {url:?}\nkey_file = {key:?}"))
+            .await?;
+        plaintext.push(
+            sites
+                .plaintext(sites.gateways[site].client_address())
+                .await?,
+        );
     }
     let (mut home, mut id) = (sites.settle().await?.home, 1_000);
-    let first = archived(sites.admin(home, Hub(0)), 1).await?.windows[0].first;
+    let first = archived(sites.hubs[home].admin(), 1).await?.windows[0].first;
     let dry_run = || {
         let key = format!("--key-file={}", key.display());
         run_cli(
@@ -145,8 +143,8 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
         )
         .map(|(_, output)| output)
     };
-    let target = |sites: &Deployment, home| Target {
-        etcd: sites.address(home, Gateway),
+    let target = |home: usize| Target {
+        etcd: plaintext[home],
         logs_in: true,
         consul: None,
         dns: None,
@@ -165,15 +163,15 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
             id: 0x4057,
             ttl: 0x4057,
         };
-        sites.connect(home, Gateway)?.lease_grant(lease).await?;
-        target(sites, home).fill(Protocol::Etcd, 500).await?;
+        sites.gateways[home].connect()?.lease_grant(lease).await?;
+        target(home).fill(Protocol::Etcd, 500).await?;
     }
     // The home compacts its history, so each revision to restore is noted with its round and its keys.
     let (mut samples, mut sampled, mut choices) = (Vec::new(), first - 1, random.fork());
-    let mut write = async |sites: &Deployment, home| {
+    let mut write = async |sites: &Installation, home: usize| {
         id += 1;
-        sites.write(home, "ready", "x").await?;
-        write(&sites.connect(home, Gateway)?, id, &mut random).await
+        sites.gateways[home].write("ready", "x").await?;
+        write(&sites.gateways[home].connect()?, id, &mut random).await
     };
     for round in
         (0..).take_while(|round| *round == 0 || (campaign.is_timed() && !campaign.is_over(started)))
@@ -188,24 +186,24 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
             );
             (attack.connections, attack.in_flight) =
                 (attack.connections.div_ceil(8), attack.in_flight.div_ceil(4));
-            attack.start(target(sites, home))
+            attack.start(target(home))
         });
         let attacker = attacker.transpose()?;
         // Another hub takes over from a killed or a frozen one, unless that one is the home's.
-        let writer = status(sites.admin(home, Hub(0))).await?.writer;
+        let writer = status(sites.hubs[home].admin()).await?.writer;
         let writer = REGIONS
             .iter()
             .position(|region| writer.starts_with(region))
             .context("no writer")?;
         write(sites, home).await?;
         match round % 2 {
-            0 => sites.server(writer, Hub(0)).kill(),
-            _ => sites.server(writer, Hub(0)).freeze()?,
+            0 => sites.hubs[writer].process.kill(),
+            _ => sites.hubs[writer].process.freeze()?,
         }
         if writer == home {
             sites.repair()?;
         }
-        archived(sites.admin(home, Hub(0)), write(sites, home).await?).await?;
+        archived(sites.hubs[home].admin(), write(sites, home).await?).await?;
         sites.repair()?;
 
         // In the later rounds the outage outlasts the timeout of a request.
@@ -216,7 +214,7 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
             });
             write(sites, home).await?;
             poll("the lag is reported", || async {
-                let status = status(sites.admin(home, Hub(0))).await?;
+                let status = status(sites.hubs[home].admin()).await?;
                 ensure!(
                     status.lag_seconds > 0.0 && (round % 2 == 0 || status.problems.len() > 1),
                     "{status:?}"
@@ -225,34 +223,42 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
             })
             .await?;
         }
-        let client = sites.connect(home, Etcd)?;
+        let client = sites.hubs[home].site_etcd()?;
         client.compact_at(sampled.max(1)).await?;
         drop(attacker);
         bucket.set(Conditions::default());
         let next = sites.settle().await?.in_sync;
 
         // The archive gets revisions that no standby has.
-        for region in (0..REGIONS.len()).filter(|region| *region != home) {
-            sites.server(region, Hub(0)).kill();
-        }
+        sites.hubs[next].process.kill();
         let lost = write(sites, home).await?;
-        archived(sites.admin(home, Hub(0)), lost).await?;
-        let lost_keys = contents(&sites.connect(home, Etcd)?, lost).await?;
-        sites.server(home, Hub(0)).kill();
-        sites.server(next, Hub(0)).start()?;
-        let failover = ["failover", "--to", REGIONS[next], "--accept-loss", "any"];
-        poll("the failover succeeds", || sites.run_move(next, &failover)).await?;
+        archived(sites.hubs[home].admin(), lost).await?;
+        let lost_keys = contents(&sites.hubs[home].site_etcd()?, lost).await?;
+        sites.hubs[home].process.kill();
+        sites.hubs[next].start()?;
+        let failover = [
+            "move",
+            "failover",
+            "--to",
+            REGIONS[next],
+            "--accept-loss",
+            "any",
+        ];
+        poll("the failover succeeds", || sites.hubs[next].run(&failover)).await?;
         sites.repair()?;
         home = sites.settle().await?.home;
         write(sites, home).await?;
         let last = write(sites, home).await?.max(lost + 1);
-        let status = archived(sites.admin(home, Hub(0)), last).await?;
+        let status = archived(sites.hubs[home].admin(), last).await?;
         ensure!(
             status.windows.len() == 1 && status.windows[0].first == first,
             "{status:?}"
         );
 
-        let (client, to) = (sites.connect(home, Etcd)?, format!("--to-revision={lost}"));
+        let (client, to) = (
+            sites.hubs[home].site_etcd()?,
+            format!("--to-revision={lost}"),
+        );
         ensure!(
             contents(&client, lost).await? != lost_keys,
             "the failover has lost nothing"
@@ -283,7 +289,10 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
         }
 
         // The archiver has the users from its hub.
-        let (gateway, before) = (sites.connect(home, Gateway)?, snapshots(sites, home).await?);
+        let (gateway, before) = (
+            sites.gateways[home].connect()?,
+            snapshots(sites, home).await?,
+        );
         let (id, ttl) = keyless(round);
         gateway.lease_grant(LeaseGrantRequest { id, ttl }).await?;
         users::add(&gateway, &format!("user-{round}"), "root").await?;
@@ -291,7 +300,8 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
             let expected = format!(
                 "{} leases and {} users",
                 leases(&gateway).await?.len(),
-                round + 3
+                // Without a login, the hubs have their own user.
+                round + 3 + usize::from(!campaign.is_timed())
             );
             let output = dry_run()?;
             ensure!(output.contains(&expected), "{expected}: {output}");
@@ -304,7 +314,10 @@ async fn run(sites: &mut Deployment, bucket: &TcpWan, key: &Path) -> Result<()> 
         );
         sampled = client.revision().await?;
     }
-    let (client, gateway) = (sites.connect(home, Etcd)?, sites.connect(home, Gateway)?);
+    let (client, gateway) = (
+        sites.hubs[home].site_etcd()?,
+        sites.gateways[home].connect()?,
+    );
     for (round, revision, keys) in &samples {
         let to = format!("--to-revision={revision}");
         let restored = Restored::start(Release::newest()?, (&url, key), &[&to]).await?;

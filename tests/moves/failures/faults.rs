@@ -8,7 +8,7 @@ use meridian_etcd_api::etcdserverpb::{
 };
 use meridian_tests::wan::{Conditions, Gate, TcpWan};
 
-use super::deployment::Deployment;
+use super::trial::Trial;
 
 /// A component, named by its role at the start of the scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Drop for SmallDisk {
     }
 }
 
-impl Deployment {
+impl Trial {
     /// The etcd members that `target` names; none if it is not etcd.
     fn members(&self, target: Target) -> Vec<usize> {
         match target {
@@ -103,7 +103,7 @@ impl Deployment {
     /// Restarts processes with whatever the fault needs later.
     pub(super) async fn prepare(&mut self, target: Target, fault: Fault) -> Result<()> {
         let members = self.members(target);
-        let dir = self.dir.path().to_owned();
+        let dir = self.sites.dir().to_owned();
         // Either gateway may be the delegate after a restart.
         let targets = match target {
             Target::Delegate | Target::Gateway => vec![Target::Delegate, Target::Gateway],
@@ -112,18 +112,22 @@ impl Deployment {
         for target in targets {
             match fault {
                 Fault::CutInbound | Fault::CutOutbound if !members.is_empty() => {
-                    let address = self.sites[target.site()].cluster.address(members[0]);
+                    let address = self.sites.clusters[target.site()].address(members[0]);
                     let path = TcpWan::start(address).await?;
-                    self.reconfigure(target, &address.to_string(), &path.address().to_string())?;
+                    let mut endpoints = self.sites.clusters[target.site()].endpoints();
+                    endpoints[members[0]] = path.endpoint();
+                    self.machine(target)
+                        .set(&format!("home.endpoints = {endpoints:?}"))?;
                     self.etcd_paths.push(path);
                 }
                 Fault::FullDisk if members.is_empty() => {
                     if self.disk.is_none() {
                         self.disk = Some(SmallDisk::mount(dir.join("disk"))?);
                     }
-                    let state = format!("{}-state", self.sites[target.site()].region);
-                    self.reconfigure(target, &state, "disk/state")?;
-                    let log = self.process(target).file().with_extension("log");
+                    let state = dir.join("disk/state");
+                    self.machine(target)
+                        .set(&format!("move.state_dir = {state:?}"))?;
+                    let log = self.machine(target).log_file();
                     fs::remove_file(&log)?;
                     symlink(
                         dir.join("disk")
@@ -201,7 +205,7 @@ impl Deployment {
             (Fault::FullDisk, _) => {
                 if active {
                     process.kill();
-                    fs::write(process.file().with_extension("log"), "")?;
+                    fs::write(self.machine(target).log_file(), "")?;
                 }
                 self.disk.as_ref().context("no tmpfs")?.set_full(active)?;
                 self.process(target).launch()?;
@@ -218,7 +222,7 @@ impl Deployment {
         fault: Fault,
         active: bool,
     ) -> Result<()> {
-        let cluster = &mut self.sites[site].cluster;
+        let cluster = &mut self.sites.clusters[site];
         match (fault, active) {
             (Fault::Crash, true) => cluster.kill(member),
             (Fault::Terminate, true) => cluster.stop(member).await?,
@@ -253,22 +257,15 @@ impl Deployment {
     }
 
     /// Drops the datagrams to and from a process, or between the sites.
-    fn cut(&mut self, target: Target, inbound: bool, outbound: bool) {
-        let own = self.process(target).udp_addresses();
-        if target == Target::Link {
-            for address in self.sites[1].process.udp_addresses() {
-                self.sites[0]
-                    .wan
-                    .sever_directions(address, inbound, outbound);
-            }
-        }
-        for forwarder in self.forwarders() {
-            if target != Target::Link && own.contains(&forwarder.server()) {
-                forwarder.set_directions(path(inbound), path(outbound));
-            }
-            for address in &own {
-                forwarder.sever_directions(*address, outbound, inbound);
-            }
+    fn cut(&self, target: Target, inbound: bool, outbound: bool) {
+        let own = self.machine(target).wan();
+        let others = match target {
+            Target::Link => vec![self.sites.site("eu")],
+            _ => self.sites.machines(),
+        };
+        for other in others {
+            other.wan().cut_towards(own, inbound);
+            own.cut_towards(other.wan(), outbound);
         }
     }
 }

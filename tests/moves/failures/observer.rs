@@ -12,16 +12,16 @@ use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
     client::Client,
-    regions::{Watcher, compare, home_events},
-    request, sites,
-    wait::{TIMEOUT, retry_unavailable},
+    request,
+    wait::{TIMEOUT, poll, retry_unavailable},
+    watcher::{Watcher, compare, home_events},
 };
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
 
-use super::deployment::{Deployment, poll, problems};
+use super::trial::{Trial, problems};
 use crate::load::PREFIX;
 
 /// The pause between two requests of one client.
@@ -112,12 +112,12 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) async fn start(
-        deployment: &Deployment,
+        trial: &Trial,
         journal: &Journal,
         loses_writes: bool,
     ) -> Result<Self> {
-        let url = deployment.nodes[1].endpoint();
-        let watch_start = sites::cluster_revision(&deployment.sites[0].cluster).await? + 1;
+        let url = trial.sites.gateways[1].endpoint();
+        let watch_start = trial.sites.revision("us").await? + 1;
         let watch = match loses_writes {
             // A gateway can only cancel a watch that is open.
             true => Watcher::on_one_stream("the watch", &url, PREFIX, watch_start),
@@ -136,7 +136,7 @@ impl Observer {
         journal.wait_for_writes().await?;
         for (name, process) in ["us", "eu", "delegate", "gateway"]
             .into_iter()
-            .zip(deployment.processes())
+            .zip(trial.processes())
         {
             tasks.spawn(sample_status(name, process.admin, journal.clone()));
         }
@@ -150,11 +150,7 @@ impl Observer {
     }
 
     /// Stops the clients and compares what they saw with the home.
-    pub(super) async fn finish(
-        mut self,
-        deployment: &Deployment,
-        loses_writes: bool,
-    ) -> Result<()> {
+    pub(super) async fn finish(mut self, trial: &Trial, loses_writes: bool) -> Result<()> {
         self.journal.wait_for_writes().await?;
         self.tasks.shutdown().await;
         // An old connection must not wait for a revision that no longer exists.
@@ -163,7 +159,7 @@ impl Observer {
             ..request::get("first")
         };
         retry_unavailable(|| self.reader.range(read.clone())).await?;
-        let home = deployment.roles().await?.0.cluster.connect(0)?;
+        let home = trial.roles().await?.0.site_etcd()?;
         let stored = home.range(request::list(&PREFIX.into())).await?.kvs;
         let mut lost = self.journal.lock().acknowledged.clone();
         lost.retain(|key| !stored.iter().any(|kv| kv.key == key.as_bytes()));

@@ -5,20 +5,21 @@ use std::{fs, path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use meridian_tests::{
     gateway::binary,
+    installation::SITES,
     mirror::{Mirror, MirrorPlan},
     plain_http,
     process::clean_command,
     release::Release,
     request, standby,
-    wait::{TIMEOUT, within},
+    wait::{TIMEOUT, poll, within},
 };
 use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::{
-    deployment::{Deployment, cluster_plan, poll, problems},
     faults::{Fault, Target},
     observer::Journal,
+    trial::{Trial, cluster_plan, problems},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,17 +46,15 @@ pub(super) enum Step {
     Restore(Target),
     /// Writes 100 revisions to an etcd cluster, bypassing Meridian.
     WriteDirectly(Target),
-    /// Runs `move rebuild` and restarts the cluster from the result.
+    /// Runs `mirror bootstrap` and restarts the cluster from the result.
     Rebuild(Target),
     /// Starts a gateway, which must get its snapshot from the delegate.
     JoinRegion,
-    Survey,
-    Drill,
     /// Creates a standby that is not a site, promotes it, and starts its mirror again by mistake.
     BootstrapAndPromote,
 }
 
-impl Deployment {
+impl Trial {
     pub(super) async fn perform(&mut self, step: Step, journal: &Journal) -> Result<()> {
         match step {
             Step::Inject(target, fault) => self.set_fault(target, fault, true).await?,
@@ -105,61 +104,26 @@ impl Deployment {
             Step::BumpBackup => self.bump_backup().await?,
             Step::Restore(target) => self.replace_data(target).await?,
             Step::WriteDirectly(target) => self.write_directly(target).await?,
-            Step::Rebuild(target) => {
-                let site = &self.sites[target.site()];
-                let (name, peer) = &site.cluster.members()[0];
-                let (config, data) = (
-                    site.process.file().display(),
-                    self.data_dir(target).with_extension("new"),
-                );
-                let command = format!(
-                    "move rebuild --discard --config {config} --member {name}={peer} --data-dir {}",
-                    data.display()
-                );
-                ensure!(meridian(&command, journal).await?.0, "the rebuild failed");
-                self.replace_data(target).await?;
-            }
+            Step::Rebuild(target) => self.sites.rebuild(SITES[target.site()]).await?,
             Step::JoinRegion => {
-                self.add_node()?;
-                self.nodes[2].process.ready().await?;
+                self.sites.add_gateway("ap", "").await?;
+                self.sites.gateways[2].process.ready().await?;
             }
-            Step::Survey => {
-                let command = format!(
-                    "move survey --endpoints {}",
-                    self.sites[0].cluster.endpoints().join(",")
-                );
-                ensure!(
-                    meridian(&command, journal)
-                        .await?
-                        .1
-                        .contains("move failover"),
-                    "no advice"
-                );
-            }
-            Step::Drill => {
-                let command = format!(
-                    "move drill --config {}",
-                    self.sites[1].process.file().display()
-                );
-                ensure!(meridian(&command, journal).await?.0, "the drill failed");
-            }
+
             Step::BootstrapAndPromote => self.bootstrap_and_promote(journal).await?,
         }
         Ok(())
     }
 
     fn data_dir(&self, target: Target) -> PathBuf {
-        let site = &self.sites[target.site()];
         match target {
-            Target::Hub | Target::StandbyHub => {
-                self.dir.path().join(format!("{}-state", site.region))
-            }
-            _ => site.cluster.dir().join("m0"),
+            Target::Hub | Target::StandbyHub => self.machine(target).dir.join("site"),
+            _ => self.sites.clusters[target.site()].data_dir(0),
         }
     }
 
     async fn bump_backup(&self) -> Result<()> {
-        let cluster = &self.sites[0].cluster;
+        let cluster = &self.sites.clusters[0];
         let (name, peer) = &cluster.members()[0];
         let backup = self.data_dir(Target::Home).with_extension("new");
         let snapshot = backup.with_extension("db");
@@ -199,7 +163,7 @@ impl Deployment {
                 .try_for_each(|gateway| gateway.process().signal(signal))
         };
         signal(Signal::STOP)?;
-        let cluster = &mut self.sites[target.site()].cluster;
+        let cluster = &mut self.sites.clusters[target.site()];
         cluster.wait_healthy(0).await?;
         let client = cluster.connect(0)?;
         for n in 0..100 {
@@ -209,10 +173,10 @@ impl Deployment {
     }
 
     async fn bootstrap_and_promote(&self, journal: &Journal) -> Result<()> {
-        let home = &self.sites[0].cluster;
+        let home = &self.sites.clusters[0];
         let standby = standby::start_from_snapshot(home, &cluster_plan(1)?).await?;
         let mut mirror =
-            Mirror::prepare(&MirrorPlan::new("copy"), home, &standby, self.dir.path()).await?;
+            Mirror::prepare(&MirrorPlan::new("copy"), home, &standby, self.sites.dir()).await?;
         mirror.process.launch()?;
         mirror.wait_for_state("following", TIMEOUT).await?;
         journal.wait_for_writes().await?;

@@ -4,16 +4,13 @@ use std::{collections::BTreeSet, time::Instant};
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
-use meridian_tests::{
-    deployment::{Component, Deployment, poll},
-    gateway::run_cli,
-};
+use meridian_tests::{gateway::run_cli, installation::Installation, wait::poll};
 use serde_json::{Value, json};
 
 use super::Api;
 
 /// Deletes a namespace, and restores it with the steps in `docs/undo.md`.
-pub(super) async fn delete_and_restore(sites: &Deployment, apis: &[Api]) -> Result<()> {
+pub(super) async fn delete_and_restore(sites: &Installation, apis: &[Api]) -> Result<()> {
     const NAMESPACE: &str = "/api/v1/namespaces/shop";
     let (metadata, labels) = (json!({"name": "web"}), json!({"app": "web"}));
     // Without a kubelet, a pod that has a node never ends. No node has these labels.
@@ -88,7 +85,7 @@ pub(super) async fn delete_and_restore(sites: &Deployment, apis: &[Api]) -> Resu
     })
     .await?;
 
-    let (admin, started) = (sites.admin(1, Component::Gateway), Instant::now());
+    let (admin, started) = (sites.gateways[1].admin(), Instant::now());
     let meridian = |line: String| {
         let line = format!("{line} --no-values --limit 1000000 --json --admin {admin}");
         let (status, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;

@@ -6,18 +6,19 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_revlog::topology;
 use meridian_tests::{
-    deployment::{Component, Deployment, poll},
-    sites::{REGIONS, Sites, SitesPlan},
-    wan::{Conditions, Gate},
+    installation::{Group, Installation, Plan, SITES},
+    pki::{Authority, Identity},
+    wait::poll,
+    wan::{Conditions, Gate, Port},
 };
 use tokio::net::TcpStream;
 
-use super::{clients::Frontends, prometheus::Prometheus, restart_with};
+use super::{clients::Frontends, prometheus::Prometheus};
 
-async fn monitor(sites: &Sites) -> Result<Prometheus> {
-    let hubs = sites.sites.iter().map(|site| site.process.admin);
+async fn monitor(sites: &Installation) -> Result<Prometheus> {
+    let hubs = sites.hubs.iter().map(|site| site.process.admin);
     Prometheus::start(
-        hubs.chain(sites.nodes.iter().map(|node| node.process.admin))
+        hubs.chain(sites.gateways.iter().map(|node| node.process.admin))
             .collect(),
     )
     .await
@@ -48,7 +49,14 @@ async fn faults_of_the_archive_fire_their_alerts() -> Result<()> {
     let archived = crate::archive::Archived::start("2min").await?;
     let prometheus = Prometheus::start(vec![archived.gateway.admin]).await?;
     for file in fs::read_dir(archived.path("archive/data"))? {
-        fs::write(file?.path(), "damaged")?;
+        // Neither a listing nor the header shows this damage.
+        let path = file?.path();
+        let modified = fs::metadata(&path)?.modified()?;
+        let mut bytes = fs::read(&path)?;
+        let last = bytes.len() - 1;
+        bytes[last] ^= 1;
+        fs::write(&path, bytes)?;
+        fs::File::open(&path)?.set_modified(modified)?;
     }
     prometheus.expect(&["ArchiveTestFailed"]).await
 }
@@ -58,72 +66,68 @@ async fn faults_of_the_archive_fire_their_alerts() -> Result<()> {
 async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     const CONNECTIONS_MAX: usize = 32;
     let _permits = crate::all_permits().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
-    let identity = sites.authority.issue_named("gateway", 365)?;
-    let tls = [
-        (
-            "MERIDIAN__GATEWAY__ETCD__TLS__CERT",
-            identity.cert.display().to_string(),
-        ),
-        (
-            "MERIDIAN__GATEWAY__ETCD__TLS__KEY",
-            identity.key.display().to_string(),
-        ),
-    ];
-    restart_with(&mut sites.nodes[0].process, &tls).await?;
-    let limit = (
-        "MERIDIAN__GATEWAY__LIMITS__CONNECTIONS__PER_CLIENT",
-        CONNECTIONS_MAX.to_string(),
-    );
-    sites.nodes[2].process.env.push(limit);
-    let frontends = Frontends::enable(&mut sites.nodes[2]).await?;
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
+    let authority = Authority::new(sites.dir(), "own")?;
+    let Identity { cert, key } = authority.issue_named("gateway", 365)?;
+    sites.gateways[0]
+        .restart_with(&format!(
+            "[gateway.etcd.tls]\ncert = {cert:?}\nkey = {key:?}"
+        ))
+        .await?;
+    sites.gateways[2].set(&format!(
+        "gateway.limits.connections.per_client = {CONNECTIONS_MAX}"
+    ))?;
+    let frontends = Frontends::enable(&mut sites, 2).await?;
     let _clients = frontends.start_clients();
     let prometheus = monitor(&sites).await?;
 
-    sites.nodes[1].process.kill();
+    sites.gateways[1].process.kill();
     prometheus
-        .expect(&[&format!("NodeDown {}", sites.nodes[1].process.admin)])
+        .expect(&[&format!("NodeDown {}", sites.gateways[1].process.admin)])
         .await?;
-    sites.nodes[1].process.launch()?;
+    sites.gateways[1].process.launch()?;
 
-    sites.authority.issue_named("gateway", 13)?;
-    prometheus.expect(&["CertificateExpiring us gw-0"]).await?;
-    sites.authority.issue_named("gateway", 365)?;
+    authority.issue_named("gateway", 13)?;
+    prometheus.expect(&["CertificateExpiring us us-2"]).await?;
+    authority.issue_named("gateway", 365)?;
 
     let connections =
-        try_join_all((0..CONNECTIONS_MAX + 8).map(|_| TcpStream::connect(frontends.etcd))).await?;
+        try_join_all((0..CONNECTIONS_MAX + 8).map(|_| TcpStream::connect(frontends.consul)))
+            .await?;
     prometheus
         .expect(&["ClientLimitReached ap connections"])
         .await?;
     drop(connections);
     prometheus.expect_no_alerts().await?;
 
-    sites.nodes[2].set_wan(Conditions::half_of(Duration::from_millis(1100)));
+    sites.gateways[2]
+        .wan()
+        .set_uplink(Conditions::half_of(Duration::from_millis(1100)));
     prometheus
         .expect(&["ClientLatencyHigh ap etcd", "ClientLatencyHigh ap consul"])
         .await?;
-    sites.nodes[2].set_wan(Conditions::default());
+    sites.gateways[2].wan().set_uplink(Conditions::default());
     prometheus.expect_no_alerts().await?;
 
-    sites.site("us").gate(Gate::Blackhole);
+    sites.site("us").wan().gate(Port::Hub, Gate::Blackhole);
     prometheus
         .expect(&[
             "HomeUnavailable ap",
-            "NodeDegraded ap gw-0",
+            "NodeDegraded ap ap-1",
             "ClientErrors ap etcd",
             "ClientErrors ap consul",
-            "ReplicaStale ap gw-0",
-            "NodeNotReady ap gw-0",
+            "ReplicaStale ap ap-1",
+            "NodeNotReady ap ap-1",
             "ZooKeeperConnectionsRejected ap",
             // The standby has received no revision that it lacks.
             "StandbyBehind eu",
         ])
         .await?;
     prometheus.check_conventions().await?;
-    sites.site("us").gate(Gate::Open);
+    sites.site("us").wan().gate(Port::Hub, Gate::Open);
     prometheus.expect_no_alerts().await?;
 
-    let etcd = sites.site("us").cluster.connect(0)?;
+    let etcd = sites.site("us").site_etcd()?;
     etcd.write("meridian/v1/zookeeper/data/intruder", "x")
         .await?;
     prometheus
@@ -142,7 +146,7 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
 #[ignore = "needs Prometheus; run `cargo xtask alerts`"]
 async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     let _permits = crate::all_permits().await;
-    let mut sites = Sites::start(&SitesPlan::new(1)).await?;
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
     let prometheus = monitor(&sites).await?;
 
     sites.site_mut("us").process.kill();
@@ -150,44 +154,38 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     sites.site_mut("us").process.launch()?;
     prometheus.expect_no_alerts().await?;
 
-    // One standby loses its hub, and the other its etcd.
-    sites.site_mut("eu").process.kill();
-    sites.site_mut("ap").cluster.stop(0).await?;
+    sites.cluster_mut("eu").stop(0).await?;
     sites.write_marker("us").await?;
     prometheus
         .expect(&[
-            "EtcdMemberUnhealthy ap",
-            "StandbyBehind ap",
+            "EtcdMemberUnhealthy eu",
+            "StandbyBehind eu",
             "NoUsableStandby",
         ])
         .await?;
 
     // A bit flips on the disk of the stopped member.
-    let file = sites.site("ap").cluster.data_dir(0).join("member/snap/db");
+    let file = sites.cluster("eu").data_dir(0).join("member/snap/db");
     let mut bytes = fs::read(&file)?;
     while let Some(at) = bytes.windows(8).position(|window| window == b"value 42") {
         bytes[at] ^= 1;
     }
     fs::write(file, bytes)?;
-    sites.site_mut("ap").cluster.restart(0)?;
-    sites.site_mut("eu").process.launch()?;
+    sites.cluster_mut("eu").restart(0)?;
+
     prometheus.expect_no_alerts().await?;
-    ensure!(!sites.site("ap").run_verify().await?.success);
-    prometheus.expect(&["StandbyDiffers ap"]).await?;
+    ensure!(!sites.site("eu").run_verify().await?.success);
+    prometheus.expect(&["StandbyDiffers eu"]).await?;
 
-    sites
-        .site("ap")
-        .cluster
-        .connect(0)?
-        .write("intruder", "x")
-        .await?;
+    sites.site("eu").site_etcd()?.write("intruder", "x").await?;
     sites.write_marker("us").await?;
-    prometheus.expect(&["MirrorStopped ap"]).await?;
+    prometheus.expect(&["MirrorStopped eu"]).await?;
+    sites.rebuild("eu").await?;
 
     sites
-        .sites
+        .hubs
         .iter()
-        .for_each(|site| site.gate(Gate::Blackhole));
+        .for_each(|site| site.wan().gate(Port::Hub, Gate::Blackhole));
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
     poll("the failover succeeds", || async {
         sites.site("eu").run_move(&failover).await?.expect_success()
@@ -203,29 +201,25 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
 #[ignore = "needs Prometheus; run `cargo xtask alerts`"]
 async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_data() -> Result<()> {
     let _permits = crate::all_permits().await;
-    let mut deployment = Deployment::start(2, "durability = \"standby\"", None).await?;
-    let gateway = deployment.server(2, Component::Gateway);
-    let (frontends, settings) = Frontends::new(gateway.client)?;
-    gateway.command.envs(settings);
-    gateway.restart().await?;
+    let mut sites = Installation::start(
+        &Plan::automatic()?
+            .with(Group::site("us", 1))
+            .with(Group::site("eu", 1)),
+    )
+    .await?;
+    let frontends = Frontends::enable(&mut sites, 2).await?;
     let _clients = frontends.start_clients();
-    let nodes = deployment
-        .hubs()
-        .chain([Component::Gateway])
-        .flat_map(|part| [0, 1, 2].map(|region| deployment.admin(region, part)));
-    let prometheus = Prometheus::start(nodes.collect()).await?;
-    let home = deployment.settle().await?.home;
+    let prometheus = monitor(&sites).await?;
+    let home = sites.settle().await?.home;
 
-    deployment.run_move(home, &["pause"]).await?;
+    sites.hubs[home].run(&["move", "pause"]).await?;
     prometheus.expect(&["FailoverPaused"]).await?;
-    deployment.run_move(home, &["resume"]).await?;
+    sites.hubs[home].run(&["move", "resume"]).await?;
 
-    for standby in (0..REGIONS.len()).filter(|region| *region != home) {
-        deployment.server(standby, Component::Etcd).kill();
-        prometheus
-            .expect(&[&format!("NoElectedHub {}", REGIONS[standby])])
-            .await?;
-    }
+    sites.clusters[1 - home].kill(0);
+    prometheus
+        .expect(&[&format!("NoElectedHub {}", SITES[1 - home])])
+        .await?;
     prometheus
         .expect(&[
             "NoStandbyInSync",
@@ -234,7 +228,9 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
         ])
         .await?;
 
-    deployment.server(0, Component::Arbiter).kill();
+    // Two of the three members of the arbiter.
+    sites.witnesses[0].kill().await?;
+    sites.hubs[1 - home].kill().await?;
     prometheus
         .expect(&[
             "ArbiterUnreachable",
@@ -242,10 +238,10 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
             "ClientErrors etcd",
         ])
         .await?;
-    prometheus.check_conventions().await?;
 
-    deployment.repair()?;
-    deployment.settle().await?;
+    sites.repair()?;
+    sites.settle().await?;
     prometheus.expect_no_alerts().await?;
+    prometheus.check_conventions().await?;
     prometheus.check_dashboard().await
 }

@@ -7,7 +7,7 @@ use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
     proto::{ANY_VERSION, ConnectRequest, Request},
 };
-use meridian_tests::{client::Client, consul::Consul, link::Node, ports, request};
+use meridian_tests::{client::Client, consul::Consul, installation::Installation, ports, request};
 use tokio::{
     net::{TcpStream, UdpSocket},
     task::JoinSet,
@@ -31,33 +31,22 @@ pub(super) struct Frontends {
 }
 
 impl Frontends {
-    /// Chooses the ports, and returns the environment that opens them.
-    pub(super) fn new(etcd: SocketAddr) -> Result<(Self, [(&'static str, String); 3])> {
+    /// Restarts a gateway with all frontends.
+    pub(super) async fn enable(sites: &mut Installation, gateway: usize) -> Result<Self> {
         let [consul, dns, zookeeper] = ports::free()?;
-        let settings = [
-            ("MERIDIAN__GATEWAY__CONSUL__HTTP", consul.to_string()),
-            ("MERIDIAN__GATEWAY__CONSUL__DNS", dns.to_string()),
-            (
-                "MERIDIAN__GATEWAY__ZOOKEEPER__LISTEN",
-                zookeeper.to_string(),
-            ),
-        ];
-        Ok((
-            Self {
-                etcd,
-                consul,
-                dns,
-                zookeeper,
-            },
-            settings,
-        ))
-    }
-
-    /// Restarts `node` with all frontends.
-    pub(super) async fn enable(node: &mut Node) -> Result<Self> {
-        let (this, settings) = Self::new(node.client)?;
-        super::restart_with(&mut node.process, &settings).await?;
-        Ok(this)
+        let settings = format!(
+            "[gateway]\nconsul = {{ http = '{consul}', dns = '{dns}' }}\nzookeeper.listen = '{zookeeper}'"
+        );
+        sites.gateways[gateway].restart_with(&settings).await?;
+        let etcd = sites
+            .plaintext(sites.gateways[gateway].client_address())
+            .await?;
+        Ok(Self {
+            etcd,
+            consul,
+            dns,
+            zookeeper,
+        })
     }
 
     /// The clients ignore errors, and run until the result is dropped.

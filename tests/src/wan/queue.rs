@@ -185,7 +185,11 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn bind() -> Result<Self> {
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).context("bind a datagram port")?;
+        Self::bind_to((Ipv4Addr::LOCALHOST, 0).into())
+    }
+
+    pub(super) fn bind_to(address: SocketAddr) -> Result<Self> {
+        let socket = UdpSocket::bind(address).context("bind a datagram port")?;
         let state = UdpSocketState::new((&socket).into()).context("prepare a datagram port")?;
         state.set_recv_buffer_size((&socket).into(), KERNEL_BYTES)?;
         state.set_send_buffer_size((&socket).into(), KERNEL_BYTES)?;

@@ -53,9 +53,11 @@ impl TcpWan {
     }
 
     pub async fn start_seeded(server: SocketAddr, seed: u64) -> Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .await
-            .context("bind the proxy")?;
+        Self::start_at((Ipv4Addr::LOCALHOST, 0).into(), server, seed).await
+    }
+
+    pub async fn start_at(listen: SocketAddr, server: SocketAddr, seed: u64) -> Result<Self> {
+        let listener = TcpListener::bind(listen).await.context("bind the proxy")?;
         let address = listener.local_addr().context("read the bound port")?;
         let (directions, receiver) = watch::channel([Conditions::default(); 2]);
         let counters = Arc::new([Counters::tcp(), Counters::tcp()]);

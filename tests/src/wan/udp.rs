@@ -4,7 +4,7 @@
 //! so 1 Gbit/s costs thousands of system calls per second instead of a hundred thousand.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     net::SocketAddr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -45,15 +45,26 @@ struct Shared {
     counters: [Counters; 2],
     /// Each client's socket towards the server, and the time of its last datagram.
     sessions: Mutex<HashMap<SocketAddr, (Arc<Socket>, Instant)>>,
-    /// The clients whose datagrams are dropped, per direction.
-    severed: [Mutex<HashSet<SocketAddr>>; 2],
+
     stopped: AtomicBool,
 }
 
 impl UdpWan {
     /// Starts an unimpaired proxy for the server at `server`.
     pub fn start(server: SocketAddr, seed: u64) -> Result<Self> {
-        let listener = Arc::new(Socket::bind()?);
+        Self::start_at(([127, 0, 0, 1], 0).into(), server, seed)
+    }
+
+    /// Like [`Self::start`], and listens at `address`.
+    pub fn start_at(address: SocketAddr, server: SocketAddr, seed: u64) -> Result<Self> {
+        let wan = Self::behind(Arc::new(Socket::bind_to(address)?), server, seed)?;
+        let receiver = wan.shared.clone();
+        spawn("wan-in", move || receiver.receive_loop())?;
+        Ok(wan)
+    }
+
+    /// Starts a proxy that replies through `listener`. The caller reads that socket, and calls [`Self::accept`].
+    pub(super) fn behind(listener: Arc<Socket>, server: SocketAddr, seed: u64) -> Result<Self> {
         let address = listener.address()?;
         let shared = Arc::new(Shared {
             server,
@@ -62,24 +73,22 @@ impl UdpWan {
             queues: [Queue::new(seed), Queue::new(!seed)],
             counters: [Counters::udp(), Counters::udp()],
             sessions: Mutex::default(),
-            severed: Default::default(),
+
             stopped: AtomicBool::new(false),
         });
         for direction in [FORWARD, REVERSE] {
             let shared = shared.clone();
             spawn("wan-out", move || shared.deliver_loop(direction))?;
         }
-        let receiver = shared.clone();
-        spawn("wan-in", move || receiver.receive_loop())?;
         Ok(Self { address, shared })
+    }
+
+    pub(super) fn accept(&self, batch: &Batch<'_>) {
+        self.shared.accept(batch);
     }
 
     pub fn address(&self) -> SocketAddr {
         self.address
-    }
-
-    pub fn server(&self) -> SocketAddr {
-        self.shared.server
     }
 
     /// Sets the conditions of both directions.
@@ -97,27 +106,6 @@ impl UdpWan {
         self.shared.directions.send_modify(|directions| {
             *directions = directions.map(|direction| direction.with_gate(gate))
         });
-    }
-
-    /// Drops all datagrams from and to one client.
-    pub fn sever(&self, client: SocketAddr) {
-        self.sever_directions(client, true, true);
-    }
-
-    /// Undoes [`Self::sever`].
-    pub fn rejoin(&self, client: SocketAddr) {
-        self.sever_directions(client, false, false);
-    }
-
-    /// Sets, for each direction, whether this client's datagrams are dropped.
-    pub fn sever_directions(&self, client: SocketAddr, forward: bool, reverse: bool) {
-        for (clients, is_severed) in self.shared.severed.iter().zip([forward, reverse]) {
-            if is_severed {
-                lock(clients).insert(client);
-            } else {
-                lock(clients).remove(&client);
-            }
-        }
     }
 
     pub fn forward(&self) -> Traffic {
@@ -140,11 +128,11 @@ impl Drop for UdpWan {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
     let thread = thread::Builder::new().name(name.to_owned()).spawn(work);
     thread.context("start a thread of the emulator").map(drop)
 }
@@ -163,15 +151,16 @@ impl Shared {
     fn receive_loop(self: &Arc<Self>) {
         let mut buffer = ReceiveBuffer::default();
         while !self.is_stopped() {
-            let Some(batch) = self.listener.receive(&mut buffer) else {
-                continue;
-            };
-            let is_severed = lock(&self.severed[FORWARD]).contains(&batch.from);
-            if !is_severed && let Some(socket) = self.session(batch.from) {
-                self.forward(FORWARD, &batch, &socket, self.server);
-            } else {
-                self.count_as_lost(FORWARD, &batch);
+            if let Some(batch) = self.listener.receive(&mut buffer) {
+                self.accept(&batch);
             }
+        }
+    }
+
+    fn accept(self: &Arc<Self>, batch: &Batch<'_>) {
+        match self.session(batch.from) {
+            Some(socket) => self.forward(FORWARD, batch, &socket, self.server),
+            None => self.count_as_lost(FORWARD, batch),
         }
     }
 
@@ -204,9 +193,7 @@ impl Shared {
                 }
                 continue;
             };
-            if lock(&self.severed[REVERSE]).contains(&client) {
-                self.count_as_lost(REVERSE, &batch);
-            } else if batch.from == self.server {
+            if batch.from == self.server {
                 self.forward(REVERSE, &batch, &self.listener, client);
             }
         }

@@ -8,7 +8,7 @@ use std::{
     fs::{self, File},
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
     path::PathBuf,
-    sync::{Mutex, PoisonError},
+    sync::{LazyLock, Mutex, PoisonError},
 };
 
 use anyhow::{Context, Result};
@@ -23,7 +23,7 @@ const RESERVED_BLOCKS_MAX: usize = 40;
 
 /// Returns `N` different addresses on 127.0.0.1 that are free for both TCP and UDP.
 pub fn free<const N: usize>() -> Result<[SocketAddr; N]> {
-    static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+    static POOL: LazyLock<Mutex<Pool>> = LazyLock::new(|| Mutex::new(Pool::new()));
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     let mut addresses = [loopback(0); N];
     for address in &mut addresses {
@@ -39,10 +39,11 @@ struct Pool {
 }
 
 impl Pool {
-    const fn new() -> Self {
+    fn new() -> Self {
         Self {
             locks: VecDeque::new(),
-            next_block: 0,
+            // Each test is a process. It should not get the ports of the test that has just ended.
+            next_block: (std::process::id() % u32::from(BLOCKS)) as u16,
             unused: Vec::new(),
         }
     }

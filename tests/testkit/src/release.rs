@@ -12,6 +12,9 @@ use anyhow::{Result, bail, ensure};
 
 use crate::process::{clean_command, stdout_of};
 
+/// The variable that makes tests run with older etcd releases too.
+pub const ALL_RELEASES_VARIABLE: &str = "MERIDIAN_ALL_ETCD_RELEASES";
+
 /// An etcd version: major, minor and patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(pub u32, pub u32, pub u32);
@@ -53,6 +56,15 @@ impl Release {
             "etcd is not installed. Run `cargo xtask setup`."
         );
         Ok(&RELEASES)
+    }
+
+    /// Returns the releases that a test repeats itself with: the newest, or all if [`ALL_RELEASES_VARIABLE`] is set.
+    pub fn tested() -> Result<&'static [Self]> {
+        let installed = Self::installed()?;
+        match env::var_os(ALL_RELEASES_VARIABLE) {
+            Some(_) => Ok(installed),
+            None => Ok(&installed[..1]),
+        }
     }
 
     /// Returns the newest installed release.

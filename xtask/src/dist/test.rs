@@ -8,10 +8,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use super::release::{VERSION, output_dir};
-use crate::{process, test, workspace::Workspace};
+use crate::{build, process, workspace::Workspace};
 
-/// The commit of release 0.2.0.
-const PREVIOUS_RELEASE: &str = "3ec1b22bcf27e59e6f70bf3869c4fe2dc119c925";
+/// The commit of release 0.3.0.
+const PREVIOUS_RELEASE: &str = "455207eee067a92a3ee74a7213e916da6f4ec29f";
 
 /// The scripts in `tests/deploy`.
 const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
@@ -89,7 +89,7 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
 
 pub(crate) fn upgrade(workspace: &Workspace, previous: &PreviousRelease) -> Result<()> {
     let previous = previous.binary(workspace)?;
-    test::build(workspace)?;
+    build::run(workspace)?;
     let mut cargo = workspace.cargo([
         "test",
         "--locked",
@@ -99,7 +99,7 @@ pub(crate) fn upgrade(workspace: &Workspace, previous: &PreviousRelease) -> Resu
     ]);
     cargo
         .args(["--", "--ignored", "--nocapture"])
-        .env(test::BINARY_VARIABLE, previous)
+        .env(build::BINARY_VARIABLE, previous)
         .env(
             "MERIDIAN_UPGRADE_BIN",
             workspace.binary("debug", "meridian"),
@@ -117,7 +117,10 @@ mod tests {
         let versions = format!("\nversion: {VERSION}\nappVersion: {VERSION}\n");
         assert!(read("deploy/helm/meridian/Chart.yaml").contains(&versions));
         let changelog = read("CHANGELOG.md");
-        let newest = changelog.split("\n## ").nth(1).unwrap();
+        let mut sections = changelog.split("\n## ").skip(1);
+        let newest = sections
+            .find(|text| !text.starts_with("Unreleased"))
+            .unwrap();
         assert!(newest.starts_with(VERSION) && newest.contains("### What you must do"));
     }
 }

@@ -25,16 +25,20 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "delegate etcd-api etcd-client home keyspace mirror revlog runtime",
+        "delegate etcd-api etcd-client home keyspace standby revlog runtime",
     ),
     (
         "admin",
-        "archive conf delegate engine history home keyspace mirror revlog runtime site",
+        "archive conf delegate engine history home keyspace standby revlog runtime site",
+    ),
+    (
+        "installation",
+        "conf delegate etcd-api etcd-client home keyspace standby revlog runtime site",
     ),
     ("delegate", "home keyspace revlog runtime"),
-    ("mirror", "home keyspace revlog runtime"),
+    ("standby", "home keyspace revlog runtime"),
     ("history", "home keyspace revlog runtime"),
-    ("archive", "history home keyspace mirror revlog runtime"),
+    ("archive", "history home keyspace standby revlog runtime"),
     ("engine", "home keyspace revlog runtime"),
     (
         "gateway-etcd",
@@ -53,8 +57,11 @@ const RESTRICTED: &[(&str, &str)] = &[
     ("quinn", "delegate"),
     ("quinn-proto", "delegate"),
     ("quinn-udp", "delegate tests"),
-    // Components return typed errors.
-    ("anyhow", "admin cli node tests testkit bench xtask"),
+    // Components return typed errors. These only show theirs to an operator.
+    (
+        "anyhow",
+        "admin cli installation node tests testkit bench xtask",
+    ),
 ];
 
 /// aws-lc-rs is our only cryptography provider.
@@ -133,7 +140,7 @@ mod tests {
 
     #[test]
     fn only_listed_dependencies_are_allowed() {
-        assert!(may_depend("engine", "meridian-home") && may_depend("cli", "meridian-mirror"));
+        assert!(may_depend("engine", "meridian-home") && may_depend("cli", "meridian-standby"));
         assert!(may_depend("delegate", "quinn") && may_depend("engine", "bytes"));
         assert!(!may_depend("engine", "meridian-delegate"));
         assert!(!may_depend("unlisted", "meridian-home"));

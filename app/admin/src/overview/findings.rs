@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_mirror::status::VerifyVerdict;
-use meridian_site::{LocalReadsStatus, SiteStatus};
+use meridian_site::{LocalReadsStatus, SiteStatus, VERIFICATION_INTERVAL};
+use meridian_standby::status::VerifyVerdict;
 
 use super::{
     installation::{Installation, Standby},
@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{Check, Finding, HostReport, Level, ObservedNode, observation::NOT_CONNECTED};
 
-const DRILL_DAYS_MAX: u64 = 30;
 const VERIFICATION_DAYS_MAX: u64 = 7;
 const CLOCK_SKEW_MAX_MS: u64 = 1000;
 
@@ -54,6 +53,18 @@ pub(super) fn of_nodes(
         };
         all.extend(found.into_iter().map(|finding| finding.about(&node.name)));
     }
+    for (machine, runs) in observation
+        .unobserved()
+        .filter(|(machine, _)| machine.has_started)
+    {
+        let found = runs.map(|runs| match runs {
+            true => Check::Health.ok("ready"),
+            false => Check::Health
+                .found(Level::Warning, format!("no status: {NOT_CONNECTED}"))
+                .advise(Some("meridian doctor"), FAILURES),
+        });
+        all.extend(found.map(|finding| finding.about(&machine.name)));
+    }
     for standby in installation.candidates().filter(|_| installation.is_up()) {
         all.extend(
             of_standby(installation, standby)
@@ -88,7 +99,8 @@ pub(super) fn of_nodes(
         let values = hosts
             .clone()
             .filter_map(|(name, host)| Some((&**host.shared_settings.get(key)?, name)));
-        let fix = "Use the same value at every site, and restart the hubs that you changed.";
+        let fix =
+            "Remove it from the machines' own files, and use `meridian config set KEY=VALUE`.";
         all.extend(compare(Check::Configuration, key, values, fix));
     }
     all
@@ -114,7 +126,7 @@ fn missing(installation: &Installation<'_>, node: &ObservedNode, reason: &str) -
     is_expected.then(|| {
         Check::Health
             .found(level, format!("no status: {reason}"))
-            .advise(Some("doctor --config FILE"), FAILURES)
+            .advise(Some("meridian doctor"), FAILURES)
     })
 }
 
@@ -136,7 +148,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         problems.push(format!("not ready: {why}"));
     }
     let mut all = Vec::from_iter(problems.into_iter().take(FINDINGS_MAX).map(|text| {
-        let command = (!text.contains("`meridian ")).then_some("status");
+        let command = (!text.contains("`meridian ")).then_some("meridian status --details");
         Check::Health
             .found(Level::Critical, text)
             .advise(command, FAILURES)
@@ -216,7 +228,7 @@ fn of_local_reads(site: &SiteStatus) -> Vec<Finding> {
             "with local reads of {prefix:?}, clients that read \"/\" or \"foo\" to learn the current revision can get an older one"
         )),
     ];
-    let fix = "Name other prefixes with `meridian local-reads`, or add --off.";
+    let fix = "Name other prefixes with `meridian config set local_reads.prefixes=PREFIX`, or run `meridian config unset local_reads`.";
     Vec::from_iter(
         texts
             .into_iter()
@@ -227,7 +239,8 @@ fn of_local_reads(site: &SiteStatus) -> Vec<Finding> {
 
 /// Checks a standby that can take over from a home that is up.
 fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Finding> {
-    let (status, region, mut all) = (&standby.node.status, standby.region(), Vec::new());
+    let region = standby.region();
+    let mut all = Vec::new();
     let mut add = |level, text, command, help| {
         all.push(Check::Health.found(level, text).advise(Some(command), help))
     };
@@ -236,7 +249,7 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
             "{region} is not keeping up: it is {} behind",
             revisions(installation.lag(standby))
         );
-        add(Level::Warning, text, "mirror status", STANDBY);
+        add(Level::Warning, text, "meridian status --details", STANDBY);
     }
     let sites = standby
         .site
@@ -247,26 +260,8 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
         add(
             Level::Warning,
             format!("a switchover would be refused: {reason}"),
-            "status",
+            "meridian status --details",
             STANDBY,
-        );
-    }
-    let is_overdue = |last: Option<u64>, days: u64| {
-        last.is_none_or(|last| {
-            installation.observation.now_unix.saturating_sub(last) > days * 86_400
-        })
-    };
-    if status.can_drill
-        && is_overdue(
-            status.last_drill.as_ref().map(|last| last.at_unix),
-            DRILL_DAYS_MAX,
-        )
-    {
-        add(
-            Level::Notice,
-            format!("no drill in the last {DRILL_DAYS_MAX} days"),
-            "move drill --config FILE",
-            TEST_SITE,
         );
     }
     let verified = standby
@@ -274,11 +269,21 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
         .last_verify
         .as_ref()
         .filter(|last| last.verdict == VerifyVerdict::Equal);
-    if is_overdue(verified.map(|last| last.at_unix), VERIFICATION_DAYS_MAX) {
+    let is_overdue = verified.is_none_or(|last| {
+        installation
+            .observation
+            .now_unix
+            .saturating_sub(last.at_unix)
+            > VERIFICATION_DAYS_MAX * 86_400
+    });
+    let is_scheduled = standby
+        .site
+        .is_some_and(|site| site.stage_seconds < VERIFICATION_INTERVAL.as_secs());
+    if is_overdue && !is_scheduled {
         add(
             Level::Notice,
             format!("no verification in the last {VERIFICATION_DAYS_MAX} days"),
-            "mirror verify",
+            "meridian mirror verify",
             TEST_SITE,
         );
     }

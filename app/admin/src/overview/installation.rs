@@ -3,10 +3,10 @@
 //! A node that does not respond is never assumed to be healthy.
 
 use meridian_home::Durability;
-use meridian_mirror::status::{MirrorStatus, State};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::Phase;
 use meridian_site::{FailoverStatus, MoveKind, SiteStatus, Stage, Takeover};
+use meridian_standby::status::{MirrorStatus, State};
 
 use crate::{Observation, ObservedNode};
 

@@ -65,7 +65,7 @@ pub struct KeyFigure {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Region {
     pub name: String,
-    /// `home`, `standby` or `gateways`.
+    /// `home`, `standby`, `gateways` or `witness`.
     pub role: String,
     pub level: Level,
     pub state: String,
@@ -100,14 +100,14 @@ pub struct StandbyState {
     pub lag_revisions: u64,
     /// The standby has every write that is older than this.
     pub loss_seconds: Option<f64>,
-    pub can_drill: bool,
-    pub last_drill: Option<String>,
     pub last_verification: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
+    /// Its DNS name or IP address in the installation.
+    pub host: Option<String>,
     pub responds: bool,
     pub is_hub: bool,
     pub is_gateway: bool,

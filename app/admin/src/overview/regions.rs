@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use meridian_delegate::LinkRole;
-use meridian_mirror::status::VerifyVerdict;
 use meridian_site::{MoveKind, Progress};
+use meridian_standby::status::VerifyVerdict;
 
 use super::{
     installation::{HomeState, Installation, Standby},
     model::{Link, Move, Node, Region, StandbyState, ago, duration, revisions},
 };
-use crate::{Level, MOVES_MAX, Observation, ObservedNode, Role};
+use crate::{Level, ListedMachine, MOVES_MAX, Observation, ObservedNode, Role};
 
 pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
     let observed = installation
@@ -20,6 +20,13 @@ pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
         .map(|node| &*node.region);
     let names = BTreeSet::from_iter(
         observed
+            .chain(
+                installation
+                    .observation
+                    .machines
+                    .iter()
+                    .map(|one| &*one.region),
+            )
             .chain(installation.home)
             .chain(installation.sites.iter().copied()),
     );
@@ -36,7 +43,18 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .filter(|node| node.region == name);
     let responding = Vec::from_iter(all.clone().filter(|node| node.missing.is_none()));
     let mut nodes = Vec::from_iter(all.map(|one| node(installation, one)));
+    let unobserved = installation
+        .observation
+        .unobserved()
+        .filter(|(machine, _)| machine.region == name);
+    nodes.extend(unobserved.map(|(machine, runs)| unobserved_node(machine, runs)));
     nodes.sort_by_key(|node| !node.is_hub);
+    let has_only_witnesses = nodes.iter().all(|node| node.role.starts_with("witness"));
+    let witness = nodes
+        .iter()
+        .map(|node| node.level)
+        .min()
+        .filter(|_| has_only_witnesses);
     let standby = installation
         .standbys
         .iter()
@@ -69,6 +87,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         (HomeState::Up | HomeState::Down, None) if is_site => {
             text(Level::Critical, "Cannot take over: no elected hub responds")
         }
+        _ if witness == Some(Level::Ok) => text(Level::Ok, "Stores no data"),
         _ if is_home || is_site || responding.is_empty() => text(Level::Unknown, "No status"),
         _ if responding
             .iter()
@@ -92,6 +111,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
     let role = match is_site || standby.is_some() {
         _ if is_home => "home",
         true => "standby",
+        false if witness.is_some() => "witness",
         false => "gateways",
     };
     Region {
@@ -101,7 +121,14 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         state,
         if_lost: (installation.is_up() && !responding.is_empty()).then_some(if_lost),
         staleness_ms: nodes.iter().filter_map(|node| node.staleness_ms).max(),
-        link: (installation.home.is_some() && !is_home).then(|| link(installation, &responding)),
+        link: (installation.home.is_some() && !is_home).then(|| match witness {
+            Some(level) => Link {
+                level,
+                rtt_ms: None,
+                bytes_per_second: None,
+            },
+            None => link(installation, &responding),
+        }),
         standby: standby.map(|standby| standby_details(installation, standby)),
         nodes,
     }
@@ -130,10 +157,6 @@ fn standby_state(installation: &Installation<'_>, standby: Standby<'_>) -> (Leve
 
 fn standby_details(installation: &Installation<'_>, standby: Standby<'_>) -> StandbyState {
     let (status, now) = (&standby.node.status, installation.observation.now_unix);
-    let last_drill = status
-        .last_drill
-        .as_ref()
-        .map_or("never".to_owned(), |last| ago(last.at_unix, now));
     StandbyState {
         node: standby.node.name.clone(),
         is_site: standby.site.is_some(),
@@ -142,8 +165,6 @@ fn standby_details(installation: &Installation<'_>, standby: Standby<'_>) -> Sta
         revision: standby.takeover.revision,
         lag_revisions: installation.lag(standby),
         loss_seconds: standby.takeover.loss_seconds,
-        can_drill: status.can_drill,
-        last_drill: status.can_drill.then_some(last_drill),
         last_verification: match &standby.mirror.last_verify {
             Some(last) if last.verdict == VerifyVerdict::Equal => ago(last.at_unix, now),
             Some(last) => format!("failed {}", ago(last.at_unix, now)),
@@ -195,14 +216,22 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         .and_then(|status| status.link.as_ref())
         .is_some_and(|link| link.role == LinkRole::Delegate);
     let has_mirror = last.mirror.is_some() && (!is_hub || last.is_elected());
+    let machine = installation
+        .observation
+        .machines
+        .iter()
+        .find(|one| one.name == node.name);
     let roles = [
         (is_hub, hub),
         (is_gateway, "gateway"),
+        (last.role == Role::Witness, "witness"),
         (has_mirror, "mirror"),
         (is_delegate, "delegate"),
+        (machine.is_some_and(|one| one.in_arbiter), "arbiter"),
     ];
     Node {
         name: node.name.clone(),
+        host: machine.map(|one| one.host.clone()),
         responds: current.is_some(),
         is_hub,
         is_gateway,
@@ -221,6 +250,36 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
             .filter(|_| is_gateway)
             .map(|status| status.connections),
         page: page_url(node),
+    }
+}
+
+fn unobserved_node(machine: &ListedMachine, runs: Option<bool>) -> Node {
+    let (level, state) = match runs {
+        _ if !machine.has_started => (Level::Notice, "never started"),
+        Some(true) => (Level::Ok, "ready"),
+        Some(false) => (Level::Critical, "no response"),
+        None => (Level::Unknown, "no status"),
+    };
+    let is_hub = machine.role == "site";
+    let role = if is_hub {
+        "hub, gateway"
+    } else {
+        &machine.role
+    };
+    Node {
+        name: machine.name.clone(),
+        host: Some(machine.host.clone()),
+        responds: runs == Some(true),
+        is_hub,
+        is_gateway: machine.role != "witness",
+        role: role.to_owned() + if machine.in_arbiter { ", arbiter" } else { "" },
+        level,
+        state: state.to_owned(),
+        version: None,
+        revision: None,
+        staleness_ms: None,
+        connections: None,
+        page: None,
     }
 }
 

@@ -3,15 +3,15 @@
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName, PeerStatus};
 use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
-use meridian_mirror::status::{MirrorStatus, State};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::{Phase, Topology};
 use meridian_site::{
     ElectionRole, FailoverStatus, MoveKind, MoveStatus, RecordStatus, SiteStatus, Stage, Takeover,
 };
+use meridian_standby::status::{MirrorStatus, State};
 
 use super::{Survivability::*, *};
-use crate::{Check, NodeStatus};
+use crate::{Check, ListedMachine, NodeStatus};
 
 const NOW: u64 = 1_800_000_000;
 const NOW_MS: i64 = NOW as i64 * 1000;
@@ -85,6 +85,44 @@ impl Hubs {
     fn lose_home(&mut self) {
         self.fail_reads();
         self.0[US] = None;
+    }
+
+    /// An installation whose sites have three machines each. Only the elected hubs send their status.
+    fn installed() -> Self {
+        let mut hubs = Self::healthy(&with_arbiter());
+        for at in [US, EU, AP] {
+            let site = hubs.site(at);
+            site.machines = Some(3);
+            site.election.is_exclusive = true;
+            site.election.hubs = ["hub", "second", "third"].map(String::from).into();
+            site.etcd.endpoints.push(member(true));
+        }
+        hubs
+    }
+
+    fn lose_quorum(&mut self, index: usize) {
+        let site = self.site(index);
+        site.election.role = ElectionRole::Waiting;
+        site.election.is_exclusive = false;
+        site.etcd.endpoints[0].healthy = false;
+    }
+
+    fn lose_majority(&mut self, index: usize) {
+        self.lose_quorum(index);
+        self.site(index).election.hubs.retain(|name| name == "hub");
+    }
+
+    fn lose_arbiter(&mut self) {
+        for status in self.0.iter_mut().flatten() {
+            status.site.as_mut().unwrap().failover.arbiter_reachable = false;
+        }
+    }
+
+    /// Returns the machines on which `recover` is advised.
+    fn recoveries(&self) -> Vec<String> {
+        let mut all = self.assess().attention;
+        all.retain(|found| found.command.as_deref() == Some("meridian recover --dry-run"));
+        all.into_iter().filter_map(|found| found.run_on).collect()
     }
 
     fn pause_for_switchover(&mut self) {
@@ -163,6 +201,7 @@ fn member(healthy: bool) -> EndpointStatus {
     EndpointStatus {
         url: "a".into(),
         version: None,
+        revision: Some(48),
         healthy,
         last_error: None,
         warning: None,
@@ -486,6 +525,69 @@ fn failover_is_not_advised_while_the_home_is_running() {
 }
 
 #[test]
+fn recover_is_advised_on_the_machine_where_it_helps() {
+    let faults: [(Fault, &[&str]); 9] = [
+        (Hubs::lose_home, &[]),
+        (|hubs| hubs.lose_quorum(EU), &[]),
+        (|hubs| hubs.site(US).failover.arbiter_reachable = false, &[]),
+        (Hubs::lose_arbiter, &["us/hub"]),
+        (|hubs| hubs.lose_majority(EU), &["eu/hub"]),
+        (
+            |hubs| {
+                hubs.site(AP).mirror = Some(MirrorStatus {
+                    state: State::Diverged,
+                    ..MirrorStatus::default()
+                })
+            },
+            &["ap/hub"],
+        ),
+        (
+            |hubs| {
+                hubs.0[EU..].fill(None);
+                hubs.lose_arbiter();
+                hubs.fail_reads();
+                hubs.site(US).failover.lease_seconds = Some(0.0);
+            },
+            &["us/hub"],
+        ),
+        (
+            |hubs| {
+                hubs.lose_home();
+                hubs.lose_arbiter();
+                hubs.lose_majority(EU);
+            },
+            &["ap/hub"],
+        ),
+        (
+            |hubs| {
+                hubs.lose_home();
+                hubs.lose_arbiter();
+                hubs.lose_majority(EU);
+                hubs.site(EU).etcd.endpoints[0].revision = Some(49);
+            },
+            &["eu/hub"],
+        ),
+    ];
+    for (number, (fault, expected)) in faults.into_iter().enumerate() {
+        let mut hubs = Hubs::installed();
+        fault(&mut hubs);
+        hubs.wait();
+        assert_eq!(hubs.recoveries(), expected, "{number}");
+    }
+}
+
+#[test]
+fn recover_is_not_advised_while_a_majority_of_the_home_may_be_electing() {
+    let mut hubs = Hubs::installed();
+    hubs.lose_arbiter();
+    hubs.lose_quorum(US);
+    hubs.fail_reads();
+    assert!(hubs.assess().verdict.is_transient && hubs.recoveries().is_empty());
+    hubs.wait();
+    assert_eq!(hubs.recoveries().len(), 1);
+}
+
+#[test]
 fn a_partitioned_node_does_not_report_that_the_home_is_down() {
     check(
         &with_arbiter(),
@@ -599,5 +701,40 @@ fn help_links_lead_to_sections_that_the_admin_port_serves() {
             .find(|(path, _)| *path == format!("/docs/{file}"))
             .expect(file);
         assert!(text.contains(&format!("# {section}\n")), "{help}");
+    }
+}
+
+#[test]
+fn witness_has_the_state_that_the_hubs_report() {
+    let witness = ListedMachine {
+        name: "sa/w".into(),
+        region: "sa".into(),
+        role: "witness".into(),
+        has_started: true,
+        ..ListedMachine::default()
+    };
+    let seen = Some(vec![witness.name.clone()]);
+    let forged = NodeStatus {
+        witnesses: seen.clone(),
+        ..NodeStatus::default()
+    };
+    for (reported, state) in [
+        (seen, "ready"),
+        (Some(Vec::new()), "no response"),
+        (None, "no status"),
+    ] {
+        let mut hubs = Hubs::installed();
+        hubs.node(EU).witnesses = reported;
+        let mut observation = hubs.observe(vec![document("af", false, &forged)]);
+        observation.set_machines(vec![witness.clone()]);
+        let overview = assess(&observation);
+        let region = overview.regions.last().unwrap();
+        assert_eq!(region.role, "witness");
+        assert_eq!(region.nodes[0].state, state);
+        let needs_attention = overview
+            .attention
+            .iter()
+            .any(|found| found.nodes == ["sa/w"]);
+        assert_eq!(needs_attention, state == "no response");
     }
 }

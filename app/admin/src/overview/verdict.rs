@@ -10,12 +10,16 @@ use super::{
     findings::{ADD_SITE, ARBITER, PROMOTE, RESTORE},
     installation::{HomeState, Installation, Standby},
     model::{KeyFigure, Survivability, Verdict, duration, revisions},
+    recovery,
 };
-use crate::{Check, Finding, Level};
+use crate::{Check, Finding, Level, Role};
 
 /// The time for an election in etcd or among hubs. An automatic failover may take this long beyond a lease and the
 /// standby's wait.
 const ELECTION_SECONDS: f64 = 5.0;
+
+/// The loss of one machine can cause three elections in a row (decision 0034).
+const MAJORITY_SECONDS: f64 = 3.0 * ELECTION_SECONDS;
 
 /// A verdict, and what an operator should do about it.
 type Decision = (Verdict, Option<Finding>);
@@ -51,6 +55,18 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 None,
             )
         }
+        HomeState::Unreachable
+            if installation
+                .observation
+                .trusted()
+                .any(|node| node.status.role == Role::Witness) =>
+        {
+            let detail = "It has no links to the other machines. Ask one of them for the verdict.";
+            (
+                unknown(Level::Unknown, "Unknown: this machine is a witness", detail),
+                None,
+            )
+        }
         HomeState::Unreachable => {
             let detail = "It reaches no standby either, so it may be cut off. Compare with a node in another region.";
             (
@@ -70,7 +86,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 down(&detail),
                 advice(
                     &format!("Check the hubs and the etcd of {to}."),
-                    Some("doctor"),
+                    Some("meridian doctor"),
                     RESTORE,
                     None,
                 ),
@@ -93,7 +109,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 down(&detail),
                 advice(
                     "Check the site that is taking over.",
-                    Some("status"),
+                    Some("meridian status --details"),
                     RESTORE,
                     Some(&hub.name),
                 ),
@@ -126,7 +142,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         let detail = format!(
             "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
         );
-        let text = "No standby is connected. Start its mirror, or add a site in another region.";
+        let text = "No standby is connected. Add a site in another region with `meridian token --site REGION`.";
         let notice = Check::Health
             .found(Level::Notice, text)
             .advise(None, ADD_SITE);
@@ -233,16 +249,6 @@ fn while_down(installation: &Installation<'_>) -> Decision {
     });
     let down = |detail: &str| down(&(cause.clone() + detail));
     let next = installation.successor();
-    if let Some(next) = next.filter(|next| installation.lacks_arbiter(*next)) {
-        let detail = format!(
-            "{} cannot take over until it reaches the arbiter.",
-            next.region()
-        );
-        return (
-            with_loss(down(&detail), installation, next),
-            restore_arbiter(next),
-        );
-    }
     if next.is_none() && installation.needs_standby() && installation.home_hub.is_some() {
         return (
             down("Writes wait for a standby, and none is available."),
@@ -267,8 +273,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         + installation.failover.home_lease_seconds
         + ELECTION_SECONDS;
     let running = responding().find(|(hub, site)| {
-        let responds = site.etcd.endpoints.iter().any(|member| member.healthy)
-            || !hub.status.rejected_logins.is_empty();
+        let responds = recovery::has_quorum(site) || !hub.status.rejected_logins.is_empty();
         responds && ahead.is_none()
     });
     let has_just_moved = |site: &SiteStatus| {
@@ -282,6 +287,10 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             .iter()
             .all(|one| one.region() != *region)
     });
+    let without_arbiter = next.filter(|next| installation.lacks_arbiter(*next));
+    let may_elect = ahead.is_none()
+        && outage < limit.max(MAJORITY_SECONDS)
+        && responding().any(|(_, site)| recovery::has_majority(site));
     let wait = match (
         next.filter(|next| installation.is_automatic(*next)),
         running,
@@ -297,7 +306,10 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         (_, Some((_, site)), _) if outage < limit || has_just_moved(site) => Some(down(&format!(
             "A hub and the etcd of {home} are running. It may be electing a hub or a leader."
         ))),
-        (.., Some(region)) if outage < limit => Some(down(&format!(
+        _ if may_elect => Some(down(&format!(
+            "Most machines of {home} are running. They may be electing a hub or a leader."
+        ))),
+        (.., Some(region)) if outage < limit && without_arbiter.is_none() => Some(down(&format!(
             "{region} is in sync and may still take over, but sends no status."
         ))),
         _ => None,
@@ -310,6 +322,25 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             },
             None,
         );
+    }
+    if let Some(next) = without_arbiter.filter(|_| running.is_none()) {
+        let detail = format!(
+            "{} cannot take over until it reaches the arbiter.",
+            next.region()
+        );
+        let text = "Restore the home or the arbiter. If both are lost for good, recover.";
+        return (
+            with_loss(down(&detail), installation, next),
+            recovery::of_home(installation, text).or_else(|| restore_arbiter(next)),
+        );
+    }
+    let has_no_lease = running.is_some_and(|(_, site)| site.failover.lease_seconds == Some(0.0));
+    if has_no_lease && recovery::is_arbiter_lost(installation) {
+        let detail = format!(
+            "{home} is running, but needs the arbiter or all other sites. If it is only cut off, another site may have taken over."
+        );
+        let text = "Compare with a node in another region, and start the missing machines. If they are lost for good, recover.";
+        return (down(&detail), recovery::of_home(installation, text));
     }
     let renews = installation
         .standbys
@@ -330,14 +361,18 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             down(&detail),
             advice(
                 text,
-                Some("doctor"),
+                Some("meridian doctor"),
                 RESTORE,
                 running.map(|(hub, _)| &*hub.name),
             ),
         );
     }
     let Some(next) = next else {
-        return (down("No standby is ready to take over."), check_home());
+        let text = "Check the home's hubs, its etcd and the network. If its machines are lost for good, recover.";
+        return (
+            down("No standby is ready to take over."),
+            recovery::of_home(installation, text).or_else(check_home),
+        );
     };
     let (region, is_automatic) = (next.region(), installation.is_automatic(next));
     let with_next = |detail: &str| with_loss(down(detail), installation, next);
@@ -349,7 +384,12 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         );
         return (
             with_next(&detail),
-            advice("Check the standby.", Some("status"), RESTORE, on_standby),
+            advice(
+                "Check the standby.",
+                Some("meridian status --details"),
+                RESTORE,
+                on_standby,
+            ),
         );
     }
     let verdict = with_next(&format!(
@@ -368,7 +408,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
     }
     let to = meridian_conf::check_name(region).map_or("REGION", |()| region);
     let text = "Rule out a partition and try to restore the home. Otherwise prepare a failover.";
-    let command = format!("move failover --to {to} --accept-loss any --dry-run");
+    let command = format!("meridian move failover --to {to} --accept-loss any --dry-run");
     (verdict, advice(text, Some(&command), RESTORE, on_standby))
 }
 
@@ -418,24 +458,19 @@ fn with_loss(mut verdict: Verdict, installation: &Installation<'_>, next: Standb
     verdict
 }
 
-fn advice(
-    text: &str,
-    arguments: Option<&str>,
-    help: &str,
-    run_on: Option<&str>,
-) -> Option<Finding> {
+fn advice(text: &str, command: Option<&str>, help: &str, run_on: Option<&str>) -> Option<Finding> {
     Some(Finding {
         run_on: run_on.map(str::to_owned),
         ..Check::Health
             .found(Level::Critical, text)
-            .advise(arguments, help)
+            .advise(command, help)
     })
 }
 
 fn check_home() -> Option<Finding> {
     advice(
         "Check the home's hubs, its etcd and the network.",
-        Some("doctor"),
+        Some("meridian doctor"),
         RESTORE,
         None,
     )
@@ -444,7 +479,7 @@ fn check_home() -> Option<Finding> {
 fn restore_arbiter(next: Standby<'_>) -> Option<Finding> {
     advice(
         "Restore the arbiter, or the connection to it.",
-        Some("doctor"),
+        Some("meridian doctor"),
         ARBITER,
         Some(&next.node.name),
     )

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream};
 use http::{Method, StatusCode, Uri, header::CONTENT_TYPE};
 use meridian_history::protocol;
-use meridian_mirror::status::{MirrorStatus, State as MirrorState};
+use meridian_standby::status::{MirrorStatus, State as MirrorState};
 use serde::Serialize;
 use tokio::{
     runtime::Handle,

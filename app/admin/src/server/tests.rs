@@ -23,7 +23,7 @@ fn start_with(
         .unwrap();
     let _entered = runtime.enter();
     let listener = accept::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    actions.push(("/drill", Arc::new(|_| Err("the action ran".into()))));
+    actions.push(("/action", Arc::new(|_| Err("the action ran".into()))));
     let routes = Routes {
         not_ready: Box::new(move || {
             (!ready.load(Ordering::Relaxed)).then(|| "replica is loading".into())
@@ -111,11 +111,11 @@ fn only_operators_on_the_status_page_can_start_actions_from_a_browser() {
         );
         let response = send(
             &admin,
-            &format!("POST /drill HTTP/1.1\r\n{headers}\r\n\r\n"),
+            &format!("POST /action HTTP/1.1\r\n{headers}\r\n\r\n"),
         );
         assert!(response.contains(expected), "{headers}: {response}");
     }
-    check(&admin, "GET /drill", 405, "");
+    check(&admin, "GET /action", 405, "");
     assert!(send_as_operator(&admin, "GET /session.json").contains("\"operator\": true"));
     let anonymous = send(&admin, "GET /session.json HTTP/1.1\r\n\r\n");
     assert!(anonymous.contains("\"operator\": false") && !anonymous.contains(token));

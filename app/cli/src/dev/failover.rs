@@ -1,4 +1,4 @@
-//! `meridian dev --failover` and `meridian dev kill-home`: automatic failover, with the user's own clients.
+//! `meridian dev kill-home`: automatic failover, with the user's own clients.
 //!
 //! `kill-home` connects to a Unix socket in `--dir`. Each connection kills the home once, and receives a report.
 
@@ -9,13 +9,13 @@ use std::{
     },
     os::unix::fs::PermissionsExt,
     path::Path,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::future::{join_all, select_ok};
-use meridian_node::COMPONENT_STOP_TIMEOUT;
-use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use futures_util::future::select_ok;
+use meridian_home::cluster::{Cluster, WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
 use meridian_site::{SiteStatus, Stage};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -24,12 +24,10 @@ use tokio::{
 };
 
 use super::{
-    clients::put,
-    live::StatusDisplay,
-    region::{Region, RegionPorts},
-    sites::{Demo, Failover, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
+    region::Region,
+    sites::{Demo, POLL_INTERVAL, REGIONS, STEP_TIMEOUT, is_following},
 };
-use crate::command::{Exit, Signals, show};
+use crate::command::{Exit, show};
 
 const SOCKET: &str = "kill-home.sock";
 
@@ -38,9 +36,14 @@ const DONE: &str = "done";
 const ERROR: &str = "error: ";
 
 pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
-    let stream = UnixStream::connect(dir.join(SOCKET)).await.with_context(|| {
-        format!("`meridian dev --failover` is not running with --dir {}. Start it in another terminal", dir.display())
-    })?;
+    let stream = UnixStream::connect(dir.join(SOCKET))
+        .await
+        .with_context(|| {
+            format!(
+                "`meridian dev` is not running with --dir {}. Start it in another terminal",
+                dir.display()
+            )
+        })?;
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await? {
         match line.strip_prefix(ERROR) {
@@ -52,84 +55,13 @@ pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
     bail!("`meridian dev` stopped")
 }
 
-pub(super) async fn run(
-    dir: &Path,
-    round_trip: Duration,
-    ports: [RegionPorts; 3],
-    display: &StatusDisplay,
-) -> Result<Exit> {
-    let mut signals = Signals::listen()?;
-    let (listener, _lock) =
-        listen(dir).with_context(|| format!("cannot use --dir {}", dir.display()))?;
-    let data = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let root = TaskGroup::root("dev");
-    let metrics = Metrics::install("dev", "dev")?;
-    let mut demo = Demo::start(
-        data.path().to_owned(),
-        round_trip,
-        Failover::Automatic,
-        metrics.clone(),
-        &root,
-    )
-    .await?;
-    let (mut regions, mut table) = (Vec::new(), String::new());
-    for (name, ports) in REGIONS.into_iter().zip(ports) {
-        let region = Region::start(ports, (demo.upstream(name).await?, None), &metrics, &root)?;
-        let (etcd, consul) = (region.port("etcd", "listen"), region.port("consul", "http"));
-        table += &format!(
-            "  {name:<8}http://{etcd:<19}http://{consul:<19}http://{}\n",
-            region.admin
-        );
-        regions.push(region);
-    }
-    let [eu, ap] = [1, 2].map(|n| regions[n].port("etcd", "listen"));
-    let (page, dir) = (regions[1].admin, std::path::absolute(dir)?);
-    let hub = demo.sites[2].admin_address;
-    display.print(&format!(
-        r#"Three sites and an arbiter, with synchronous writes. us is the home. The data is deleted at exit.
-
-  region  etcd endpoint             Consul HTTP               admin
-{table}
-Status page: http://{page}/
-
-Run each of these in its own terminal:
-
-  while sleep 1; do etcdctl --endpoints={ap} get time --consistency=s; done
-  while sleep 1; do etcdctl --endpoints={eu} put time "$(date)"; done
-  meridian dev kill-home --dir {dir:?}
-
-To make linearizable reads of a prefix local in every region:
-
-  meridian local-reads config/ --admin {hub}
-
-Press Ctrl-C to stop.
-"#
-    ));
-    let result = tokio::select! {
-        _ = signals.next() => Ok(Exit::Success),
-        failure = root.failed() => Err(anyhow::anyhow!("{failure}")),
-        Err(error) = serve(&listener, &mut demo, &regions) => Err(error),
-        never = display.run([0, 1, 2].map(|n| &regions[n])) => match never {},
-    };
-    display.close();
-    let stopping = async {
-        join_all(regions.into_iter().map(|region| region.node.stop())).await;
-        demo.stop().await;
-        root.stop(COMPONENT_STOP_TIMEOUT).await;
-    };
-    tokio::select! {
-        () = stopping => result,
-        _ = signals.next() => Ok(Exit::Interrupted),
-    }
-}
-
 /// Binds the socket. The returned lock keeps a second instance from replacing it.
-fn listen(dir: &Path) -> Result<(UnixListener, File)> {
+pub(super) fn listen(dir: &Path) -> Result<(UnixListener, File)> {
     fs::create_dir_all(dir)?;
     let (lock, path) = (File::open(dir)?, dir.join(SOCKET));
     ensure!(
         lock.try_lock().is_ok(),
-        "another `meridian dev --failover` uses it. Choose another directory"
+        "another `meridian dev` uses it. Choose another directory"
     );
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
@@ -137,7 +69,11 @@ fn listen(dir: &Path) -> Result<(UnixListener, File)> {
     Ok((listener, lock))
 }
 
-async fn serve(listener: &UnixListener, demo: &mut Demo, regions: &[Region]) -> Result<Infallible> {
+pub(super) async fn serve(
+    listener: &UnixListener,
+    demo: &mut Demo,
+    regions: &[Region],
+) -> Result<Infallible> {
     loop {
         let (mut stream, _) = listener.accept().await?;
         // Ignore write errors, so that the former home is restarted even if `kill-home` disconnects.
@@ -237,4 +173,14 @@ async fn find_home(demo: &Demo, condition: fn(&SiteStatus) -> bool) -> Result<us
         Box::pin(async move { wait.await.map(|_| n) })
     });
     Ok(select_ok(waits).await?.0)
+}
+
+async fn put(client: &Cluster, key: &str, value: &'static str) -> Result<Revision> {
+    let op = WriteOp::Put {
+        key: key.to_owned().into(),
+        value: value.into(),
+        lease: LeaseId::NONE,
+    };
+    let put = timeout(STEP_TIMEOUT, client.transact(&[], &[op])).await;
+    Ok(put.context("a write timed out")??.header.revision)
 }

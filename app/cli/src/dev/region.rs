@@ -11,12 +11,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use meridian_conf::{AdminAddress, Conf, Environment, Roles};
 use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
-use meridian_node::{MirrorPlan, Node, Ports, Upstream};
+use meridian_node::{Node, Ports, Upstream};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
-
-/// Enough retries for the replica to load.
-const DEMO_ATTEMPTS: u32 = 60;
-const DEMO_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const US: SocketAddr = loopback(2379);
 const EU: SocketAddr = loopback(12_379);
@@ -59,7 +55,7 @@ pub(super) struct PortOptions {
     /// elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_consul: Option<SocketAddr>,
-    /// The ZooKeeper superuser, as `meridian zookeeper digest` prints it. Imports need one
+    /// The ZooKeeper superuser, as `meridian generate zookeeper-digest` prints it. Imports need one
     #[arg(long, value_name = "USER:HASH")]
     zookeeper_super_digest: Option<String>,
     /// Allow client addresses other than loopback. They have no TLS and no authentication
@@ -70,13 +66,14 @@ pub(super) struct PortOptions {
 /// The configuration and the open ports of one region.
 pub(super) struct RegionPorts {
     conf: Conf,
-    pub(super) ports: Ports,
+    ports: Ports,
 }
 
 impl RegionPorts {
     /// Makes the region's node write an archive.
     pub(super) fn archive_to(&mut self, dir: &Path) -> Result<()> {
         self.conf.archive = Some(meridian_conf::Archive {
+            ca: None,
             url: format!("file://{}", std::path::absolute(dir)?.display()),
             key_file: None,
             allow_unencrypted: true,
@@ -191,14 +188,14 @@ pub(super) struct Region {
 impl Region {
     pub(super) fn start(
         RegionPorts { conf, ports }: RegionPorts,
-        (upstream, mirror): (Upstream, Option<MirrorPlan>),
+        upstream: Upstream,
         metrics: &Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let node = Node::start_with(
+        let node = Node::start_behind(
+            upstream,
             &conf,
             ports,
-            (upstream, mirror, None),
             metrics.clone(),
             &root.child("region"),
         )?;
@@ -215,28 +212,6 @@ impl Region {
     /// Returns the address of a frontend's port.
     pub(super) fn port(&self, protocol: &str, name: &str) -> SocketAddr {
         self.node.status().frontends[protocol].ports[name]
-    }
-
-    /// Returns a task that registers the demo services as soon as the replica is ready.
-    pub(super) fn seed_demo(&self, subnet: u8) -> impl Future<Output = ()> + use<> {
-        let consul = self
-            .node
-            .frontend::<meridian_gateway_consul::FrontendHandle>();
-        async move {
-            for _ in 0..DEMO_ATTEMPTS {
-                match consul
-                    .as_ref()
-                    .expect("every region serves Consul")
-                    .seed_demo(subnet)
-                    .await
-                {
-                    Ok(()) => return,
-                    Err(error) => tracing::debug!(error, "cannot register the demo catalog yet"),
-                }
-                tokio::time::sleep(DEMO_RETRY_DELAY).await;
-            }
-            tracing::warn!("the demo catalog could not be registered");
-        }
     }
 }
 

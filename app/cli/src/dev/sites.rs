@@ -6,13 +6,13 @@ use std::{
     fs,
     net::{SocketAddr, UdpSocket},
     os::fd::{AsFd, OwnedFd},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_admin::client::AdminClient;
 use meridian_conf::{Conf, Environment};
+use meridian_delegate::LinkConfig;
 use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
@@ -26,15 +26,11 @@ use meridian_runtime::{
 use meridian_site::{SiteStatus, Stage};
 use tokio::net::TcpSocket;
 
-use crate::{
-    dev::{
-        links::Links,
-        region::open_home,
-        wan::{
-            ANY_PORT, {self},
-        },
-    },
-    pki::{CaDirectory, IfExists, NODE_DAYS, NodeFiles, Privilege, Subject},
+use super::{
+    Options,
+    links::Links,
+    region::open_home,
+    wan::{self, ANY_PORT},
 };
 
 /// The first one is the initial home.
@@ -43,13 +39,6 @@ pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failover {
-    Manual,
-    /// With an arbiter and synchronous writes.
-    Automatic,
-}
 
 pub(super) struct Demo {
     links: Links,
@@ -63,18 +52,18 @@ pub(super) struct Demo {
 pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
-    files: NodeFiles,
+    files: LinkConfig,
     /// TOML that every site appends to its `[move]` table: more keys, subtables, and the start of `[link]`.
     shared_toml: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
+    /// The hub's own address, which changes at each start.
+    hub_address: SocketAddr,
     proxy: Option<TaskGroup>,
     cluster_address: SocketAddr,
-    gateway_address: SocketAddr,
     pub(super) admin_address: SocketAddr,
     /// Sockets that occupy this site's addresses while it is down. An outgoing connection could otherwise take one.
     placeholders: BTreeMap<SocketAddr, OwnedFd>,
-    pub(super) admin: AdminClient,
     cluster: Option<(FrontendHandle, TaskGroup)>,
     hub: Option<Node>,
     client_tasks: TaskGroup,
@@ -82,39 +71,35 @@ pub(super) struct Site {
 
 impl Demo {
     pub(super) async fn start(
-        dir: PathBuf,
-        round_trip: Duration,
-        failover: Failover,
+        dir: &Path,
+        options: &Options,
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let links = Links::new(&dir, root.child("links"))?;
-        let (mut addresses, mut shared_toml, mut arbiter) = (Vec::new(), String::new(), None);
-        let mut link_toml = "";
-        if failover == Failover::Automatic {
-            let (address, _) = reserve_tcp(ANY_PORT)?;
-            arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
-            shared_toml = format!(
-                "durability = \"standby\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n"
-            );
-        } else {
-            // Nothing fails without notice, so silence only means that the machine is busy.
-            shared_toml += "max_pause = \"30s\"\n";
-            link_toml = "failure_grace = \"8s\"";
-        }
-        shared_toml += "[move.sites]\n";
+        // A lease must outlast several round trips. The links get as much more time as the lease.
+        let lease_ms = options.home_lease.max(8 * options.rtt).as_millis();
+        let grace_ms = lease_ms.saturating_sub(2000).min(8000) as u64;
+        let links = Links::new(dir, Duration::from_millis(grace_ms), root.child("links"))?;
+        let (address, _reserved) = reserve_tcp(ANY_PORT)?;
+        let arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
+        let mut addresses = Vec::new();
+        let mut shared_toml = format!(
+            "durability = \"standby\"\nhome_lease = \"{lease_ms}ms\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n[move.sites]\n"
+        );
         for region in REGIONS {
             let public_address = free_udp()?;
             shared_toml += &format!("{region} = [\"{public_address}\"]\n");
             addresses.push((region, public_address));
         }
-        shared_toml += &format!("[link]\n{link_toml}");
+        shared_toml += &format!("[link]\nfailure_grace = \"{grace_ms}ms\"");
         let mut sites = Vec::new();
         for (region, public_address) in addresses {
             sites.push(Site::new(
                 region,
                 public_address,
-                (&dir, &links.authority, &shared_toml),
+                dir,
+                &links,
+                &shared_toml,
                 root,
             )?);
         }
@@ -123,7 +108,7 @@ impl Demo {
             arbiter,
             sites,
             metrics,
-            one_way: round_trip / 2,
+            one_way: options.rtt / 2,
             root: root.clone(),
         };
         for site in &mut demo.sites {
@@ -146,24 +131,30 @@ impl Demo {
         let proxy = self.root.child("wan");
         wan::start(site.public_address, hub, self.one_way, &proxy).await?;
         site.proxy = Some(proxy);
+        site.hub_address = hub;
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
-        let root = TaskGroup::root(format!("tour-{}", site.region));
-        let etcd = meridian_node::etcd::start(&conf).await?;
-        let node = Node::start(&conf, ports, self.metrics.clone(), &root, &etcd).await?;
+        let root = TaskGroup::root(format!("hub-{}", site.region));
+        let node = Node::start(&conf, ports, self.metrics.clone(), &root, None).await?;
         site.hub = Some(node);
         Ok(())
     }
 
-    /// Connects a gateway in `region` to the hubs of all sites.
-    pub(super) async fn upstream(&self, region: &str) -> Result<Upstream> {
+    /// Connects the gateway of a site's region to the hubs of all sites. Until its own hub restarts, it reaches that one
+    /// without a delay.
+    pub(super) async fn upstream(&self, site: usize) -> Result<Upstream> {
         let hubs = self
             .sites
             .iter()
-            .map(|site| site.public_address.to_string());
-        self.links
-            .start_node(region, hubs.collect(), self.one_way * 2)
-            .await
+            .map(|one| match one.region == REGIONS[site] {
+                true => one.hub_address.to_string(),
+                false => one.public_address.to_string(),
+            });
+        let node = self
+            .links
+            .start_node(REGIONS[site], hubs.collect(), self.one_way * 2)
+            .await?;
+        Ok(Upstream::from_node(node))
     }
 
     pub(super) async fn stop(self) {
@@ -180,37 +171,25 @@ impl Site {
     fn new(
         region: &'static str,
         public_address: SocketAddr,
-        (dir, ca, shared_toml): (&std::path::Path, &CaDirectory, &str),
+        dir: &Path,
+        links: &Links,
+        shared_toml: &str,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let subject = Subject {
-            node: meridian_delegate::NodeName {
-                region: region.to_owned(),
-                name: "hub".to_owned(),
-            },
-            privilege: Privilege::Hub,
-            days: NODE_DAYS,
-            hosts: Vec::new(),
-        };
-        let files = ca.issue(&subject, IfExists::Replace)?;
-        let ports = [
-            reserve_tcp(ANY_PORT)?,
-            reserve_tcp(ANY_PORT)?,
-            reserve_tcp(ANY_PORT)?,
-        ];
-        let [cluster_address, gateway_address, admin_address] = ports.each_ref().map(|port| port.0);
+        let (_, files) = links.identity(region, true)?;
+        let ports = [reserve_tcp(ANY_PORT)?, reserve_tcp(ANY_PORT)?];
+        let [cluster_address, admin_address] = ports.each_ref().map(|port| port.0);
         Ok(Self {
             region,
             dir: dir.join(region),
             files,
             shared_toml: shared_toml.to_owned(),
             public_address,
+            hub_address: ANY_PORT,
             proxy: None,
             cluster_address,
-            gateway_address,
             admin_address,
             placeholders: ports.into(),
-            admin: AdminClient::new(admin_address.to_string().parse()?),
             cluster: None,
             hub: None,
             client_tasks: root.child("calls"),
@@ -221,19 +200,18 @@ impl Site {
         let Self {
             region,
             dir,
-            files: NodeFiles { ca, cert, key },
+            files: LinkConfig { ca, cert, key, .. },
             shared_toml,
             cluster_address,
-            gateway_address,
             admin_address,
             ..
         } = self;
         let (relay, state) = (free_udp()?, dir.join("site"));
         let text = format!(
-            "[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
+            "generated = true\n[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
              [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
              [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{relay}\"\npeer_wait = \"1s\"\n\n\
-             {shared_toml}\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n[gateway.etcd]\nlisten = \"{gateway_address}\"\n\n\
+             {shared_toml}\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
              [admin]\nlisten = \"{admin_address}\"\n",
             REGIONS[0],
         );
@@ -255,8 +233,7 @@ impl Site {
     pub(super) async fn stop_hub(&mut self) {
         if let Some(node) = self.hub.take() {
             node.stop().await;
-            let ports = [self.gateway_address, self.admin_address].map(reserve_tcp);
-            self.placeholders.extend(ports.into_iter().flatten());
+            self.placeholders.extend(reserve_tcp(self.admin_address));
         }
     }
 
@@ -310,14 +287,6 @@ impl Site {
         self.start_cluster().await
     }
 
-    pub(super) fn cluster_client(&self) -> Result<Cluster> {
-        self.client(self.cluster_address)
-    }
-
-    pub(super) fn gateway_client(&self) -> Result<Cluster> {
-        self.client(self.gateway_address)
-    }
-
     pub(super) fn client(&self, at: SocketAddr) -> Result<Cluster> {
         let config = RemoteConfig::of([format!("http://{at}")]);
         let home = RemoteHome::connect(config, &self.client_tasks)?;
@@ -329,7 +298,7 @@ impl Site {
 pub(super) fn is_following(status: &SiteStatus) -> bool {
     let mirror = status.mirror.as_ref().map(|mirror| mirror.state);
     status.stage == Stage::Following
-        && mirror == Some(meridian_mirror::status::State::Following)
+        && mirror == Some(meridian_standby::status::State::Following)
         && status.position > 0
 }
 

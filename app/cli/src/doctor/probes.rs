@@ -31,18 +31,13 @@ pub(super) async fn probe_hubs(
 ) -> Vec<Finding> {
     let mut hubs = Vec::new();
     if let Some(uplink) = conf.roles.uplink() {
-        hubs.extend(
-            uplink
-                .hubs
-                .iter()
-                .map(|hub| ("link.hubs".to_owned(), hub.to_string())),
-        );
+        hubs.extend(uplink.hubs.iter().map(|hub| (None, hub.to_string())));
     }
     for (region, addresses) in conf.roles.moving().iter().flat_map(|site| &site.sites) {
         hubs.extend(
             addresses
                 .iter()
-                .map(|hub| (format!("move.sites.{region}"), hub.to_string())),
+                .map(|hub| (Some(region.to_string()), hub.to_string())),
         );
     }
     let client = match conf
@@ -55,7 +50,7 @@ pub(super) async fn probe_hubs(
             return vec![Check::Ports.finding(
                 Level::Unknown,
                 format!("cannot probe the hubs: {error}"),
-                "Correct [link].",
+                "Run this as the node's user.",
             )];
         }
         None => return Vec::new(),
@@ -72,8 +67,8 @@ pub(super) async fn probe_hubs(
     let mut findings = Vec::new();
     // If this node is a stopped hub, its own address is unreachable. Assume that it is the first unreachable
     // address of its site, and do not report it.
-    let mut own_site = is_stopped.then(|| format!("move.sites.{}", conf.node.region));
-    for ((key, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
+    let mut own_site = is_stopped.then(|| conf.node.region.to_string());
+    for ((region, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
             let message = format!("the route to {address} has an MTU of {mtu}");
             findings.push(Check::Mtu.finding(
@@ -84,22 +79,26 @@ pub(super) async fn probe_hubs(
         }
         let (hub, nodes) = match result {
             Ok(response) => response,
-            Err(_) if own_site.take_if(|own| own == key).is_some() => continue,
+            Err(_)
+                if own_site
+                    .take_if(|own| Some(&*own) == region.as_ref())
+                    .is_some() =>
+            {
+                continue;
+            }
             Err(error) => {
                 findings.push(hub_error(format!(
-                    "cannot connect to hub {address} ({key}): {error}"
+                    "cannot connect to hub {address}: {error}"
                 )));
                 continue;
             }
         };
-        let is_misplaced = key
-            .strip_prefix("move.sites.")
-            .is_some_and(|region| region != hub.region);
-        let message = format!("hub {hub} responds at {address} ({key})");
+        let is_misplaced = region.as_deref().is_some_and(|region| region != hub.region);
+        let message = format!("hub {hub} responds at {address}");
         findings.push(Check::Ports.finding(
             Level::Critical.when(is_misplaced),
             message,
-            "List each hub under its own region.",
+            "Another machine has this address now. Join the machine that had it again, with its new address.",
         ));
         if nodes.is_empty() {
             let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
@@ -116,10 +115,13 @@ pub(super) async fn probe_hubs(
 
 fn hub_error(message: String) -> Finding {
     match message.contains("certificate") {
-        true => Check::Certificates.error(message, "Use the same link.ca on both nodes. Renew expired or revoked certificates."),
+        true => Check::Certificates.error(
+            message,
+            "Check both clocks, and that `meridian status` lists both machines. A removed machine must join again.",
+        ),
         false => Check::Ports.error(
             message,
-            "Check that the hub runs, that its hub.listen covers this address, and that firewalls allow UDP packets of 1280 bytes.",
+            "Check that the hub runs and that firewalls allow UDP packets of 1280 bytes.",
         ),
     }
 }
@@ -260,7 +262,7 @@ async fn probe_cluster(
         findings.push(check.finding(
             Level::Warning.when(voters.min(listed) < 3),
             format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
-            "Run three members in three locations, and list all of them in move.arbiter.endpoints.",
+            "Add a third region with `meridian token --witness REGION`.",
         ));
     }
     Ok(read?.cluster_id)

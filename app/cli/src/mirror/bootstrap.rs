@@ -9,19 +9,20 @@ use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::{Cluster, Conf};
-use meridian_mirror::bootstrap::{
-    BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
-};
 use meridian_node::HomeClient;
 use meridian_runtime::TaskGroup;
+use meridian_standby::bootstrap::{
+    BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
+};
 use serde_json::{Value, json};
 
-use crate::command::{Exit, report, show_note, with_config};
+use crate::command::{Exit, NodeFile, report, show_note, with_config};
 
 #[derive(Args)]
 #[command(after_help = "\
-An interrupted run is resumed; after a completed run a new snapshot is fetched. A data directory \
-that an etcd has used is never touched.
+An interrupted run is resumed; after a completed run a new snapshot replaces its file. A data directory \
+that an etcd has used is never touched. Before you replace a former home's data, save the writes \
+that only it has with `meridian lost-writes --export`.
 
 Examples:
   # Fetch the snapshot and print the restore commands for each member
@@ -31,9 +32,8 @@ Examples:
   meridian mirror bootstrap --config standby.toml --member $members \\
       --snapshot meridian-NAME.snapshot.db --data-dir /var/lib/etcd --only s1")]
 pub(crate) struct Options {
-    /// Configuration file of the mirror, or of the standby site's hub
-    #[arg(long, value_name = "FILE")]
-    pub(crate) config: PathBuf,
+    #[command(flatten)]
+    node: NodeFile,
     /// The standby's members, each with its peer URL
     #[arg(long, value_name = "NAME=URL", value_delimiter = ',', required = true)]
     member: Vec<Member>,
@@ -68,21 +68,21 @@ pub(crate) struct Options {
     fresh: bool,
     /// Show the plan; change nothing
     #[arg(long)]
-    pub(crate) dry_run: bool,
+    dry_run: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.config, async |conf, tasks| {
+    with_config(&options.node.path(), async |conf, tasks| {
         let target = TargetCluster::from_conf(conf).with_context(|| {
-            let file = options.config.display();
-            format!("{file} has no [mirror] or [move] section. Use the standby node's file")
+            let file = options.node.path().display().to_string();
+            format!("{file} configures neither a mirror nor a site's machine. Run the command at the standby")
         })?;
         run(options, conf, &target, tasks).await
     })
 }
 
 /// The cluster to create.
-pub(crate) struct TargetCluster {
+struct TargetCluster {
     name: String,
     /// The initial cluster token. It must differ from the home's, because etcd derives cluster and member
     /// ids from the token and the peer URLs.
@@ -99,7 +99,7 @@ pub(crate) struct TargetCluster {
 
 impl TargetCluster {
     /// Returns a mirror's standby, or a site's own cluster.
-    pub(crate) fn from_conf(conf: &Conf) -> Option<Self> {
+    fn from_conf(conf: &Conf) -> Option<Self> {
         let urls = |cluster: &Cluster| cluster.endpoints.iter().map(ToString::to_string).collect();
         let (roles, region) = (&conf.roles, &conf.node.region);
         let standby = roles.mirror().map(|mirror| &mirror.standby);
@@ -128,7 +128,7 @@ impl TargetCluster {
                 has_tls,
                 name: region.clone(),
                 token: format!("meridian-{region}"),
-                hold: meridian_mirror::leases::Hold::EXTENDED.duration(),
+                hold: meridian_standby::leases::Hold::EXTENDED.duration(),
                 client_urls: urls(roles.home()?),
                 endpoints_key: "home.endpoints",
             })
@@ -136,7 +136,7 @@ impl TargetCluster {
     }
 }
 
-pub(crate) async fn run(
+async fn run(
     options: &Options,
     conf: &Conf,
     target: &TargetCluster,
@@ -185,7 +185,7 @@ pub(crate) async fn run(
         "warning": warning,
     });
     report(
-        &describe_result(&done, &options.config, target.endpoints_key),
+        &describe_result(&done, &options.node.path(), target.endpoints_key),
         result,
     );
     if let Some(warning) = warning {
@@ -362,8 +362,6 @@ impl Progress for ProgressDisplay {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use clap::Parser;
 
     use super::*;
@@ -406,30 +404,26 @@ mod tests {
 
     #[test]
     fn default_token_differs_between_clusters() {
-        let root = tempfile::tempdir().unwrap();
-        let (from, examples) = (
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../conf/examples"),
-            root.path().join("conf/examples"),
-        );
-        fs::create_dir_all(&examples).unwrap();
-        // The files only have to exist.
-        for region in ["us", "eu"] {
-            let pki = root.path().join(".meridian/pki");
-            fs::create_dir_all(pki.join(region)).unwrap();
-            fs::write(pki.join("ca.crt"), "").unwrap();
-            fs::write(pki.join(region).join("hub-1.crt"), "").unwrap();
-            fs::write(pki.join(region).join("hub-1.key"), "").unwrap();
-        }
-        let token = |file: &str, words: &str| {
-            let path = examples.join(file);
-            fs::copy(from.join(file), &path).unwrap();
-            let conf = meridian_conf::load(&path).unwrap();
+        let site = |region: &str| {
+            // The files only have to exist.
+            format!(
+                "generated = true
+                node = {{ name = 'a', region = '{region}' }}
+                home.endpoints = 'http://h:1'
+                hub = {{}}
+                link = {{ ca = 'Cargo.toml', cert = 'Cargo.toml', key = 'Cargo.toml' }}
+                move = {{ first = 'us', state_dir = 'site', sites = {{ us = 'a:1', eu = 'b:1' }} }}"
+            )
+        };
+        let standby = include_str!("../../../../conf/examples/standby.toml");
+        let token = |text: &str, words: &str| {
+            let conf = meridian_conf::parse(text, "c.toml".as_ref(), Default::default()).unwrap();
             let options = parse(&format!("--config c.toml --member a=http://h:1 {words}"));
             bootstrap_options(&options.unwrap(), &TargetCluster::from_conf(&conf).unwrap()).token
         };
-        assert_eq!(token("site-us.toml", ""), "meridian-us");
-        assert_eq!(token("site-eu.toml", ""), "meridian-eu");
-        assert_eq!(token("standby.toml", ""), "meridian-ap-us-to-ap");
-        assert_eq!(token("site-us.toml", "--initial-cluster-token t"), "t");
+        assert_eq!(token(&site("us"), ""), "meridian-us");
+        assert_eq!(token(&site("eu"), ""), "meridian-eu");
+        assert_eq!(token(standby, ""), "meridian-ap-us-to-ap");
+        assert_eq!(token(&site("us"), "--initial-cluster-token t"), "t");
     }
 }

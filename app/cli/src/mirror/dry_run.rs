@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_conf::Conf;
-use meridian_mirror::{
+use meridian_node::HomeClient;
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
     MirrorMode, Source, bootstrap,
     logical::{
         DryRun, {self},
     },
 };
-use meridian_node::HomeClient;
-use meridian_runtime::TaskGroup;
 use serde_json::json;
 
 use crate::command::{

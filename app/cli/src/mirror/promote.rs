@@ -1,20 +1,20 @@
 //! `meridian mirror promote`.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::client;
 use meridian_conf::Conf;
-use meridian_mirror::{
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
     leases::Hold,
     promote::{self, Progress, PromoteOptions, PromotionReport, Step},
 };
-use meridian_runtime::TaskGroup;
 
-use super::status::PATH;
-use crate::command::{Exit, report, with_config};
+use super::PATH;
+use crate::command::{Exit, NodeFile, report, with_config};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -26,16 +26,15 @@ With the configuration of a site's hub, it prepares that site's etcd for use wit
 then expires the leases by itself again. Stop the hubs of all sites first. To move the home between \
 sites, use `meridian move` instead.")]
 pub(crate) struct Options {
-    /// The configuration of the node that ran the mirror, or of a site's hub
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    #[command(flatten)]
+    node: NodeFile,
     /// The mirror's lease_hold; needed only if the standby has lost its marker lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     hold: Option<Duration>,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.config, async |conf, tasks| {
+    with_config(&options.node.path(), async |conf, tasks| {
         run(options, conf, tasks).await
     })
 }
@@ -66,9 +65,9 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
             "/status.json",
         ),
         (None, None) => {
-            let file = options.config.display();
+            let file = options.node.path().display().to_string();
             bail!(
-                "{file} has no [mirror] or [move] section. Use the file of the mirror or of a hub"
+                "{file} configures neither a mirror nor a site's machine. Run the command at the standby"
             );
         }
     };

@@ -7,21 +7,21 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::{client, verification::Line};
 use meridian_conf::Conf;
-use meridian_mirror::{
-    status::{Mode, StatusTracker},
-    verify::{AuthComparison, HashComparison, Progress, Report},
-};
-use meridian_node::{HomeClient, NO_HASHKV, Verification, VerifyRequest};
+use meridian_node::{HomeClient, Verification, VerifyRequest};
 use meridian_runtime::TaskGroup;
+use meridian_standby::{
+    status::{Mode, StatusTracker},
+    verify::{AuthComparison, Progress, Report},
+};
 
-use super::status::PATH;
+use super::PATH;
 use crate::command::{
     Exit, block_on, read_config, {self},
 };
 
 #[derive(Args)]
 #[command(after_help = "\
-Reads all keys of both clusters, each at one revision, while writes continue.
+Reads all keys of both clusters, each at one revision, while writes continue. Sites do this by themselves every day.
 
 Exit codes: 0 the clusters are equal, 1 they differ or could not be compared.
 
@@ -29,8 +29,6 @@ Examples:
   meridian mirror verify
   # Repeat until Ctrl-C, printing one line per run
   meridian mirror verify --continuous
-  # Also compare etcd's hashes. Writes to the home and COMPACTS BOTH CLUSTERS
-  meridian mirror verify --hashkv
   # Verify the mirror or standby site that has this configuration
   meridian mirror verify --config standby.toml")]
 pub(crate) struct Options {
@@ -41,17 +39,12 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
     /// Repeat until Ctrl-C
-    #[arg(long, conflicts_with = "hashkv")]
-    continuous: bool,
-    /// Also compare etcd's HashKV. WARNING: writes to the home and compacts the history of both
-    /// clusters
     #[arg(long)]
-    hashkv: bool,
+    continuous: bool,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let request = VerifyRequest {
-        hashkv: options.hashkv,
         continuous: options.continuous,
     };
     let conf = match options.config.as_deref().map(read_config) {
@@ -93,13 +86,13 @@ async fn verify_from_config(
     tasks: &TaskGroup,
 ) -> Result<()> {
     if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
-        bail!("this configuration has no [mirror] or [move] section. Use the standby node's file");
+        bail!("this node is neither a mirror nor a site's machine. Run the command at the standby");
     }
     let admin = admin.or_configured(&conf.admin)?;
     if client::get(&admin, PATH).await.is_ok() {
         return verify_on_node(&admin, request, printer).await;
     }
-    let verification = verification(conf, request, tasks)?;
+    let verification = verification(conf, tasks)?;
     let tracker = StatusTracker::new(conf.node.name.clone(), Mode::Parity);
     let mut lines = verification.start(request, &tracker, tasks);
     while let Some(line) = lines.recv().await {
@@ -108,16 +101,12 @@ async fn verify_from_config(
     Ok(())
 }
 
-fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Result<Verification> {
+fn verification(conf: &Conf, tasks: &TaskGroup) -> Result<Verification> {
     let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
     if let Some(mirror) = conf.roles.mirror() {
         let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
             .context("cannot use [mirror.standby]")?;
-        let at_home = (conf.roles.home(), meridian_node::home_login(conf)?);
-        return Verification::new(mirror, at_home, &home, &standby);
-    }
-    if request.hashkv {
-        bail!(NO_HASHKV);
+        return Verification::new(mirror, &home, &standby);
     }
     let own = meridian_node::site_cluster(conf, tasks)?.context("a site needs [home]")?;
     Ok(Verification::between(&home, &own))
@@ -200,7 +189,6 @@ impl Printer {
             Progress::Restarted { side, revision } => self.bar.println(format!(
                 "the {side} compacted revision {revision}; starting over"
             )),
-            Progress::Hash { step } => self.bar.println(format!("HashKV: {step}")),
         }
         Ok(())
     }
@@ -253,18 +241,6 @@ fn describe(report: &Report) -> String {
         AuthComparison::Unreadable { side, reason } => lines.push(format!(
             "cannot read the {side}'s users and roles: {reason}"
         )),
-    }
-    if let HashComparison::Compared(hashes) = &report.hashkv {
-        for m in &hashes.members {
-            let side = m.side.to_string();
-            lines.push(format!(
-                "  {side:<8} member {:<16} etcd {:<8} hash {} (compacted at {})",
-                m.member, m.version, m.hash, m.compact_revision
-            ));
-        }
-        lines.extend(hashes.unreachable.iter().map(|e| format!("  no hash: {e}")));
-        lines.push("to check this with etcdctl, before the next compaction:".into());
-        lines.extend(hashes.commands.iter().map(indented));
     }
     if let count @ 1.. = report.restarts {
         lines.push(format!("started over {count} times because of compactions"));

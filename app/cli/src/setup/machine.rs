@@ -13,18 +13,17 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
-use meridian_node::{
-    etcd, host,
-    installation::{
-        ClientCa, Directory, Key, Machine, PublicKey, Record, Request, Role, Token, call_any,
-    },
+use meridian_installation::{
+    ClientCa, Directory, Key, Machine, PublicKey, Record, Request, Restore, Role, Token, call_any,
+    endorse, etcd,
 };
+use meridian_node::host;
 use meridian_runtime::{TaskGroup, unix_ms};
 use serde_json::{Value, json};
 
 use crate::{
     command::{block_on, report, show_warning},
-    pki::name,
+    setup::{archive, name},
 };
 
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,21 +40,33 @@ pub(crate) struct Init {
     region: String,
     #[command(flatten)]
     machine: Options,
-    /// Back up continuously to file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
-    #[arg(long, value_name = "URL")]
-    archive: Option<String>,
-    /// The key of an existing archive [default: a new one]
-    #[arg(long, value_name = "FILE", requires = "archive")]
-    archive_key_file: Option<PathBuf>,
     /// An etcd user with the role root. Hubs log in as this user while authentication is enabled
     #[arg(long, requires = "password_file", help_heading = EXTERNAL)]
     user: Option<String>,
     /// File with the password of --user
     #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL)]
     password_file: Option<PathBuf>,
-    /// The CA of existing client certificates, which the gateways then accept too
-    #[arg(long, value_name = "FILE", help_heading = EXTERNAL)]
+    /// A CA whose client certificates the gateways accept too
+    #[arg(long, value_name = "FILE", help_heading = OWN_CA)]
     client_ca: Option<PathBuf>,
+    /// Your root or intermediate CA, followed by its issuers. Clients that trust it accept all machines
+    #[arg(long, value_name = "FILE", requires = "issuer_key", help_heading = OWN_CA)]
+    issuer_cert: Option<PathBuf>,
+    /// The key of --issuer-cert. It signs once, and is not stored
+    #[arg(long, value_name = "FILE", requires = "issuer_cert", help_heading = OWN_CA)]
+    issuer_key: Option<PathBuf>,
+    #[command(flatten)]
+    archives: archive::Options,
+}
+
+impl Init {
+    fn endorsement(&self, root: &PublicKey, me: &Machine) -> Result<Option<String>> {
+        let files = self.issuer_cert.as_ref().zip(self.issuer_key.as_ref());
+        let signed = files.map(|(cert, key)| endorse(root, &me.host, cert, key));
+        signed
+            .transpose()
+            .context("cannot use --issuer-cert and --issuer-key")
+    }
 }
 
 #[derive(Args)]
@@ -68,6 +79,7 @@ pub(crate) struct Join {
     machine: Options,
 }
 
+const OWN_CA: &str = "Your own CA";
 const EXTERNAL: &str = "Existing etcd cluster";
 
 #[derive(Args)]
@@ -84,7 +96,7 @@ struct Options {
     /// The port for etcd clients
     #[arg(long, value_name = "PORT", default_value_t = 2379)]
     client_port: u16,
-    /// The port for status, metrics and commands, on the loopback address
+    /// The port for status, metrics and commands, on 127.0.0.1 or on a loopback --address
     #[arg(long, value_name = "PORT", default_value_t = 19379)]
     admin_port: u16,
     /// The etcd program [default: etcd in PATH]
@@ -125,14 +137,18 @@ pub(super) fn init(
 ) -> Result<()> {
     let options = &init.machine;
     if let Some(done) = finished(dir, (Role::Site, &init.region), options)? {
-        return show_result(dir, &done, "unchanged");
+        init.archives.check_repeated(dir)?;
+        let endorsement = init.endorsement(&dir.root()?, &done)?;
+        become_owner()?;
+        let outcome = match endorsement {
+            Some(chain) if !options.dry_run => replace_issuer(dir, chain)?,
+            Some(_) | None => "unchanged",
+        };
+        return repeat(dir, done, None, options, outcome);
     }
     let mut plan = Plan::new(dir, (Role::Site, &init.region), options)?;
-    check_root(dir, &plan.ca_key.public())?;
-    let mut client_cas = vec![ClientCa {
-        hub: Some(plan.machine.key.clone()),
-        pem: plan.ca_key.client_ca()?,
-    }];
+    let endorsement = init.endorsement(&plan.ca_key.public(), &plan.machine)?;
+    let mut client_cas = Vec::new();
     if let Some(file) = &init.client_ca {
         meridian_runtime::tls::authorities(file)?;
         // The record goes to all machines, and the file may also contain a key.
@@ -155,15 +171,32 @@ pub(super) fn init(
             .push((Directory::PASSWORD, read("--password-file", file)?));
         login = json!({ "user": user, "password_file": absolute(file)? });
     }
-    if let Some(url) = &init.archive {
-        plan.files.push((
-            Directory::ARCHIVE_KEY,
-            archive_key(url, init.archive_key_file.as_deref())?,
-        ));
+    let archives = init.archives.open(dir)?;
+    if let Some(key) = &archives.key {
+        plan.files.push((Directory::ARCHIVE_KEY, key.clone()));
     }
     let has_auth = options.check_external(&plan.machine, Some(login))?;
     become_owner()?;
-    block_on(async |_| plan.check(dir, options).await)?;
+    let restored = block_on(async |_| {
+        plan.check(dir, options).await?;
+        if archives.restores() {
+            let binary = etcd::find_etcd(options.etcd.as_deref()).await?;
+            binary.check_restore_tool().await?;
+        }
+        archives.read_and_check(plan.machine.is_external).await
+    })?;
+    match restored.as_ref().and_then(|it| it.backup.as_ref()) {
+        Some(backup) => {
+            check_root(dir, &backup.root()?)?;
+            if let Some(key) = backup.inherited_key()? {
+                show_warning(
+                    "the chain of CAs is full, so this machine gets the key of an old hub. The old installation accepts its `meridian credentials NAME`",
+                );
+                plan.ca_key = key;
+            }
+        }
+        None => check_root(dir, &plan.ca_key.public())?,
+    }
     if options.dry_run {
         return show_result(dir, &plan.machine, "dry_run");
     }
@@ -172,36 +205,34 @@ pub(super) fn init(
         plan.machine.state.founds_site,
     ) = (true, true);
     let _lock = plan.write_keys(dir)?;
-    dir.create(Record {
+    let own_ca = ClientCa {
+        hub: Some(plan.machine.key.clone()),
+        pem: plan.ca_key.client_ca()?,
+    };
+    client_cas.insert(0, own_ca);
+    let record = Record {
         first: init.region.clone(),
         machines: vec![plan.machine.clone()],
         client_cas,
+        endorsement: endorsement.unwrap_or_default(),
         allows_password_clients: has_auth && options.cert.is_none(),
         user: init.user.clone(),
-        archive: init.archive.clone(),
+        archive: init.archives.archive.clone(),
+        restore: restored.as_ref().map(|it| it.restore),
         ..Record::default()
-    })?;
-    plan.finish(dir)
-}
-
-/// Checks `--archive`, and returns the key in `file` or a new one.
-fn archive_key(url: &str, file: Option<&Path>) -> Result<Vec<u8>> {
-    ensure!(
-        meridian_conf::is_archive_url(url),
-        "--archive must start with file:///, s3://, gs:// or az://"
-    );
-    meridian_archive::Store::open(url, file)?;
-    if let Some(file) = file {
-        let key = read("--archive-key-file", file)?;
-        ensure!(key.is_ascii(), "--archive-key-file must contain text");
-        return Ok(key);
+    };
+    match restored {
+        Some(archive::Contents { backup, image, .. }) => {
+            for warning in block_on(async |_| dir.restore(record, backup, image).await)? {
+                show_warning(&warning);
+            }
+        }
+        None => dir.create(record)?,
     }
-    let mut secret = [0; 32];
-    aws_lc_rs::rand::fill(&mut secret).context("cannot create the archive's key")?;
-    Ok(secret
-        .iter()
-        .flat_map(|byte| format!("{byte:02x}").into_bytes())
-        .collect())
+    if let Some(pem) = &archives.ca {
+        dir.set_archive_ca(pem)?;
+    }
+    plan.finish(dir)
 }
 
 /// Runs `meridian join`. `become_owner` is called when the operator's files have been read.
@@ -217,7 +248,8 @@ pub(super) fn join(
     let (options, place) = (&join.machine, (token.role, token.region.as_str()));
     check_root(dir, &token.root)?;
     if let Some(done) = finished(dir, place, options)? {
-        return show_result(dir, &done, "unchanged");
+        become_owner()?;
+        return repeat(dir, done, Some(&token), options, "unchanged");
     }
     ensure!(
         token.role == Role::Site || options.endpoints.is_empty(),
@@ -231,6 +263,7 @@ pub(super) fn join(
         secret: token.secret.clone(),
         machine: plan.machine.clone(),
         client_ca: plan.ca_key.client_ca()?,
+        format: Record::FORMAT,
     };
     block_on(async |_| {
         plan.check(dir, options).await?;
@@ -248,8 +281,70 @@ pub(super) fn join(
         }
         let _lock = plan.write_keys(dir)?;
         dir.install(call(request).await?)?;
+        dir.keep_token(&token.secret)?;
         plan.finish(dir)
     })
+}
+
+/// Handles a command for a machine that is set up. Only its address, its token and what it knows of the hubs can change.
+fn repeat(
+    dir: &Directory,
+    mut me: Machine,
+    token: Option<&Token>,
+    options: &Options,
+    mut outcome: &str,
+) -> Result<()> {
+    if let Some(token) = token.filter(|_| !options.dry_run) {
+        dir.keep_token(&token.secret)?;
+        match block_on(async |_| dir.find_hubs(token).await) {
+            Ok(true) => outcome = "updated",
+            Ok(false) => {}
+            // An old token may name hubs that are gone.
+            Err(error) => show_warning(&format!("cannot use the hubs in the token: {error:#}")),
+        }
+    }
+    let host = options
+        .address
+        .as_ref()
+        .map(|host| host.to_ascii_lowercase());
+    let Some(host) = host.filter(|host| *host != me.host) else {
+        return show_result(dir, &me, outcome);
+    };
+    ensure!(
+        me.role == Role::Site,
+        "a {} cannot change its address. Run `meridian remove {}` on a hub if you have not yet, and join with a new token and an empty directory",
+        me.role,
+        me.id()
+    );
+    me.listen = listen_address(&host);
+    me.host = host;
+    me.check()?;
+    if options.dry_run {
+        return show_result(dir, &me, "dry_run");
+    }
+    dir.set_address(&me)?;
+    show_result(dir, &me, "moved")
+}
+
+/// Gives a running installation another endorsement, and returns the outcome.
+fn replace_issuer(dir: &Directory, chain: String) -> Result<&'static str> {
+    if meridian_installation::has_same_issuer(&dir.record()?.0.endorsement, &chain) {
+        return Ok("unchanged");
+    }
+    block_on(async |_| {
+        dir.require_upgraded_hubs().await?;
+        dir.call(&Request::Endorse(chain), HUB_TIMEOUT).await?;
+        Ok("endorsed")
+    })
+}
+
+/// Behind NAT or a DNS name, a node listens on all addresses.
+fn listen_address(host: &str) -> IpAddr {
+    match host.parse::<IpAddr>() {
+        Ok(ip) if UdpSocket::bind((ip, 0)).is_ok() => ip,
+        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
 }
 
 fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
@@ -304,11 +399,7 @@ fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<O
                 options.client_port,
                 !options.endpoints.is_empty(),
             )
-        && options.name.as_ref().is_none_or(|name| *name == me.name)
-        && options
-            .address
-            .as_ref()
-            .is_none_or(|host| host.eq_ignore_ascii_case(&me.host));
+        && options.name.as_ref().is_none_or(|name| *name == me.name);
     ensure!(
         is_same,
         "{} is already set up as {} {} at {}, with other options. Run `meridian leave`, or choose another --dir",
@@ -391,12 +482,7 @@ impl Plan {
                 .context("cannot find this machine's address. Pass --address")?
                 .to_string(),
         };
-        // Behind NAT or a DNS name, the node listens on all addresses.
-        let listen = match host.parse::<IpAddr>() {
-            Ok(ip) if UdpSocket::bind((ip, 0)).is_ok() => ip,
-            Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-            _ => Ipv4Addr::UNSPECIFIED.into(),
-        };
+        let listen = listen_address(&host);
         let host_name = || {
             fs::read_to_string("/proc/sys/kernel/hostname")
                 .context("cannot read the host name. Pass --name")
@@ -417,6 +503,7 @@ impl Plan {
             is_external: !options.endpoints.is_empty(),
             key: node_key.public(),
             state: Default::default(),
+            grant: Default::default(),
         };
         machine.check()?;
         let mut config = json!({ "node": { "installation": dir.path("") }, "admin": { "listen": admin_address(&machine, options) } });
@@ -449,15 +536,10 @@ impl Plan {
             ..
         } = self.machine;
         let at = |port| SocketAddr::new(listen, port);
-        let (mut tcp, mut udp) = (
-            Vec::new(),
-            Vec::from_iter((role == Role::Site).then_some(at(port))),
-        );
+        let mut tcp = vec![("--admin-port", admin_address(&self.machine, options))];
+        let mut udp = Vec::from_iter((role == Role::Site).then_some(at(port)));
         if role != Role::Witness {
-            tcp = vec![
-                ("--admin-port", admin_address(&self.machine, options)),
-                ("--client-port", at(client_port)),
-            ];
+            tcp.push(("--client-port", at(client_port)));
             udp.push(at(port + 1));
         }
         let offsets: &[u16] = match role {
@@ -521,13 +603,15 @@ impl Plan {
         }
         self.files
             .iter()
-            .try_for_each(|(name, contents)| dir.write(name, contents))?;
+            .try_for_each(|(name, contents)| match name.ends_with(".key") {
+                true => dir.write_key(name, contents),
+                false => dir.write(name, contents),
+            })?;
         Ok(lock)
     }
 
     fn finish(&self, dir: &Directory) -> Result<()> {
-        let header =
-            "# Your settings. They override generated.toml, which follows the installation.\n\n";
+        let header = "# This machine's addresses and paths. For everything else, run `meridian config set KEY=VALUE`.\n\n";
         dir.write(
             Directory::CONFIG,
             header.to_owned() + &toml::to_string(&self.config)?,
@@ -570,9 +654,20 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
     let mut text = match outcome {
         "dry_run" => format!("All checks passed. Without --dry-run, this sets up {what}."),
         "unchanged" => format!("Nothing changed: {what} is set up."),
+        "moved" => format!(
+            "Changed the address: {what}. Restart the node if it runs, and point its clients there."
+        ),
+        "endorsed" => {
+            "Changed the issuer. All running machines renew their certificates now.".to_owned()
+        }
+        "updated" => format!("Updated the list of hubs: {what}. Restart the node if it runs."),
         _ => format!("Set up {what}."),
     };
-    if outcome != "dry_run" {
+    let restore = dir.record().ok().and_then(|(record, _)| record.restore);
+    if let Some(Restore { revision, .. }) = restore {
+        text += &format!(" The installation was restored from revision {revision}.");
+    }
+    if !matches!(outcome, "dry_run" | "endorsed") {
         let port = |offset| machine.port + offset;
         let ports = match role {
             Role::Site => format!("TCP and UDP ports {} to {}", port(0), port(5)),
@@ -586,8 +681,13 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
             );
             let key = dir.path(Directory::ARCHIVE_KEY);
             text += &match key.exists() {
-                true => format!("\nKeep a copy of {} elsewhere. The archive cannot be restored without it.", key.display()),
-                false => "\nNo archive is set up. For continuous backups, pass --archive URL to `meridian init`, or see docs/backup.md.".to_owned(),
+                true => format!(
+                    "\nKeep a copy of {} elsewhere. The archive cannot be restored without it.",
+                    key.display()
+                ),
+                false => format!(
+                    "\nNo archive is set up. For continuous backups, run `meridian config set{option} archive.url=URL`."
+                ),
             };
         }
     }
@@ -598,6 +698,7 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
         json!({
             "outcome": outcome, "region": machine.region, "name": machine.name, "role": role, "address": machine.host,
             "dir": path, "config": dir.path(Directory::CONFIG), "endpoint": endpoint, "next": start,
+            "restored_revision": restore.map(|it| it.revision),
         }),
     );
     Ok(())

@@ -56,10 +56,7 @@ fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
     let Some(consul) = configured(conf) else {
         return Vec::new();
     };
-    let node_user = conf
-        .roles
-        .home()
-        .and_then(|home| Some(&home.login.as_ref()?.user));
+    let node_user = config::operators_login(conf).map(|login| &login.user);
     let is_open = consul.allow_open && !consul.requires_token();
     let exposed = node_user
         .filter(|user| is_open && consul.login.as_ref().is_none_or(|own| own.user == **user));
@@ -115,10 +112,12 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
     );
     let resolvers = Resolvers::new(&consul.recursors, RECURSOR_TIMEOUT);
     // The frontend may use the node's login only if its clients must present a token.
-    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
+    let node_login = config::operators_login(conf);
+    let builtin = config::default_frontend_login(conf);
     let login = consul
         .login
         .as_ref()
+        .or(builtin.as_ref())
         .or(node_login.filter(|_| consul.requires_token()));
     Ok(Some(Opened {
         derived: Some(catalog.clone()),

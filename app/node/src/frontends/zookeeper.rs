@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use meridian_conf::{Conf, ZooKeeper};
+use meridian_conf::{Conf, Login, ZooKeeper};
 use meridian_gateway_zookeeper::{
     Config, METRICS, State,
     sasl::{self, Sasl},
@@ -26,17 +26,19 @@ fn configured(conf: &Conf) -> Option<&ZooKeeper> {
     conf.roles.gateway()?.zookeeper.as_deref()
 }
 
+fn login(conf: &Conf) -> Option<Login> {
+    configured(conf)?
+        .login
+        .clone()
+        .or(config::default_frontend_login(conf))
+}
+
 fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
     let Some(zookeeper) = configured(conf) else {
         return Vec::new();
     };
-    let node_login = conf.roles.home().and_then(|home| home.login.as_ref());
-    let is_node_user = node_login.is_some_and(|node| {
-        zookeeper
-            .login
-            .as_ref()
-            .is_none_or(|own| own.user == node.user)
-    });
+    let is_node_user = config::operators_login(conf)
+        .is_some_and(|node| login(conf).is_none_or(|own| own.user == node.user));
     let problems = [
         config::login_problem("gateway.zookeeper", zookeeper.login.as_ref()),
         listener::tls_problem("gateway.zookeeper.tls", zookeeper.tls.as_ref()),
@@ -59,8 +61,8 @@ fn load_sasl(conf: &ZooKeeper) -> Result<Option<Sasl>, tls::TlsError> {
     config.map(Sasl::new).transpose()
 }
 
-fn open(conf: &Conf) -> Result<Option<Opened>> {
-    let Some(conf) = configured(conf) else {
+fn open(node: &Conf) -> Result<Option<Opened>> {
+    let Some(conf) = configured(node) else {
         return Ok(None);
     };
     let listener = listener::bind("gateway.zookeeper.listen", conf.listen)?;
@@ -83,7 +85,7 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
     let state = State::new(&conf.prefix);
     Ok(Some(Opened {
         derived: Some(state.clone()),
-        login: config::read_login(conf.login.as_ref(), config::THE_HOME)?,
+        login: config::read_login(login(node).as_ref(), config::THE_HOME)?,
         advertise: None,
         start: Box::new(move |shared| {
             Ok(Arc::new(serve(

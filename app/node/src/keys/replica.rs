@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use meridian_engine::Engine;
-use meridian_history::{Author, Past, PastError, Reach, Stamp, Stamps, Visitor};
+use meridian_history::{Author, NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
 use meridian_home::StampRequest;
 use meridian_keyspace::{
     Change, KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
@@ -99,7 +99,7 @@ impl Past for ReplicaPast {
 
     async fn revision_at(&self, time_ms: u64) -> Result<Option<Revision>, PastError> {
         let request = StampRequest {
-            revisions: Vec::new(),
+            revisions: vec![NOW.get()],
             time_ms: Some(time_ms),
         };
         Ok(self

@@ -234,6 +234,7 @@ impl Space for Znodes {
         let reason = "changed meanwhile, or its parent is missing, or it still has children";
         let failed = done.into_iter().enumerate().filter(|(_, is_done)| !is_done);
         Ok(Written {
+            failure: None,
             revisions,
             skipped: failed
                 .map(|(index, _)| (index, reason.to_owned()))

@@ -11,6 +11,8 @@ meridian_runtime::declare_metrics! {
     Gauge WINDOW = "meridian_archive_window_seconds";
     /// When the last gap ended, as a Unix time. 0 without gaps.
     Gauge LAST_GAP = "meridian_archive_last_gap_timestamp_seconds";
+    /// 1 for an hour after objects have vanished or were found damaged, and while the archive cannot be listed or has another owner.
+    Gauge DAMAGED = "meridian_archive_damaged";
     /// When the last test restore ended, as a Unix time. 0 if it failed; NaN before the first.
     Gauge TESTED = "meridian_archive_tested_timestamp_seconds";
 }
@@ -30,7 +32,7 @@ pub(super) fn publish(archive: &ArchiveStatus) {
         (
             WINDOW,
             window.map_or(0.0, |window| {
-                seconds(window.until_ms.saturating_sub(window.from_ms))
+                seconds(window.until_ms.saturating_sub(window.from_ms).max(1))
             }),
         ),
         (
@@ -40,6 +42,7 @@ pub(super) fn publish(archive: &ArchiveStatus) {
                 .last()
                 .map_or(0.0, |(_, after)| seconds(after.from_ms)),
         ),
+        (DAMAGED, f64::from(archive.is_damaged)),
         (TESTED, tested.map_or(f64::NAN, seconds)),
     ]);
 }

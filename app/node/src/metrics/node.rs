@@ -57,6 +57,15 @@ meridian_runtime::declare_metrics! {
     };
 }
 
+/// Sets the metrics that a witness has too.
+pub(crate) fn publish_health(status: &NodeStatus) {
+    gauge!(BUILD_INFO, "version" => status.version.clone()).set(1.0);
+    set(&[
+        (READY, status.ready.into()),
+        (PROBLEMS, status.problems.len() as f64),
+    ]);
+}
+
 pub(super) fn publish(status: &NodeStatus) {
     let engine = &status.engine;
     let staleness = match engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
@@ -65,10 +74,8 @@ pub(super) fn publish(status: &NodeStatus) {
             .staleness_ms
             .map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
     };
-    gauge!(BUILD_INFO, "version" => status.version.clone()).set(1.0);
+    publish_health(status);
     set(&[
-        (READY, status.ready.into()),
-        (PROBLEMS, status.problems.len() as f64),
         (HOME_AVAILABLE, engine.home_has_leader.into()),
         (EPOCH, engine.epoch.get() as f64),
         (STALENESS, staleness),

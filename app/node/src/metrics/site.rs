@@ -1,10 +1,9 @@
-//! Metrics from the status of a site, a mirror and the last drill.
+//! Metrics from the status of a site and a mirror.
 
 use meridian_admin::NodeStatus;
 use meridian_home::Durability;
-use meridian_mirror::status::{MirrorStatus, Mode, State, VerifyVerdict};
-use meridian_runtime::unix_secs;
-use meridian_site::{ElectionStatus, SiteStatus, Stage, drill::Record};
+use meridian_site::{ElectionStatus, SiteStatus, Stage};
+use meridian_standby::status::{MirrorStatus, Mode, State, VerifyVerdict};
 use metrics::gauge;
 
 use super::set;
@@ -80,12 +79,6 @@ meridian_runtime::declare_metrics! {
     Gauge STANDBY_COMPACTED = "meridian_mirror_standby_compacted_revision";
     /// 1 if a compaction of the home may remove revisions that the mirror needs.
     Gauge COMPACTION_WARNING = "meridian_mirror_compaction_warning";
-    /// Time since the last successful drill; +Inf without a readable result.
-    Gauge DRILL_AGE = "meridian_drill_age_seconds";
-    /// Duration of the last successful drill.
-    Gauge DRILL_DURATION = "meridian_drill_duration_seconds";
-    /// Time from promotion to the first write in the last successful drill.
-    Gauge DRILL_TAKEOVER = "meridian_drill_takeover_seconds";
 }
 
 pub(crate) fn count_failovers(count: usize) {
@@ -99,9 +92,6 @@ pub(super) fn publish(status: &NodeStatus) {
     }
     if status.mirror.is_some() || status.site.as_ref().is_some_and(|site| !site.is_alone) {
         publish_standby(status);
-    }
-    if status.can_drill {
-        publish_drill(status.last_drill.as_ref());
     }
 }
 
@@ -197,23 +187,4 @@ fn publish_standby(node: &NodeStatus) {
         ),
     ];
     set(&values.map(|(name, value)| (name, mirror.map_or(f64::NAN, |_| value))));
-}
-
-fn publish_drill(record: Option<&Record>) {
-    set(&[
-        (
-            DRILL_AGE,
-            record.map_or(f64::INFINITY, |record| {
-                unix_secs().saturating_sub(record.at_unix) as f64
-            }),
-        ),
-        (
-            DRILL_DURATION,
-            record.map_or(f64::NAN, |record| record.total_ms() as f64 / 1e3),
-        ),
-        (
-            DRILL_TAKEOVER,
-            record.map_or(f64::NAN, |record| record.takeover_ms as f64 / 1e3),
-        ),
-    ]);
 }

@@ -288,35 +288,3 @@ impl Fixture {
         self.put(&key, "v").await
     }
 }
-
-#[tokio::test]
-async fn restore_keeps_history_and_assigns_new_ids() {
-    let f = Fixture::new();
-    some_history(&f).await;
-    let copy = tempfile::tempdir().unwrap();
-    crate::restore(f.dir.path(), copy.path()).unwrap();
-    let restored = Fixture::in_dir(copy);
-    assert_eq!(restored.everything().await.kvs, f.everything().await.kvs);
-    assert_eq!(history(&restored, 2).await, history(&f, 2).await);
-    let ids = async |f: &Fixture| {
-        let header = f.home.read_index(ReadIndex::Anonymous).await.unwrap();
-        (header.cluster_id, header.member_id)
-    };
-    assert_ne!(ids(&restored).await, ids(&f).await);
-
-    f.put("later", "1").await;
-    crate::restore(f.dir.path(), restored.dir.path()).unwrap();
-    let again = restored.restart().await;
-    assert_eq!(
-        again.revision() + 1,
-        f.revision(),
-        "an existing home is not overwritten"
-    );
-}
-
-#[test]
-fn restore_from_an_empty_directory_does_nothing() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    crate::restore(from.path(), to.path()).unwrap();
-    assert_eq!(std::fs::read_dir(to.path()).unwrap().count(), 0);
-}

@@ -23,7 +23,7 @@ fn short_put(i: usize) -> Call {
 
 #[tokio::test]
 async fn calls_recover_after_a_member_freezes() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         etcd.pause(1).unwrap();
@@ -130,7 +130,7 @@ async fn no_call_or_stream_waits_for_a_frozen_follower() {
 
 #[tokio::test]
 async fn reads_succeed_after_a_member_is_killed() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let mut etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         home.put("k", "v").await.unwrap();
@@ -151,7 +151,7 @@ async fn reads_succeed_after_a_member_is_killed() {
 
 #[tokio::test]
 async fn log_resumes_on_another_member() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let mut etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         home.put("k", "0").await.unwrap();
@@ -192,7 +192,7 @@ async fn log_resumes_on_another_member() {
 
 #[tokio::test]
 async fn read_index_times_out_without_quorum() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let mut etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         etcd.kill(0);

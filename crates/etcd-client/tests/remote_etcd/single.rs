@@ -74,7 +74,7 @@ async fn until(changes: &mut RangeChanges, revision: i64) -> Vec<String> {
 
 #[tokio::test]
 async fn responses_and_errors_are_forwarded_unchanged() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let revision = home.put("a", "1").await.unwrap();
@@ -94,7 +94,7 @@ async fn responses_and_errors_are_forwarded_unchanged() {
 
 #[tokio::test]
 async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let mut expected = BTreeMap::new();
@@ -123,7 +123,7 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
 
 #[tokio::test]
 async fn empty_keyspace_has_an_empty_snapshot() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let snapshot = home.home.snapshot().await.unwrap();
@@ -139,7 +139,7 @@ async fn empty_keyspace_has_an_empty_snapshot() {
 
 #[tokio::test]
 async fn log_delivers_complete_consecutive_commits() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         home.put("a", "1").await.unwrap();
@@ -169,7 +169,7 @@ async fn log_delivers_complete_consecutive_commits() {
 
 #[tokio::test]
 async fn watch_range_reports_previous_values_and_progress() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         for (key, value) in [("a", "1"), ("b", "1"), ("a", "2"), ("c", "1")] {
@@ -191,7 +191,7 @@ async fn watch_range_reports_previous_values_and_progress() {
 
 #[tokio::test]
 async fn a_compacted_revision_cannot_be_followed() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         for i in 0..5 {
@@ -274,7 +274,7 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
 
 #[tokio::test]
 async fn auth_is_detected_with_and_without_auth_status() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         assert!(!home.home.auth_enabled().await.unwrap());
@@ -332,7 +332,7 @@ async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn catch_up_delivers_all_revisions_in_order() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         // Ten segments and a partial one, then segments that exceed their initial memory budget.
@@ -344,7 +344,7 @@ async fn catch_up_delivers_all_revisions_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn catch_up_handles_growing_values() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let first = fill(&home, 9_000, "v").await;
@@ -398,7 +398,7 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_history_readers_do_not_block_calls() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let value = "v".repeat(3_000);
@@ -410,7 +410,7 @@ async fn idle_history_readers_do_not_block_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_live_readers_do_not_block_calls() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let value = "v".repeat(3_000);

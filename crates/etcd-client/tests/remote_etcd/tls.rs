@@ -41,7 +41,7 @@ fn issue(dir: &Path, authority: &Authority, name: &str) -> Identity {
 
 #[tokio::test]
 async fn mutual_tls_works() {
-    for release in Release::installed().unwrap() {
+    for release in Release::tested().unwrap() {
         let dir = TempDir::new().unwrap();
         let authority = authority(dir.path());
         let server = issue(dir.path(), &authority, "server");

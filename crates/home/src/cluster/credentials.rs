@@ -15,6 +15,15 @@ use tonic::Code;
 
 use crate::{Call, CallError, Outcome, Reply, call::decode};
 
+/// The etcd user of an installation's hubs, unless the operator names one.
+pub const HUB_USER: &str = "meridian:hub";
+
+/// The etcd user of an installation's Consul and ZooKeeper frontends, unless the operator names one.
+pub const FRONTEND_USER: &str = "meridian:frontend";
+
+/// `etcdctl --user` cannot name users with a colon, so no operator has them already.
+pub(super) const BUILTIN_USERS: [&str; 2] = [HUB_USER, FRONTEND_USER];
+
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// A rejected password is tried again after as long as it has been rejected, within these limits. Each attempt
@@ -63,6 +72,11 @@ impl Credentials {
     /// The etcd user.
     pub fn user(&self) -> &str {
         &self.user
+    }
+
+    /// Whether the installation creates this user itself.
+    pub fn is_builtin(&self) -> bool {
+        BUILTIN_USERS.contains(&self.user())
     }
 
     /// Credentials with the password in `file`, which is read again when it changes.

@@ -44,8 +44,6 @@ pub struct MemberStatus {
     pub is_learner: bool,
     /// The committed raft index.
     pub raft_index: u64,
-    /// The applied raft index.
-    pub raft_applied: u64,
     /// Alarms and other errors.
     pub errors: Vec<String>,
 }
@@ -130,7 +128,6 @@ impl MemberStatus {
             leader: (response.leader != 0).then_some(response.leader),
             is_learner: response.is_learner,
             raft_index: response.raft_index,
-            raft_applied: response.raft_applied_index,
             errors: response.errors,
         }
     }

@@ -99,31 +99,6 @@ impl Cluster {
         Ok((page.header, page.records.into_iter().next()))
     }
 
-    /// Returns up to `limit` keys that were modified after `revision`, without values. Serializable.
-    pub async fn changed_since(
-        &self,
-        revision: Revision,
-        limit: i64,
-    ) -> Result<RangePage, CallError> {
-        let request = RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            min_mod_revision: revision.next().get(),
-            // An extra key shows whether the result is truncated.
-            limit: limit + 1,
-            keys_only: true,
-            serializable: true,
-            ..Default::default()
-        };
-        let mut page = page(self.call(Method::KvRange, &request).await?)?;
-        let limit = usize::try_from(limit).unwrap_or(0);
-        page.more = page.records.len() > limit;
-        page.records.truncate(limit);
-        // etcd's count ignores the revision filter.
-        page.count = i64::try_from(page.records.len()).unwrap_or(i64::MAX);
-        Ok(page)
-    }
-
     /// Counts the keys in a range.
     pub async fn count(&self, range: &KeyRange, at: Option<Revision>) -> Result<i64, CallError> {
         let request = RangeRequest {

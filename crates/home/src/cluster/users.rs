@@ -15,7 +15,7 @@ use meridian_etcd_api::{EtcdError, Method, authpb, etcdserverpb as pb};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Mutex, watch},
+    sync::{Mutex, RwLock, RwLockWriteGuard, watch},
     task::spawn_blocking,
     time::timeout,
 };
@@ -23,13 +23,14 @@ use tokio::{
 use super::{
     Cluster,
     auth::{Access, AuthInventory, Permission, ignore_error, permission},
+    credentials::{BUILTIN_USERS, Credentials},
 };
 use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
 
 /// The etcd role of clients that bypass the hub. Each site decides for itself whether it may write.
 pub const DIRECT_ROLE: &str = "meridian-direct";
 
-const ROOT_ROLE: &str = "root";
+pub(super) const ROOT_ROLE: &str = "root";
 
 /// `AuthStatus` is a raft proposal, which a leader change can drop.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -231,10 +232,32 @@ impl Users {
         Some(1)
     }
 
+    /// Whether these credentials are those of a user with the role `root`.
+    pub async fn has_root_login(&self, credentials: &Credentials) -> bool {
+        let check = || {
+            self.inventory
+                .users
+                .get(&credentials.user)?
+                .get(ROOT_ROLE)?;
+            let (hash, cost) = parse_hash(self.passwords.get(&credentials.user)?)?;
+            let password = credentials.password();
+            (cost <= BCRYPT_COST_MAX).then_some(move || bcrypt::verify(&**password, &hash))
+        };
+        match check() {
+            Some(verify) => matches!(spawn_blocking(verify).await, Ok(Ok(true))),
+            None => false,
+        }
+    }
+
     /// Hashes a password as etcd would. No API reports `--bcrypt-cost`, so this uses the highest cost of any user.
     async fn hash(&self, password: String) -> Option<String> {
-        let cost = self.passwords.values().filter_map(|hash| parse_hash(hash));
-        let cost = cost.map(|(_, cost)| cost).max()?;
+        let hashes = self
+            .passwords
+            .iter()
+            .filter(|(name, _)| !BUILTIN_USERS.contains(&name.as_str()));
+        let cost = hashes
+            .filter_map(|(_, hash)| Some(parse_hash(hash)?.1))
+            .max()?;
         if cost > BCRYPT_COST_MAX || !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
             return None;
         }
@@ -419,6 +442,8 @@ pub struct KnownUsers {
 pub struct UserCache {
     /// Held during each change, so that etcd and the copy apply changes in the same order.
     order: Mutex<()>,
+    /// Shared by the changes of clients. See [`UserCache::hold_changes`].
+    forwarding: RwLock<()>,
     known: watch::Sender<KnownUsers>,
 }
 
@@ -449,6 +474,12 @@ impl UserCache {
         Ok(self.known())
     }
 
+    /// Delays [`Self::forward`] until the result is dropped. Otherwise every snapshot would be outdated on arrival, if
+    /// clients change users more often than one can be read.
+    pub async fn hold_changes(&self) -> RwLockWriteGuard<'_, ()> {
+        self.forwarding.write().await
+    }
+
     /// Stores the users from a snapshot, unless a later state has been seen.
     pub async fn insert(&self, revision: u64, users: Users) {
         let _order = self.order.lock().await;
@@ -468,6 +499,7 @@ impl UserCache {
     /// Sends a client's change of users to `home`, with the client's credentials. A password is hashed here, so that
     /// the copy has the hash that etcd stores.
     pub async fn forward(&self, home: &dyn Home, call: Call) -> Result<Reply, CallError> {
+        let _forwarding = self.forwarding.read().await;
         let as_client = |other: Call| {
             home.unary(Call {
                 method: other.method,
@@ -550,19 +582,8 @@ impl Cluster {
 
     /// Whether this client could log in, with the role `root`, at a cluster that has these users.
     pub async fn is_root_among(&self, users: &Users) -> bool {
-        let check = || {
-            let credentials = &self.login.as_ref()?.credentials;
-            users
-                .inventory
-                .users
-                .get(&credentials.user)?
-                .get(ROOT_ROLE)?;
-            let (hash, cost) = parse_hash(users.passwords.get(&credentials.user)?)?;
-            let password = credentials.password();
-            (cost <= BCRYPT_COST_MAX).then_some(move || bcrypt::verify(&**password, &hash))
-        };
-        match check() {
-            Some(verify) => matches!(spawn_blocking(verify).await, Ok(Ok(true))),
+        match &self.login {
+            Some(login) => users.has_root_login(&login.credentials).await,
             None => false,
         }
     }

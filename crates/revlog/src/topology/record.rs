@@ -1,6 +1,6 @@
 //! The topology record and its JSON encoding.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_keyspace::{Record, Revision};
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,9 @@ use crate::{Epoch, EpochStart, Epochs, Position};
 pub const KEY: &[u8] = b"meridian/v1/topology";
 
 const VERSION: u32 = 1;
+
+/// The version of a record with [`Topology::leaving_sites`]. Other records stay readable for earlier releases.
+const VERSION_WITH_LEAVING_SITES: u32 = 2;
 
 /// Maximum size of a record. A record with 32 epochs and 32 sites of eight hubs each needs half of it.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
@@ -89,6 +92,9 @@ pub struct Topology {
     /// the keys of `sites`.
     #[serde(default, skip_serializing_if = "Vec::is_empty", alias = "places")]
     pub site_slots: Vec<String>,
+    /// Sites that were removed, and that the arbiter may still record as in sync.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub leaving_sites: BTreeSet<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Box<Signature>>,
@@ -182,6 +188,7 @@ impl Topology {
             succession: Vec::new(),
             sites,
             site_slots: Vec::new(),
+            leaving_sites: BTreeSet::new(),
             signature: None,
         };
         first.succession.push(first.entry(false));
@@ -283,11 +290,28 @@ impl Topology {
         if site_slots.iter().eq(sites.keys()) {
             site_slots.clear();
         }
+        let leaving = self
+            .possible_homes()
+            .filter(|region| !sites.contains_key(*region));
         Self {
             sites: sites.clone(),
             site_slots,
+            ..self.with_leaving_sites(leaving.cloned().collect())
+        }
+    }
+
+    /// Replaces the sites that are leaving.
+    pub fn with_leaving_sites(&self, leaving_sites: BTreeSet<String>) -> Self {
+        Self {
+            v: version_for(&leaving_sites),
+            leaving_sites,
             ..self.unsigned()
         }
+    }
+
+    /// The regions that may take over: the sites, and those that are leaving.
+    pub fn possible_homes(&self) -> impl Iterator<Item = &String> {
+        self.sites.keys().chain(&self.leaving_sites)
     }
 
     /// Returns this epoch's next record. A fence or a rollback increments `turn`.
@@ -327,7 +351,7 @@ impl Topology {
             return Err(TopologyError::TooLong(bytes.len()));
         }
         let record: Self = serde_json::from_slice(bytes)?;
-        if record.v != VERSION {
+        if record.v != version_for(&record.leaving_sites) {
             return Err(TopologyError::Version(record.v));
         }
         match record.inconsistency() {
@@ -457,6 +481,13 @@ impl Phase {
             Self::Fenced { .. } => 1,
             Self::HandedOver { .. } => 2,
         }
+    }
+}
+
+fn version_for(leaving_sites: &BTreeSet<String>) -> u32 {
+    match leaving_sites.is_empty() {
+        true => VERSION,
+        false => VERSION_WITH_LEAVING_SITES,
     }
 }
 

@@ -20,7 +20,10 @@ use super::{
 /// It is low enough that incrementing them never overflows.
 pub const EPOCH_MAX: u64 = 1 << 48;
 
-/// How far an epoch may be ahead of the last accepted one. A failover raises the epoch by about 10,000, so
+/// A recovery derives its epoch from the time, and may jump to any epoch up to this one.
+pub const CLOCK_EPOCH_MAX: u64 = 1 << 42;
+
+/// How far a higher epoch may be ahead of the last accepted one. A failover raises the epoch by about 10,000, so
 /// this allows for 100 failovers.
 const EPOCH_STEP_MAX: u64 = 1_000_000;
 
@@ -205,7 +208,10 @@ impl Trust {
             Some(newest) if record.cluster_id != newest.cluster_id => {
                 Err(Rejection::Foreign(record.cluster_id))
             }
-            Some(newest) if record.epoch.get() > newest.epoch.get() + EPOCH_STEP_MAX => {
+            Some(newest)
+                if record.epoch.get()
+                    > newest.epoch.get().max(CLOCK_EPOCH_MAX) + EPOCH_STEP_MAX =>
+            {
                 Err(Rejection::Implausible(record.epoch))
             }
             _ => Ok(()),

@@ -19,8 +19,11 @@ use super::LimitExceeded;
 /// How long work waits while others are served. Less than the 7 s after which etcd's own requests time out.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// If nobody is served, the cause is not the load, and work waits for this many such periods.
-const STALLED_PERIODS_MAX: usize = 6;
+/// A period counts towards [`WAIT_MAX`] only if other work was served in it. Otherwise the cause is not the load.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// How long work waits in any case. Longer than a failover.
+const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The lines of connections that no longer wait are kept until there are this many more than after the last cleanup.
 const SPARE_LINES: usize = 1024;
@@ -70,8 +73,9 @@ struct State {
     used: u64,
     /// Virtual time: the cost of the work served so far, but never beyond a waiting request's tag.
     clock: u64,
-    /// The number of turns that have waited, and how many of them were served.
+    /// The number of turns that have waited.
     tickets: u64,
+    /// The number of calls of [`Turn::note_served`].
     served: u64,
     waiting: usize,
     lines: HashMap<Origin, Line>,
@@ -96,6 +100,15 @@ struct Waiter {
     weight: u64,
     cost: u64,
     waker: Option<Waker>,
+}
+
+/// Why work did not get a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoTurn {
+    /// Others were served instead for five seconds.
+    Overloaded,
+    /// Hardly any work was served for 30 seconds.
+    Stalled,
 }
 
 /// A place in a [`FairQueue`]. It resolves when the work may start, and holds its weight until it is dropped.
@@ -128,26 +141,32 @@ impl FairQueue {
     /// Waits for a turn. `weight` counts towards the capacity, and `cost` towards the share of `origin`.
     ///
     /// # Errors
-    /// The turn did not come within five seconds, although others were served.
+    /// The turn did not come in time.
     pub async fn acquire(
         self: &Arc<Self>,
         origin: Origin,
         weight: u64,
         cost: u64,
-    ) -> Result<Turn, LimitExceeded> {
+    ) -> Result<Turn, NoTurn> {
         let mut turn = self.enter(origin, weight, cost);
         if turn.ticket.is_none() {
             return Ok(turn);
         }
-        let served = self.state.lock().served;
-        for _ in 0..STALLED_PERIODS_MAX {
-            if tokio::time::timeout(WAIT_MAX, &mut turn).await.is_ok() {
+        let mut passed_over = Duration::ZERO;
+        for _ in 0..STALL_MAX.as_secs() / PERIOD.as_secs() {
+            let served = self.state.lock().served;
+            if tokio::time::timeout(PERIOD, &mut turn).await.is_ok() {
                 return Ok(turn);
-            } else if self.state.lock().served != served {
-                break;
+            }
+            if self.state.lock().served != served {
+                passed_over += PERIOD;
+            }
+            if passed_over >= WAIT_MAX {
+                LimitExceeded::of_share(self.name).counted();
+                return Err(NoTurn::Overloaded);
             }
         }
-        Err(LimitExceeded::of_share(self.name).counted())
+        Err(NoTurn::Stalled)
     }
 
     pub(super) fn enter(self: &Arc<Self>, origin: Origin, weight: u64, cost: u64) -> Turn {
@@ -248,7 +267,7 @@ impl State {
                 line.waiters.pop_first()
             })
         {
-            (self.used, self.served) = (self.used + waiter.weight, self.served + 1);
+            self.used += waiter.weight;
             self.advance(waiter.cost, tag);
             waiter.waker.into_iter().for_each(Waker::wake);
         }
@@ -262,6 +281,11 @@ impl State {
 }
 
 impl Turn {
+    /// Records that the work got its response. Work that ends in an outage is no reason to refuse other work.
+    pub fn note_served(&self) {
+        self.queue.state.lock().served += 1;
+    }
+
     /// Records that the work has cost `extra` more than was announced.
     pub(super) fn add_cost(&self, extra: u64) {
         let state = &mut *self.queue.state.lock();
@@ -374,15 +398,27 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_is_refused_only_if_others_were_served_meanwhile() {
-        let (queue, started) = (FairQueue::new("test", 10), tokio::time::Instant::now());
-        let oversize = queue.acquire(origin(0, 1, 1), 50, 50).await.unwrap();
-        let pause = async {
-            tokio::time::sleep(2 * WAIT_MAX + WAIT_MAX / 2).await;
-            drop(oversize);
-        };
-        let heavy = queue.acquire(origin(0, 1, 1), 10, 1000);
-        let (heavy, light, ()) = tokio::join!(heavy, queue.acquire(origin(0, 1, 2), 10, 1), pause);
-        assert!(heavy.is_err() && light.is_ok());
-        assert_eq!(started.elapsed(), 3 * WAIT_MAX);
+        for (is_served, expected, limit) in [
+            (true, NoTurn::Overloaded, WAIT_MAX),
+            (false, NoTurn::Stalled, STALL_MAX),
+        ] {
+            let queue = FairQueue::new("test", 10);
+            let started = tokio::time::Instant::now();
+            let _blocking = queue.enter(origin(0, 1, 1), 5, 1);
+            let others = async {
+                loop {
+                    let turn = queue.acquire(origin(0, 1, 2), 1, 1).await.unwrap();
+                    tokio::time::sleep(PERIOD / 3).await;
+                    if is_served {
+                        turn.note_served();
+                    }
+                }
+            };
+            tokio::select! {
+                heavy = queue.acquire(origin(0, 1, 1), 10, 1000) => assert_eq!(heavy.err(), Some(expected)),
+                () = others => {}
+            }
+            assert_eq!(started.elapsed(), limit);
+        }
     }
 }

@@ -128,6 +128,7 @@ impl Home for ScriptedHome {
             endpoints: vec![EndpointStatus {
                 url: "http://scripted".to_owned(),
                 version: None,
+                revision: None,
                 healthy: true,
                 last_error: None,
                 warning: None,

@@ -200,6 +200,19 @@ async fn take(spooled: &mut SpoolDownload, bytes: usize) -> Result<Vec<u8>, Spoo
 }
 
 #[tokio::test]
+async fn client_reaches_the_last_hub_if_all_others_are_silent() {
+    let fixture = Fixture::new();
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut hubs = vec![silent.local_addr().unwrap().to_string(); 5];
+    hubs.push(fixture.hub.address.clone());
+    let me = node("eu", "gw-1");
+    let config = fixture.authority.issue(&me, CertKind::Member);
+    let tasks = TaskGroup::root("client");
+    let client = PeerClient::open(&config, &me, hubs, &tasks).unwrap();
+    download(&client, None).await.unwrap();
+}
+
+#[tokio::test]
 async fn interrupted_download_resumes_without_a_second_snapshot() {
     let fixture = Fixture::new();
     // Data that has arrived stays readable after the link closes. Hold back the rest until then.

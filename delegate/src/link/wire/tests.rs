@@ -81,7 +81,7 @@ fn controls() -> Vec<Control> {
     let moved = MoveNotice {
         topology: topology.clone(),
         forwards: true,
-        is_confirmed: false,
+        ..MoveNotice::default()
     };
     let moved_confirmed = MoveNotice {
         is_confirmed: true,

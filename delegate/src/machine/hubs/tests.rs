@@ -66,12 +66,22 @@ fn the_first_hub_that_answers_is_used_and_later_ones_are_not_dialled() {
 }
 
 #[test]
+fn hub_that_has_completed_the_handshake_gets_time_to_reply() {
+    let mut harness = Harness::new(1);
+    assert_eq!(harness.on(Event::Tick), ["dial 0"]);
+    assert_eq!(harness.advance(3_000), NONE);
+    assert_eq!(harness.on(Event::Reached(HubIndex(0))), NONE);
+    assert_eq!(harness.advance(2_000), NONE);
+    assert_eq!(harness.up(0), ["use 0"]);
+}
+
+#[test]
 fn unresponsive_hub_is_redialled_in_parallel_with_the_next() {
     let mut harness = Harness::new(2);
     assert_eq!(harness.on(Event::Tick), ["dial 0"]);
     assert_eq!(
-        harness.advance(900),
-        ["250: dial 1", "800: close 0", "800: dial 0"]
+        harness.advance(3_300),
+        ["250: dial 1", "3200: close 0", "3200: dial 0"]
     );
     assert_eq!(harness.up(1), ["use 1"]);
     // A pending dial to a preferred hub can still win.

@@ -8,6 +8,7 @@ use super::{Command, Event, Source, SourceChooser};
 use crate::{
     machine::{Assignment, TICK, Term},
     name::NodeName,
+    timeouts::SUBSCRIBE_TIMEOUT,
 };
 
 struct Harness {
@@ -314,8 +315,22 @@ fn stalled_hub_is_retried_and_then_dropped() {
     harness.on(up(Source::Hub));
     let actions = harness.advance(5200, &[hub_beat(9)]);
     assert_eq!(actions, ["5000: subscribe hub"]);
-    let actions = harness.advance(2500, &[hub_beat(9)]);
-    assert_eq!(actions, ["800: subscribe hub", "1800: drop hub"]);
+    harness.on(up(Source::Hub));
+    let actions = harness.advance(10_000, &[hub_beat(9)]);
+    assert_eq!(actions, ["10000: subscribe hub"]);
+    harness.on(up(Source::Hub));
+    assert_eq!(harness.advance(20_000, &[hub_beat(9)]), ["20000: drop hub"]);
+}
+
+#[test]
+fn subscriber_waits_as_long_as_the_hub_may_need() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    harness.on(Event::Assigned(assignment(1, "m")));
+    harness.on(Event::Rejected(Source::Hub));
+    assert_eq!(harness.advance(100, &[hub_beat(9)]), ["100: subscribe hub"]);
+    let limit = (SUBSCRIBE_TIMEOUT - TICK).as_millis() as u64;
+    assert_eq!(harness.advance(limit, &[hub_beat(9)]), NONE);
 }
 
 #[test]

@@ -43,6 +43,8 @@ pub(crate) struct Node {
     hub_pids: Vec<Pid>,
     peers: BTreeMap<String, Pid>,
     dials: BTreeMap<usize, ConnId>,
+    /// When each unanswered handshake with a hub has started.
+    handshakes: BTreeMap<ConnId, std::time::Duration>,
     hub: Option<ConnId>,
     has_moved: bool,
     /// Links to delegates, and whether each is established.
@@ -70,6 +72,7 @@ impl Node {
             hub_pids,
             peers,
             dials: BTreeMap::new(),
+            handshakes: BTreeMap::new(),
             hub: None,
             has_moved: false,
             delegates: BTreeMap::new(),
@@ -88,7 +91,20 @@ impl Node {
 
     pub(crate) fn tick(&mut self, io: &mut Io<'_>) {
         self.hubs_step(io, hubs::Event::Tick);
+        for (hub, conn) in self.dials.clone() {
+            let started = self.handshakes.get(&conn);
+            if started.is_some_and(|started| io.now >= *started + hubs::HANDSHAKE_INTERVAL) {
+                self.drop_conn(io, conn);
+                self.start_handshake(io, hub);
+            }
+        }
         self.step(io, Event::Tick);
+    }
+
+    fn start_handshake(&mut self, io: &mut Io<'_>, hub: usize) {
+        let conn = io.dial(self.hub_pids[hub]);
+        self.dials.insert(hub, conn);
+        self.handshakes.insert(conn, io.now);
     }
 
     pub(crate) fn beat(&mut self, io: &mut Io<'_>) {
@@ -114,10 +130,7 @@ impl Node {
     fn hubs_step(&mut self, io: &mut Io<'_>, event: hubs::Event) {
         for command in self.hubs.handle(io.now, event) {
             match command {
-                hubs::Command::Dial(hub) => {
-                    let conn = io.dial(self.hub_pids[hub.0]);
-                    self.dials.insert(hub.0, conn);
-                }
+                hubs::Command::Dial(hub) => self.start_handshake(io, hub.0),
                 hubs::Command::Use(hub) => {
                     if self.hub.take().is_some() {
                         self.step(io, Event::HubDown);
@@ -279,7 +292,13 @@ impl Node {
                 io.send(conn, Msg::SynAck);
                 io.send(conn, self.peer_beat());
             }
-            Msg::SynAck => self.conn_up(io, conn),
+            Msg::SynAck => {
+                self.handshakes.remove(&conn);
+                if let Some((&hub, _)) = self.dials.iter().find(|(_, of)| **of == conn) {
+                    self.hubs_step(io, hubs::Event::Reached(HubIndex(hub)));
+                }
+                self.conn_up(io, conn);
+            }
             Msg::Welcome => {
                 let dial = self
                     .dials

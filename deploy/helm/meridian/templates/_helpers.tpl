@@ -1,4 +1,4 @@
-{{/* Templates that describe hubs or gateways take (list $ ROLE). */}}
+{{/* Templates that describe pods take (list $ ROLE). */}}
 
 {{- define "meridian.selector" -}}
 app.kubernetes.io/name: meridian
@@ -32,109 +32,39 @@ labels:
 {{- end }}
 {{- end }}
 
-{{/*
-The settings of a role, as YAML: its configuration, the tables that need the pod's certificate, and the
-Secrets to mount. Gateways behind hubs get no credentials for etcd.
-*/}}
-{{- define "meridian.settings" }}
-{{- $root := first . }}
-{{- $values := $root.Values }}
-{{- $isHub := eq (last .) "hub" }}
-{{- $any := ternary "[::]" "0.0.0.0" $values.ipv6 }}
+{{/* The configuration of direct gateways, as YAML. Takes $. */}}
+{{- define "meridian.direct" }}
 {{- $dir := "/etc/meridian-secrets" }}
-{{- $secrets := list }}
-{{- $hubs := $values.hubAddresses }}
-{{- range $values.sites }}
-{{- $hubs = concat $hubs . }}
-{{- end }}
-{{- if not $hubs }}
-{{- range until (int $values.hub.replicas) }}
-{{- $hubs = append $hubs (printf "%s-hub-%d.%s.svc:7379" $root.Release.Name . $root.Release.Namespace) }}
-{{- end }}
-{{- end }}
-config:
-  node:
-    region: {{ required "region is required" $values.region | quote }}
-  log:
-    format: json
-  admin:
-    listen: "{{ $any }}:19379"
-    {{- with $values.admin.tokenSecret }}
-    {{- $secrets = append $secrets . }}
-    token_file: {{ $dir }}/{{ . }}/tokens
-    {{- end }}
-  {{- if or $isHub (not $hubs) }}
-  home:
-    {{- if not $values.etcd.endpoints }}
-    {{- fail "etcd.endpoints is required, except in a region of gateways that has sites or hubAddresses" }}
-    {{- end }}
-    endpoints: {{ toJson $values.etcd.endpoints }}
-    {{- with $values.etcd.user }}
-    {{- $secrets = append $secrets (required "etcd.user needs etcd.passwordSecret" $values.etcd.passwordSecret) }}
-    user: {{ quote . }}
-    password_file: {{ $dir }}/{{ $values.etcd.passwordSecret }}/password
-    {{- end }}
-    {{- with $values.etcd.tlsSecret }}
-    {{- $secrets = append $secrets . }}
+{{- $name := print .Release.Name "-gateway" }}
+node:
+  region: {{ required "region is required" .Values.region | quote }}
+home:
+  endpoints: {{ toJson .Values.etcd.endpoints }}
+  {{- with .Values.etcd.user }}
+  user: {{ quote . }}
+  password_file: {{ $dir }}/{{ required "etcd.user needs etcd.passwordSecret" $.Values.etcd.passwordSecret }}/password
+  {{- end }}
+  {{- with .Values.etcd.tlsSecret }}
+  tls:
+    ca: {{ $dir }}/{{ . }}/ca.crt
+    cert: {{ $dir }}/{{ . }}/tls.crt
+    key: {{ $dir }}/{{ . }}/tls.key
+  {{- end }}
+log:
+  format: json
+gateway:
+  etcd:
+    listen: "{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}:2379"
+    peers:
+      {{- range until (int .Values.gateway.replicas) }}
+      - {{ $name }}-{{ . }}=https://{{ $name }}-{{ . }}.{{ $name }}.{{ $.Release.Namespace }}.svc:2379
+      {{- end }}
     tls:
-      ca: {{ $dir }}/{{ . }}/ca.crt
-      cert: {{ $dir }}/{{ . }}/tls.crt
-      key: {{ $dir }}/{{ . }}/tls.key
-    {{- end }}
-  {{- end }}
-  {{- if $hubs }}
-  link:
-    ca: /etc/meridian-tls/ca.crt
-    {{- with $values.certificates.crlSecret }}
-    {{- $secrets = append $secrets . }}
-    crl: {{ $dir }}/{{ . }}/ca.crl
-    {{- end }}
-    {{- if not $isHub }}
-    hubs: {{ toJson $hubs }}
-    listen: "{{ $any }}:7380"
-    {{- end }}
-  {{- end }}
-  {{- if $isHub }}
-  hub:
-    listen: "{{ $any }}:7379"
-  {{- with $values.sites }}
-  {{- if ne (len (get . $values.region)) (int $values.hub.replicas) }}
-  {{- fail (printf "sites.%s must list one address for each of hub.replicas" $values.region) }}
-  {{- end }}
-  move:
-    first: {{ required "sites needs firstHome" $values.firstHome | quote }}
-    state_dir: /var/lib/meridian/site
-    listen: "{{ $any }}:7380"
-    sites: {{ toJson . }}
-  {{- end }}
-  {{- else }}
-  gateway:
-    etcd:
-      listen: "{{ $any }}:2379"
-      {{- if $values.sites }}
-      max_request_bytes: 1572864
-      {{- else }}
-      {{- $name := print $root.Release.Name "-gateway" }}
-      peers:
-        {{- range until (int $values.gateway.replicas) }}
-        - {{ $name }}-{{ . }}=https://{{ $name }}-{{ . }}.{{ $name }}.{{ $root.Release.Namespace }}.svc:2379
-        {{- end }}
+      cert: {{ $dir }}/{{ $name }}-tls/tls.crt
+      key: {{ $dir }}/{{ $name }}-tls/tls.key
+      {{- with .Values.gateway.clientCaSecret }}
+      client_ca: {{ $dir }}/{{ . }}/ca.crt
       {{- end }}
-      {{- with $values.gateway.clientCaSecret }}
-      {{- $secrets = append $secrets . }}
-      tls:
-        client_ca: {{ $dir }}/{{ . }}/ca.crt
-      {{- end }}
-  {{- end }}
-tlsTables:
-  - ADMIN__TLS
-  {{- if $hubs }}
-  - LINK
-  {{- end }}
-  {{- if not $isHub }}
-  - GATEWAY__ETCD__TLS
-  {{- end }}
-secrets: {{ concat $secrets (get $values (last .)).secrets | default list | uniq | toJson }}
 {{- end }}
 
 {{/* The fields of a pod that podSpec can override. */}}

@@ -1,4 +1,4 @@
-{{- $hub := .Values.hub }}
+{{- $managed := .Values.managed }}
 {{- $policy := .Values.networkPolicy }}
 {{- $image := printf "%s:%s" (required "image.repository is required" .Values.image.repository) (.Values.image.tag | default .Chart.AppVersion) }}
 {{- $selector := include "meridian.selector" (list $ "managed") | fromYaml }}
@@ -25,7 +25,7 @@ spec:
     metadata:
       labels: {{ toJson $labels }}
     spec:
-      {{- mergeOverwrite (include "meridian.podDefaults" (list $ "managed") | fromYaml) $hub.podSpec | toYaml | nindent 6 }}
+      {{- mergeOverwrite (include "meridian.podDefaults" (list $ "managed") | fromYaml) $managed.podSpec | toYaml | nindent 6 }}
       {{- if or $joins $.Release.IsInstall }}
       initContainers:
         - name: setup
@@ -48,7 +48,7 @@ spec:
           image: {{ $image }}
           env:
             - {name: MERIDIAN__LOG__FORMAT, value: json}
-          resources: {{ toJson $hub.resources }}
+          resources: {{ toJson $managed.resources }}
           securityContext: {{ toJson $security }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/meridian}
@@ -62,8 +62,8 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: {{ $hub.storage.size }}}
-        {{- with $hub.storage.className }}
+          requests: {storage: {{ $managed.storage.size }}}
+        {{- with $managed.storage.className }}
         storageClassName: {{ quote . }}
         {{- end }}
 ---
@@ -71,9 +71,9 @@ apiVersion: v1
 kind: Service
 metadata:
   {{- $metadata | nindent 2 }}
-  annotations: {{ merge (dict) (.annotations | default dict) $hub.service.annotations | toJson }}
+  annotations: {{ merge (dict) (.annotations | default dict) $managed.service.annotations | toJson }}
 spec:
-  type: {{ $hub.service.type }}
+  type: {{ $managed.service.type }}
   publishNotReadyAddresses: true
   selector: {{ toJson $labels }}
   ports:

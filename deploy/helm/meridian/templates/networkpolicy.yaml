@@ -1,29 +1,24 @@
 {{- $policy := .Values.networkPolicy }}
-{{- range $role := list "hub" "gateway" }}
-{{- if and $policy.enabled (int (get $.Values $role).replicas) }}
+{{- if and $policy.enabled (int .Values.gateway.replicas) }}
 {{- $release := dict "podSelector" (dict "matchLabels" (include "meridian.selector" (list $) | fromYaml)) }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  {{- include "meridian.metadata" (list $ $role (printf "%s-%s" $.Release.Name $role)) | nindent 2 }}
+  {{- include "meridian.metadata" (list $ "gateway" (printf "%s-gateway" $.Release.Name)) | nindent 2 }}
 spec:
   podSelector:
     matchLabels:
-      {{- include "meridian.selector" (list $ $role) | nindent 6 }}
+      {{- include "meridian.selector" (list $ "gateway") | nindent 6 }}
   policyTypes: [Ingress{{ if $policy.egress }}, Egress{{ end }}]
   ingress:
     - from: [{{ toJson $release }}]
-      ports: [{port: 7379, protocol: UDP}, {port: 7380, protocol: UDP}]
+      ports: [{port: 7380, protocol: UDP}]
     {{- with $policy.admin }}
     - from: {{ toJson . }}
       ports: [{port: 19379}]
     {{- end }}
-    {{- if and (eq $role "hub") $policy.regions }}
-    - from: {{ toJson $policy.regions }}
-      ports: [{port: 7379, protocol: UDP}]
-    {{- end }}
-    {{- if and (eq $role "gateway") $policy.clients }}
+    {{- if $policy.clients }}
     - from: {{ toJson $policy.clients }}
       ports:
         - {port: 2379}
@@ -34,5 +29,4 @@ spec:
   {{- with $policy.egress }}
   egress: {{ append . (dict "to" (list $release)) | toJson }}
   {{- end }}
-{{- end }}
 {{- end }}

@@ -125,6 +125,26 @@ async fn node_login_opens_the_replica_to_node_readers_only() {
 }
 
 #[tokio::test]
+async fn node_reads_send_no_probe_that_the_home_must_reject() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |config| {
+        config.credentials = user();
+        config.probe_interval = Duration::from_secs(3600);
+    })
+    .await;
+    home.auth.store(true, Ordering::SeqCst);
+    engine.note_auth_enabled();
+    eventually("readable by the node", || {
+        engine.is_readable_by(Reader::Node)
+    })
+    .await;
+    let probes = home.probes.load(Ordering::SeqCst);
+    let read = engine.admit_for(Reader::Node, Level::Linearizable, Revision::ZERO, None);
+    assert!(matches!(read.await, Ok(Admission::Local(_))));
+    assert_eq!(home.probes.load(Ordering::SeqCst), probes);
+}
+
+#[tokio::test]
 async fn node_reads_are_forwarded_without_a_login() {
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;

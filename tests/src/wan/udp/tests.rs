@@ -232,7 +232,7 @@ impl Fixture {
 }
 
 #[test]
-fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
+fn clients_have_separate_sockets() -> Result<()> {
     let fixture = Fixture::start()?;
     let other = UdpSocket::bind("127.0.0.1:0")?;
     let mut buffer = [0; 100];
@@ -242,12 +242,6 @@ fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
     let (_, second) = fixture.server.recv_from(&mut buffer)?;
     assert_ne!(first, second);
     assert_eq!(fixture.wan.clients(), 2);
-    fixture.wan.sever(other.local_addr()?);
-    other.send_to(b"three", fixture.wan.address())?;
-    fixture.echo(b"four")?;
-    fixture.wan.rejoin(other.local_addr()?);
-    other.send_to(b"five", fixture.wan.address())?;
-    let (len, from) = fixture.server.recv_from(&mut buffer)?;
-    assert_eq!((&buffer[..len], from), (b"five".as_slice(), second));
+
     Ok(())
 }

@@ -1,0 +1,95 @@
+//! Decides when `meridian recover` would help, and on which machine.
+//!
+//! Only an operator knows whether a silent machine will return, so the advice states that condition.
+
+use meridian_site::SiteStatus;
+use meridian_standby::status::State;
+
+use super::{findings::RESTORE, installation::Installation};
+use crate::{Check, Finding, Level, ObservedNode};
+
+type Machine<'a> = (&'a ObservedNode, &'a SiteStatus);
+
+/// Advises to make the best copy the home. `None` if no machine of a site responds.
+pub(super) fn of_home(installation: &Installation<'_>, text: &str) -> Option<Finding> {
+    let (node, _) = machines(installation).max_by_key(|(node, site)| {
+        let revisions = site.etcd.endpoints.iter().map(|member| member.revision);
+        let is_at_home = Some(&*node.region) == installation.home;
+        (
+            !has_diverged(site),
+            revisions.max(),
+            has_quorum(site),
+            is_at_home,
+        )
+    })?;
+    Some(advise(text, node))
+}
+
+/// Advises to replace the arbiter and to rebuild the standbys that a working home cannot bring back.
+pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
+    let mut all = Vec::new();
+    let Some(home_hub) = installation.home_hub.filter(|_| installation.is_up()) else {
+        return all;
+    };
+    if is_arbiter_lost(installation) {
+        let text = "No site reaches the arbiter. Start its machines. If they are lost for good, recover to replace it.";
+        all.push(advise(text, home_hub));
+    }
+    for region in &installation.sites {
+        let own = Vec::from_iter(machines(installation).filter(|(node, _)| node.region == *region));
+        let is_minority = |(_, site): &Machine<'_>| !has_majority(site) && !has_quorum(site);
+        // A site that knows where a failover has left it behind repairs itself.
+        let differs = |(_, site): &Machine<'_>| has_diverged(site) && site.divergence.is_none();
+        let text = if own.iter().all(is_minority) {
+            format!(
+                "{region} has lost its majority. Start its machines. If they are lost for good, recover to rebuild it from the home."
+            )
+        } else if own.iter().all(differs) {
+            format!("{region} differs from the home. Recover to rebuild it.")
+        } else {
+            continue;
+        };
+        all.extend(own.first().map(|(node, _)| advise(&text, node)));
+    }
+    all
+}
+
+/// Whether the installation uses an arbiter, and no machine that responds reaches a quorum of it.
+pub(super) fn is_arbiter_lost(installation: &Installation<'_>) -> bool {
+    // The hub of a site without a quorum no longer asks the arbiter.
+    let asking = || machines(installation).filter(|(_, site)| site.election.is_exclusive);
+    asking().any(|(_, site)| site.failover.automatic)
+        && !asking().any(|(_, site)| site.failover.arbiter_reachable)
+}
+
+/// Whether this machine of an installation reaches a majority of its site's machines.
+pub(super) fn has_majority(site: &SiteStatus) -> bool {
+    site.machines
+        .is_some_and(|all| site.election.hubs.len() > all / 2)
+}
+
+/// Whether this hub has a working etcd. After a recovery, that needs no majority of the machines.
+pub(super) fn has_quorum(site: &SiteStatus) -> bool {
+    site.etcd.endpoints.iter().any(|member| member.healthy)
+}
+
+fn has_diverged(site: &SiteStatus) -> bool {
+    site.mirror.as_ref().is_some_and(|mirror| {
+        let verified = mirror.last_verify.as_ref();
+        mirror.state == State::Diverged || verified.is_some_and(|last| last.is_different())
+    })
+}
+
+/// The responding hubs that `init` or `join` has set up. Others have no `recover`.
+fn machines<'a>(installation: &Installation<'a>) -> impl Iterator<Item = Machine<'a>> {
+    let all = installation.observation.responding();
+    all.filter_map(|node| Some((node, node.site().filter(|site| site.machines.is_some())?)))
+}
+
+fn advise(text: &str, node: &ObservedNode) -> Finding {
+    let found = Check::Health.found(Level::Critical, text);
+    Finding {
+        run_on: Some(node.name.clone()),
+        ..found.advise(Some("meridian recover --dry-run"), RESTORE)
+    }
+}

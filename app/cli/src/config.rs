@@ -1,0 +1,473 @@
+//! `meridian config`: shows and changes the settings of an installation, and checks configuration files.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::Read,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use clap::{Args, Subcommand};
+use meridian_admin::client::DEFAULT_DIR;
+use meridian_conf::{Kind, Setting, flatten};
+use meridian_installation::{
+    Directory, Edit, Editor, Progress, REQUEST_BYTES_MAX, RESTART_TIMEOUT, Refusal, Request,
+    SettingsRequest, Summary, split_name,
+};
+use meridian_node::ConfiguredNode;
+use tokio::time::{Instant, sleep};
+use toml::{Table, Value};
+
+use crate::{
+    command::{Exit, block_on, report, show_error, show_note, show_warning, with_config},
+    setup::become_owner,
+    status::overview::table,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a command waits for a hub, or for a rollout in which no machine restarts.
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+const SET_EXAMPLES: &str = "\
+Separate the entries of a list with commas. A file that a setting names is copied to the machines that need it. \
+If a change needs a restart, the nodes restart one at a time, and the command waits for them.
+
+Examples:
+  meridian config set quotas.team.prefix=team/ quotas.team.keys=1000
+  # Serve ZooKeeper clients on the address of each machine in eu
+  meridian config set --region eu gateway.zookeeper.listen=:2181";
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Show the settings, where each comes from, and which machines have not applied them
+    Show {
+        #[command(flatten)]
+        target: Target,
+        /// Also list the settings that are not set, with their defaults
+        #[arg(long)]
+        defaults: bool,
+    },
+    /// Change settings on all machines
+    #[command(after_help = SET_EXAMPLES)]
+    Set {
+        /// The new values
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        values: Vec<String>,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Return settings to their defaults
+    Unset {
+        /// Keys, or whole tables such as quotas.team
+        #[arg(value_name = "KEY", required = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        keys: Vec<String>,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Replace the settings with those in a file. Settings that it lacks are unset
+    Apply {
+        /// A TOML file. The settings of one region go under regions.NAME
+        file: PathBuf,
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Validate a node's own file, and print it with defaults and environment overrides applied
+    Check {
+        /// The configuration file
+        file: PathBuf,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Target {
+    /// The node's directory
+    #[arg(long, value_name = "DIR", env = "MERIDIAN_DIR", default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+    /// Only for this region [default: all regions]
+    #[arg(long)]
+    region: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct ChangeOptions {
+    #[command(flatten)]
+    target: Target,
+    /// Check the change and show it; change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) fn execute(command: Command) -> Result<Exit> {
+    match command {
+        Command::Show { target, defaults } => show(&target, defaults),
+        Command::Set { values, options } => {
+            change(parse_values(&values, &options.target), &options)
+        }
+        Command::Unset { keys, options } => {
+            let unset = keys
+                .iter()
+                .map(|key| name_of(options.target.region.as_deref(), key))
+                .collect();
+            change(
+                Ok(Edit {
+                    unset,
+                    ..Edit::default()
+                }),
+                &options,
+            )
+        }
+        Command::Apply { file, options } => change(read_file(&file, &options.target), &options),
+        Command::Check { file } => with_config(&file, async |conf, _| {
+            report(conf.effective.trim_end(), conf.effective.parse::<Table>()?);
+            Ok(Exit::Success)
+        }),
+    }
+}
+
+fn name_of(region: Option<&str>, key: &str) -> String {
+    region.map_or(key.to_owned(), |region| format!("{region}/{key}"))
+}
+
+fn parse_values(words: &[String], target: &Target) -> Result<Edit> {
+    let mut edit = Edit::default();
+    for word in words {
+        let (key, text) = word
+            .split_once('=')
+            .context("write each setting as KEY=VALUE, without spaces around the =")?;
+        let value = Setting::find(key).map_err(Error::msg)?.parse(text);
+        edit.set.insert(
+            name_of(target.region.as_deref(), key),
+            with_contents(key, value, Path::new(""))?,
+        );
+    }
+    Ok(edit)
+}
+
+fn read_file(file: &Path, target: &Target) -> Result<Edit> {
+    let text =
+        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let mut table = meridian_conf::parse_toml(&text, file)?;
+    let regions = table
+        .remove("regions")
+        .map(Value::try_into::<BTreeMap<String, Table>>);
+    ensure!(
+        regions.is_none() || target.region.is_none(),
+        "the file has [regions]. Omit --region"
+    );
+    let mut tables = vec![(target.region.clone(), table)];
+    for (region, own) in regions
+        .transpose()
+        .ok()
+        .context("regions: must have one table for each region")?
+        .unwrap_or_default()
+    {
+        tables.push((Some(region), own));
+    }
+    let mut edit = Edit::default();
+    edit.unset.push(name_of(target.region.as_deref(), ""));
+    for (region, settings) in tables {
+        for (key, value) in flatten(settings) {
+            ensure!(
+                !value.is_table(),
+                "[{key}] is empty. Set one of its keys, or remove it"
+            );
+            let complete = with_contents(&key, value, &file.with_file_name(""))?;
+            edit.set.insert(name_of(region.as_deref(), &key), complete);
+        }
+    }
+    Ok(edit)
+}
+
+/// Replaces the name of a file with its contents. A relative name starts at `base`.
+fn with_contents(key: &str, value: Value, base: &Path) -> Result<Value> {
+    if Setting::find(key).map_err(Error::msg)?.kind != Kind::File {
+        return Ok(value);
+    }
+    let path = base.join(
+        value
+            .as_str()
+            .with_context(|| format!("{key}: must be the path of a file"))?,
+    );
+    let mut contents = Vec::new();
+    let read = fs::File::open(&path)
+        .and_then(|file| file.take(REQUEST_BYTES_MAX).read_to_end(&mut contents));
+    read.with_context(|| format!("{key}: cannot read {}", path.display()))?;
+    Ok(BASE64_STANDARD.encode(contents).into())
+}
+
+fn request(edit: &Edit, is_dry_run: bool) -> Request {
+    let plain = Request::Settings(SettingsRequest::Edit(edit.clone()));
+    if is_dry_run {
+        Request::DryRun(Box::new(plain))
+    } else {
+        plain
+    }
+}
+
+/// Sends `edit` to a hub. If none runs, makes it in `dir`: the result then lists no machine.
+async fn submit(dir: &Directory, edit: &Edit, is_dry_run: bool) -> Result<Summary> {
+    // Leaves room for the signature.
+    let limit = REQUEST_BYTES_MAX - 1_024;
+    ensure!(
+        serde_json::to_vec(edit)?.len() as u64 <= limit,
+        "the change takes more than {} KiB with its files. Make it in several parts",
+        limit >> 10
+    );
+    let reply = match dir.call(&request(edit, is_dry_run), Duration::ZERO).await {
+        Err(Refusal::Unavailable(_)) => match dir.try_lock()? {
+            Some(_lock) => {
+                let node = ConfiguredNode::stopped(&dir.path(Directory::CONFIG));
+                return Editor::new(dir.clone(), node)
+                    .edit_stopped(edit, is_dry_run)
+                    .await;
+            }
+            None => dir.call(&request(edit, is_dry_run), STALL_TIMEOUT).await?,
+        },
+        decided => decided?,
+    };
+    reply.summary.context("the hub sent no settings")
+}
+
+fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
+    let refuse = |error: Error| {
+        show_error(&format!("{error:#}\nNothing was changed."));
+        Ok(Exit::InvalidConfig)
+    };
+    let edit = match parsed {
+        Ok(edit) => edit,
+        Err(error) => return refuse(error),
+    };
+    let dir = Directory::new(&options.target.dir)?;
+    become_owner(&options.target.dir)?;
+    block_on(async |_| {
+        let mut summary = match submit(&dir, &edit, options.dry_run).await {
+            Ok(summary) => summary,
+            Err(error) if matches!(error.downcast_ref(), Some(Refusal::Unavailable(_))) => {
+                return Err(error);
+            }
+            Err(error) => return refuse(error),
+        };
+        for change in &summary.changes {
+            let (region, key) = split_name(&change.name);
+            let place = region
+                .map(|region| format!(" in {region}"))
+                .unwrap_or_default();
+            let [old, new] =
+                [&change.old, &change.new].map(|value| value.as_deref().unwrap_or("(not set)"));
+            show_note(&format!("{key}{place}: {old} -> {new}"));
+        }
+        if !options.dry_run && !summary.machines.is_empty() {
+            wait_for_rollout(&dir, &mut summary).await?;
+        }
+        let applied = summary
+            .machines
+            .iter()
+            .filter(|one| one.progress == Progress::Applied)
+            .count();
+        let outcome = match summary.machines.len() {
+            _ if summary.changes.is_empty() => "Nothing to change.".to_owned(),
+            _ if options.dry_run => "The checks have passed. Nothing was changed. Most settings restart the nodes, one at a time.".to_owned(),
+            0 => "No hub responds, so the change is stored on this machine. It applies when this node starts.".to_owned(),
+            all => format!("Applied on {applied} of {all} machines."),
+        };
+        report(&outcome, &summary);
+        show_caveats(&summary);
+        if !options.dry_run {
+            show_archive_key(&dir, &summary);
+        }
+        Ok(Exit::Success)
+    })
+}
+
+/// Shows the progress until all reachable machines have the settings, and updates the machines in `summary`.
+async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> {
+    let mut last_progress = Instant::now();
+    let mut restarting = BTreeMap::new();
+    loop {
+        let with = |wanted: fn(&Progress) -> bool| {
+            summary
+                .machines
+                .iter()
+                .filter(|one| !(one.is_restricted && matches!(one.progress, Progress::Failed(_))))
+                .filter(move |one| wanted(&one.progress))
+        };
+        let list = |wanted| {
+            String::from_iter(
+                with(wanted).map(|one| format!("\n  {}: {}", one.id, describe(&one.progress))),
+            )
+        };
+        let failed = list(|progress| matches!(progress, Progress::Failed(_)));
+        ensure!(
+            failed.is_empty(),
+            "the rollout has stopped, and these machines keep their previous settings:{failed}\n\
+             Correct the cause and repeat the command, or take the change back with `meridian config set KEY=VALUE` or `meridian config unset KEY`"
+        );
+        let pending =
+            list(|progress| !matches!(progress, Progress::Applied | Progress::Unreachable));
+        if pending.is_empty() {
+            return Ok(());
+        }
+        for machine in with(|progress| *progress == Progress::Restarting) {
+            let since = restarting.entry(machine.id.clone()).or_insert_with(|| {
+                show_note(&format!("Restarting {}", machine.id));
+                Instant::now()
+            });
+            if since.elapsed() < RESTART_TIMEOUT {
+                last_progress = Instant::now();
+            }
+        }
+        if last_progress.elapsed() > STALL_TIMEOUT {
+            bail!(
+                "the change is stored, but these machines have not applied it:{pending}\n\
+                 The rollout continues by itself: see `meridian config show`. If the change itself is the obstacle, take it back"
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+        let reply = dir
+            .call(&request(&Edit::default(), true), STALL_TIMEOUT)
+            .await;
+        let newest = reply
+            .context("the change is stored, but its progress is not known")?
+            .summary;
+        // Another hub may respond, which does not have the change yet.
+        if let Some(current) = newest.filter(|newest| newest.version >= summary.version) {
+            summary.machines = current.machines;
+            for change in &summary.changes {
+                ensure!(
+                    current.values.get(&change.name) == change.new.as_ref(),
+                    "another command has changed {} meanwhile. See `meridian config show`",
+                    change.name
+                );
+            }
+        }
+    }
+}
+
+fn show_caveats(summary: &Summary) {
+    for machine in &summary.machines {
+        if machine.progress == Progress::Unreachable {
+            show_warning(&format!(
+                "{} does not respond. It gets the settings when it is back",
+                machine.id
+            ));
+        }
+        if let Progress::Failed(reason) = &machine.progress {
+            show_warning(&format!(
+                "{} keeps its previous settings: {reason}",
+                machine.id
+            ));
+        }
+        let keys = summary
+            .changes
+            .iter()
+            .map(|change| split_name(&change.name).1);
+        for key in keys.filter(|key| machine.overrides.contains_key(*key)) {
+            show_warning(&format!(
+                "{} overrides {key} in its meridian.toml or environment",
+                machine.id
+            ));
+        }
+    }
+}
+
+fn show_archive_key(dir: &Directory, summary: &Summary) {
+    let has_new_archive = summary
+        .changes
+        .iter()
+        .any(|change| change.name == "archive.url" && change.new.is_some());
+    if has_new_archive && !summary.values.contains_key("archive.key_file") {
+        show_note(&format!(
+            "The hubs create {}. Keep a copy of it elsewhere: the archive cannot be restored without it.",
+            dir.path(Directory::ARCHIVE_KEY).display()
+        ));
+    }
+}
+
+fn describe(progress: &Progress) -> String {
+    match progress {
+        Progress::Unreachable => "does not respond".to_owned(),
+        Progress::Checking => "has not confirmed them yet".to_owned(),
+        Progress::Waiting(reason) => format!("needs a restart, and waits because {reason}"),
+        Progress::Restarting => "is restarting".to_owned(),
+        Progress::Failed(reason) => format!("cannot use them: {reason}"),
+        Progress::Applied => "has applied them".to_owned(),
+    }
+}
+
+fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
+    let dir = Directory::new(&target.dir)?;
+    let mut summary = block_on(async |_| submit(&dir, &Edit::default(), true).await)?;
+    let has_hub = !summary.machines.is_empty();
+    if let Some(wanted) = &target.region {
+        let all = summary.values.clone();
+        summary.values.retain(|name, _| match split_name(name) {
+            (Some(region), _) => region == wanted,
+            (None, key) => !all.contains_key(&name_of(Some(wanted), key)),
+        });
+        summary
+            .machines
+            .retain(|one| split_name(&one.id).0 == Some(wanted));
+        ensure!(
+            !has_hub || !summary.machines.is_empty(),
+            "--region {wanted} has no machine. `meridian status` lists them"
+        );
+    }
+    let mut rows = Vec::new();
+    for (name, value) in &summary.values {
+        let (region, key) = split_name(name);
+        rows.push((
+            key,
+            region.map_or("all regions".to_owned(), |region| {
+                format!("region {region}")
+            }),
+            value.clone(),
+        ));
+    }
+    for machine in &summary.machines {
+        rows.extend(machine.overrides.iter().map(|(key, value)| {
+            (
+                key.as_str(),
+                format!("machine {}", machine.id),
+                value.clone(),
+            )
+        }));
+    }
+    for (key, setting) in
+        Setting::all().filter(|(key, _)| lists_defaults && !summary.values.contains_key(*key))
+    {
+        let default = setting.default.as_ref().map(|value| setting.display(value));
+        rows.push((key, "default".to_owned(), default.unwrap_or_default()));
+    }
+    rows.sort();
+    let cells = rows
+        .into_iter()
+        .map(|(key, source, value)| [key.to_owned(), source, value]);
+    let mut lines = table(["SETTING", "SET FOR", "VALUE"], cells);
+    if lines.is_empty() {
+        lines.push(
+            "All settings have their defaults. `meridian config show --defaults` lists them."
+                .to_owned(),
+        );
+    }
+    let behind = Vec::from_iter(
+        summary
+            .machines
+            .iter()
+            .filter(|one| one.progress != Progress::Applied),
+    );
+    lines.push(match summary.machines.len() {
+        0 => "\nNo hub responds. This is the copy on this machine.".to_owned(),
+        all => format!("\nApplied on {} of {all} machines.", all - behind.len()),
+    });
+    lines.extend(
+        behind
+            .iter()
+            .map(|one| format!("  {} {}", one.id, describe(&one.progress))),
+    );
+    report(lines.join("\n").trim_start(), &summary);
+    Ok(Exit::Success)
+}

@@ -1,0 +1,264 @@
+//! `meridian import zookeeper`: moves data from ZooKeeper to Meridian.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use clap::Args;
+use meridian_gateway_zookeeper::{
+    client::{Client, Transport},
+    digest_identity,
+    import::{self, Pass, Totals},
+    proto::{ConnectRequest, Identity, Request},
+};
+use meridian_runtime::tls;
+use serde_json::json;
+use tokio::{net::TcpStream, time::timeout};
+
+use crate::{
+    command::{report, show_note},
+    import::Progress,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(crate) struct Import {
+    /// A server of the ZooKeeper ensemble
+    #[arg(long, value_name = "HOST:PORT")]
+    from: String,
+    /// The ZooKeeper port of a gateway
+    #[arg(long, value_name = "HOST:PORT")]
+    to: String,
+    /// File with the USER:PASSWORD of the source's superuser
+    #[arg(long, value_name = "FILE")]
+    from_auth_file: Option<PathBuf>,
+    /// Log in to the source with SASL DIGEST-MD5, as the USER:PASSWORD in this file
+    #[arg(long, value_name = "FILE")]
+    from_sasl_file: Option<PathBuf>,
+    /// Log in to the source with Kerberos, using the newest service ticket in this credential cache
+    #[arg(long, value_name = "FILE", conflicts_with = "from_sasl_file")]
+    from_ticket_cache: Option<PathBuf>,
+    /// File with the USER:PASSWORD that matches gateway.zookeeper.super_digest
+    #[arg(long, value_name = "FILE")]
+    to_auth_file: Option<PathBuf>,
+    /// Connect to the source with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Connect to the gateway with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    to_ca: Option<PathBuf>,
+    /// Client certificate for TLS connections
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+    /// Run the checks only; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Only compare the trees
+    #[arg(long, conflicts_with_all = ["dry_run", "overwrite"])]
+    check: bool,
+    /// Import even if the target has nodes, and replace those with the same path
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// Prints the value of `gateway.zookeeper.super_digest` for the login in `file`.
+pub(crate) fn show_digest(file: &Path) -> Result<()> {
+    let digest = digest_identity(&read_login(file)?).id;
+    report(
+        &format!("super_digest = {digest:?}"),
+        json!({ "super_digest": digest }),
+    );
+    Ok(())
+}
+
+impl Import {
+    pub(super) async fn run(&self) -> Result<()> {
+        ensure!(
+            self.cert.is_none() || self.from_ca.is_some() || self.to_ca.is_some(),
+            "--cert is set, but neither connection uses TLS. Pass --from-ca or --to-ca."
+        );
+        let source = self
+            .connect(
+                &self.from,
+                self.from_ca.as_deref(),
+                self.from_auth_file.as_deref(),
+            )
+            .await;
+        let source =
+            &mut source.with_context(|| format!("cannot connect to {} (--from)", self.from))?;
+        if let Some(file) = &self.from_sasl_file {
+            let login = String::from_utf8(read_login(file)?.into())?;
+            let (user, password) = login.split_once(':').unwrap_or_default();
+            let result = source.log_in_with_password(user, password).await;
+            result.with_context(|| format!("cannot log in to {} (--from-sasl-file)", self.from))?;
+        } else if let Some(file) = &self.from_ticket_cache {
+            let cache =
+                std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let result = source.log_in_with_ticket(cache.into()).await;
+            result
+                .with_context(|| format!("cannot log in to {} (--from-ticket-cache)", self.from))?;
+        }
+        let target = self
+            .connect(
+                &self.to,
+                self.to_ca.as_deref(),
+                self.to_auth_file.as_deref(),
+            )
+            .await;
+        let target =
+            &mut target.with_context(|| format!("cannot connect to {} (--to)", self.to))?;
+        if !self.check {
+            self.check_target(target).await?;
+            run_pass(Pass::Inspect, source, target).await?;
+            if self.dry_run {
+                show_note("Dry run: nothing was written.");
+                return Ok(());
+            }
+            run_pass(Pass::Copy, source, target).await?;
+        }
+        run_pass(Pass::Compare, source, target).await?;
+        show_note("The trees are equal.");
+        Ok(())
+    }
+
+    async fn check_target(&self, target: &mut Client) -> Result<()> {
+        let root = || "/".to_owned();
+        let requests = [
+            Request::WhoAmI,
+            Request::Sync { path: root() },
+            Request::GetChildren {
+                path: root(),
+                watch: false,
+            },
+        ];
+        let responses = target.pipeline(&requests).await?;
+        ensure!(
+            responses[0]
+                .parse::<Vec<Identity>>()?
+                .iter()
+                .any(|identity| identity.scheme == "super"),
+            "not logged in as the superuser of {}. Set gateway.zookeeper.super_digest there, and pass --to-auth-file.",
+            self.to
+        );
+        let is_empty = responses[2].parse::<Vec<String>>()? == ["zookeeper"];
+        ensure!(
+            is_empty || self.overwrite,
+            "{} already has nodes. Pass --overwrite to import anyway.",
+            self.to
+        );
+        Ok(())
+    }
+
+    async fn connect(
+        &self,
+        address: &str,
+        ca: Option<&Path>,
+        login: Option<&Path>,
+    ) -> Result<Client> {
+        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        socket.set_nodelay(true)?;
+        let mut stream: Box<dyn Transport> = Box::new(socket);
+        if ca.is_some() {
+            let identity = self
+                .cert
+                .clone()
+                .zip(self.key.clone())
+                .map(|(cert, key)| tls::Identity { cert, key });
+            let mut config = Arc::unwrap_or_clone(tls::client_config(ca, identity)?.current());
+            config.alpn_protocols.clear();
+            let server: meridian_conf::HostPort =
+                address.parse().with_context(|| format!("{address:?}"))?;
+            let handshake = tokio_rustls::TlsConnector::from(Arc::new(config))
+                .connect(server.host().to_owned().try_into()?, stream);
+            stream = Box::new(
+                timeout(CONNECT_TIMEOUT, handshake)
+                    .await?
+                    .map_err(|error| anyhow!(tls::describe(&error)))?,
+            );
+        }
+        let mut client = Client::connect(
+            stream,
+            ConnectRequest {
+                timeout_ms: 60_000,
+                ..ConnectRequest::default()
+            },
+            false,
+        )
+        .await?;
+        if let Some(file) = login {
+            let login = Request::Auth {
+                kind: 0,
+                scheme: "digest".to_owned(),
+                credentials: read_login(file)?,
+            };
+            ensure!(
+                client.call(login).await?.header.error == 0,
+                "the login in {} was rejected",
+                file.display()
+            );
+        }
+        Ok(client)
+    }
+}
+
+async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Result<()> {
+    let (verb, advice) = match pass {
+        Pass::Inspect => ("Checked", "Nothing was written."),
+        Pass::Copy => (
+            "Copied",
+            "Fix them, and run the import again with --overwrite.",
+        ),
+        Pass::Compare => (
+            "Compared",
+            "The trees differ. Make sure that no application writes to either.",
+        ),
+    };
+    let summary = |totals: Totals| {
+        let size = indicatif::HumanBytes(totals.bytes);
+        format!(
+            "{verb} {} nodes ({size}), skipped {} ephemeral",
+            totals.nodes, totals.ephemerals
+        )
+    };
+    let mut shown = Progress::start();
+    let progress = |totals, problems: &[String]| {
+        problems.iter().for_each(|problem| shown.problem(problem));
+        shown.update(|| summary(totals));
+    };
+    let totals = import::run(pass, source, target, progress)
+        .await
+        .context("a connection failed")?;
+    let result = json!({
+        "pass": verb.to_lowercase(),
+        "nodes": totals.nodes,
+        "bytes": totals.bytes,
+        "ephemerals": totals.ephemerals,
+        "problems": totals.problems,
+    });
+    report(&summary(totals), result);
+    ensure!(
+        totals.problems == 0,
+        "problems found: {}. {advice}",
+        totals.problems
+    );
+    Ok(())
+}
+
+fn read_login(file: &Path) -> Result<Bytes> {
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(
+        text.contains(':'),
+        "{} must contain USER:PASSWORD",
+        file.display()
+    );
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
+}

@@ -1,0 +1,210 @@
+//! The options of `meridian init` that restore from an archive, and that write to one.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{ArgGroup, Args};
+use meridian_archive::{Archive, ArchiveError, Owner, Store};
+use meridian_installation::{Backup, Directory, Restore};
+use meridian_standby::bootstrap::Image;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    archive::Selection,
+    command::{show_note, show_warning},
+};
+
+/// Longer than the silence after which the owner of an archive counts as dead.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(45);
+
+#[derive(Args)]
+#[group(skip)]
+#[command(next_help_heading = "Archive", group(ArgGroup::new("archives").multiple(true)))]
+pub(super) struct Options {
+    /// Back up continuously to file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    #[arg(long, value_name = "URL", group = "archives")]
+    pub(super) archive: Option<String>,
+    /// Start with the data, users, settings and CAs in this archive. It is only read, unless --archive names it too
+    #[arg(long, value_name = "URL", group = "archives", conflicts_with_all = ["endpoints", "user", "issuer_cert"])]
+    restore_from: Option<String>,
+    /// The key of these archives [default for --archive: a new one]
+    #[arg(long, value_name = "FILE", requires = "archives")]
+    archive_key_file: Option<PathBuf>,
+    /// The CA of the bucket's server, if it is a private one
+    #[arg(long, value_name = "FILE", requires = "archives")]
+    archive_ca: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+/// The archives of one command.
+pub(super) struct Archives<'a> {
+    selection: &'a Selection,
+    source: Option<Archive>,
+    destination: Option<Archive>,
+    /// The key and the CA of the archive that the installation will write.
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) ca: Option<Vec<u8>>,
+}
+
+/// What an archive gives a new installation.
+pub(super) struct Contents {
+    pub(super) restore: Restore,
+    pub(super) backup: Option<Backup>,
+    pub(super) image: Image,
+}
+
+impl Options {
+    /// Fails if these options ask for other data than `dir` was set up with.
+    pub(super) fn check_repeated(&self, dir: &Directory) -> Result<()> {
+        let (record, _) = dir.record()?;
+        // Only the installation that has taken the archive over has its newest state. An earlier drill has not.
+        let is_done = record.restore.is_some()
+            && record.archive == self.restore_from
+            && record.archive == self.archive
+            && self.selection == Selection::default();
+        ensure!(
+            self.restore_from.is_none() || is_done,
+            "{} is already set up, so this command has changed nothing. To restore again, stop its node and move the directory away",
+            dir.path("").display()
+        );
+        Ok(())
+    }
+
+    /// Reads the operator's files. Sends no request.
+    pub(super) fn open(&self, dir: &Directory) -> Result<Archives<'_>> {
+        ensure!(
+            self.restore_from.is_some() || self.selection == Selection::default(),
+            "--to, --to-revision and --branch need --restore-from"
+        );
+        let read = |file: &PathBuf| {
+            fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+        };
+        let open = |url: &String, key: Option<&[u8]>| {
+            ensure!(
+                meridian_conf::is_archive_url(url),
+                "the URL of an archive must start with file:///, s3://, gs:// or az://, and contain no credentials"
+            );
+            Ok(Archive::new(Store::with_key(
+                url,
+                key,
+                self.archive_ca.as_deref(),
+            )?))
+        };
+        let given = self.archive_key_file.as_ref().map(read).transpose()?;
+        let source = self
+            .restore_from
+            .as_ref()
+            .map(|url| open(url, given.as_deref()));
+        let mut archives = Archives {
+            selection: &self.selection,
+            source: source.transpose()?,
+            destination: None,
+            key: None,
+            ca: None,
+        };
+        if let Some(url) = &self.archive {
+            let own = dir.path(Directory::ARCHIVE_KEY);
+            let key = match given {
+                Some(key) => key,
+                None if own.exists() => read(&own)?,
+                None => String::from_iter(random::<32>()?.map(|byte| format!("{byte:02x}")))
+                    .into_bytes(),
+            };
+            ensure!(key.is_ascii(), "--archive-key-file must contain text");
+            archives.destination = Some(open(url, Some(&key))?);
+            archives.key = Some(key);
+            archives.ca = self.archive_ca.as_ref().map(read).transpose()?;
+        }
+        Ok(archives)
+    }
+}
+
+impl Archives<'_> {
+    pub(super) fn restores(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// Reads `--restore-from`, and checks that the new installation can write to `--archive`.
+    pub(super) async fn read_and_check(&self, adopts_cluster: bool) -> Result<Option<Contents>> {
+        let id = u64::from_be_bytes(random()?);
+        let contents = match &self.source {
+            Some(source) => Some(self.read(source, id).await?),
+            None => None,
+        };
+        if let Some(destination) = &self.destination {
+            let restored_from = contents.as_ref().map(|it| it.restore.archive_end);
+            let checked = check(destination, &Owner { id, restored_from }, adopts_cluster).await;
+            checked.context("cannot use --archive")?;
+        }
+        Ok(contents)
+    }
+
+    async fn read(&self, source: &Archive, id: u64) -> Result<Contents> {
+        let (plan, image) = self.selection.read(source).await?;
+        ensure!(
+            !plan.lacks_users,
+            "etcd 3.4 has not reported its users, so authentication would be off. To accept that, omit --restore-from, \
+             start the node, and run `meridian restore --from URL --all-sites --yes`"
+        );
+        let backup = plan
+            .installation
+            .as_deref()
+            .map(Backup::parse)
+            .transpose()?;
+        if backup.is_none() {
+            show_warning(
+                "the archive has no settings and no CAs, because it is not encrypted or no hub of this release has written it. \
+                 Apply the settings again, and give each client new `meridian credentials NAME`",
+            );
+        }
+        let restore = Restore {
+            id,
+            revision: plan.revision,
+            archive_end: plan.end,
+        };
+        Ok(Contents {
+            restore,
+            backup,
+            image,
+        })
+    }
+}
+
+async fn check(archive: &Archive, owner: &Owner, adopts_cluster: bool) -> Result<()> {
+    let is_undecided =
+        |result: &Result<(), _>| matches!(result, Err(ArchiveError::OwnerMayBeAlive(_)));
+    let mut result = archive.check(Some(owner)).await;
+    if result.is_ok() && owner.restored_from.is_none() && !adopts_cluster {
+        result = archive.check_empty().await;
+    }
+    if is_undecided(&result) {
+        show_note("waiting to see whether the archive's owner still writes to it");
+    }
+    let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+    while is_undecided(&result) && Instant::now() < deadline {
+        sleep(TAKEOVER_TIMEOUT / 30).await;
+        result = archive.check(Some(owner)).await;
+    }
+    match result {
+        Err(ArchiveError::Owned(text) | ArchiveError::OwnerMayBeAlive(text)) => {
+            let fix = match owner.restored_from {
+                Some(_) => {
+                    "For a drill, omit --archive. Otherwise stop the old machines, or choose another URL"
+                }
+                None => {
+                    "Choose another URL. If that installation is lost, add --restore-from with the same URL: \
+                         it brings back the data, the CAs, the settings and the login of --user"
+                }
+            };
+            bail!("{text}. {fix}")
+        }
+        other => Ok(other?),
+    }
+}
+
+fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).context("the system has no random numbers")?;
+    Ok(bytes)
+}

@@ -1,0 +1,196 @@
+//! `meridian token`: creates, lists and revokes tokens.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
+use meridian_admin::printable::printable_line;
+use meridian_installation::{Directory, Grant, Invitation, Request, Role, Token};
+use serde_json::{Value, json};
+
+use super::{HUB_TIMEOUT, name};
+use crate::command::report;
+
+const DEFAULT_TTL: Duration = Duration::from_secs(3_600);
+
+/// The end of the year 9999, in Unix milliseconds. Later dates cannot be formatted.
+const DATE_MAX: i64 = 253_402_300_799_000;
+
+#[derive(Args)]
+#[group(skip)]
+#[command(
+    group(ArgGroup::new("action").args(["site", "witness", "gateway", "list", "revoke"]).required(true).multiple(true)),
+    group(ArgGroup::new("existing").conflicts_with_all(["site", "witness", "gateway", "reusable", "ttl", "prefix", "host"])),
+    after_help = "\
+Examples:
+  meridian token --site eu --witness ap
+  # For autoscaled gateways behind a load balancer
+  meridian token --gateway sa --reusable --host etcd.sa.example.org"
+)]
+pub(crate) struct Options {
+    /// A machine of a site: it stores the data, serves clients and can become the home (repeatable)
+    #[arg(long, value_name = "REGION", value_parser = name)]
+    site: Vec<String>,
+    /// A machine that only votes in automatic failovers (repeatable)
+    #[arg(long, value_name = "REGION", value_parser = name)]
+    witness: Vec<String>,
+    /// A machine that only serves clients (repeatable)
+    #[arg(long, value_name = "REGION", value_parser = name)]
+    gateway: Vec<String>,
+    /// Admit any number of machines. Such gateways are dropped when they have been gone for 10 minutes
+    #[arg(long)]
+    reusable: bool,
+    /// How long the tokens are valid [default: 1h; if reusable, until revoked]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
+    /// Restrict the gateways to the keys with this prefix (repeatable)
+    #[arg(long, conflicts_with_all = ["site", "witness"], value_parser = NonEmptyStringValueParser::new())]
+    prefix: Vec<String>,
+    /// Make the machines' certificates also valid for this DNS name or IP address (repeatable)
+    #[arg(long, conflicts_with = "witness")]
+    host: Vec<String>,
+    /// List the valid tokens, without their secrets
+    #[arg(long, group = "existing")]
+    list: bool,
+    /// Revoke a token. The machines that have joined with it stay
+    #[arg(long, value_name = "ID", group = "existing")]
+    revoke: Option<String>,
+}
+
+pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
+    match &options.revoke {
+        Some(id) => revoke(dir, id).await,
+        None if options.list => list(dir).await,
+        None => create(dir, options).await,
+    }
+}
+
+async fn create(dir: &Directory, options: &Options) -> Result<()> {
+    let ttl = options.ttl.or((!options.reusable).then_some(DEFAULT_TTL));
+    ensure!(
+        options.reusable || ttl <= Some(Token::LIFETIME_MAX),
+        "--ttl is longer than 24h. Create tokens shortly before you use them, or pass --reusable"
+    );
+    let (record, me) = dir.record()?;
+    let mut text = format!(
+        "# Run each command on {}{}. Keep the tokens secret.",
+        if options.reusable {
+            "any number of new machines"
+        } else {
+            "one new machine"
+        },
+        ttl.map_or(String::new(), |ttl| format!(
+            " within {}",
+            humantime::format_duration(ttl)
+        ))
+    );
+    let mut invitations = Vec::new();
+    let mut tokens = Vec::new();
+    for (role, regions) in [
+        (Role::Site, &options.site),
+        (Role::Witness, &options.witness),
+        (Role::Gateway, &options.gateway),
+    ] {
+        for region in regions {
+            let (token, mut invitation) = Token::new(
+                &record,
+                &me.key,
+                dir.root()?,
+                (role, region),
+                ttl.unwrap_or_default(),
+            )?;
+            invitation.is_reusable = options.reusable;
+            invitation.grant = Grant {
+                prefixes: options.prefix.clone(),
+                hosts: options.host.clone(),
+            };
+            if ttl.is_none() {
+                invitation.expires = Invitation::NEVER;
+            }
+            text += &format!("\nmeridian join {token}");
+            let mut described = describe(&invitation);
+            described["token"] = token.to_string().into();
+            tokens.push(described);
+            invitations.push(invitation);
+        }
+    }
+    if invitations.iter().any(Invitation::needs_upgraded_hubs) {
+        dir.require_upgraded_hubs().await?;
+    }
+    dir.call(&Request::Invite(invitations), HUB_TIMEOUT).await?;
+    report(
+        &text,
+        json!({ "tokens": tokens, "ttl_seconds": ttl.map(|ttl| ttl.as_secs()) }),
+    );
+    Ok(())
+}
+
+async fn list(dir: &Directory) -> Result<()> {
+    let tokens = valid_tokens(dir).await?;
+    let mut text = format!(
+        "{:<13} {:<8} {:<16} {:<21} OPTIONS",
+        "ID", "ROLE", "REGION", "EXPIRES"
+    );
+    for token in &tokens {
+        let Invitation {
+            role,
+            region,
+            grant,
+            ..
+        } = token;
+        let expires = expiry(token).unwrap_or("never".into());
+        let mut line = format!("{:<13} {role:<8} {region:<16} {expires:<21}", token.id());
+        line.extend(token.is_reusable.then_some(" --reusable"));
+        line.extend(
+            grant
+                .prefixes
+                .iter()
+                .map(|prefix| format!(" --prefix {prefix}")),
+        );
+        line.extend(grant.hosts.iter().map(|host| format!(" --host {host}")));
+        text += &format!("\n{}", printable_line(line.trim_end()));
+    }
+    report(
+        &text,
+        json!({ "tokens": Vec::from_iter(tokens.iter().map(describe)) }),
+    );
+    Ok(())
+}
+
+async fn revoke(dir: &Directory, id: &str) -> Result<()> {
+    ensure!(
+        valid_tokens(dir)
+            .await?
+            .iter()
+            .any(|token| token.id() == id),
+        "no valid token has this id. `meridian token --list` shows them"
+    );
+    dir.call(&Request::RevokeToken(id.to_owned()), HUB_TIMEOUT)
+        .await?;
+    report(
+        &format!("Revoked {id}. The machines that have joined with it stay until you remove them."),
+        json!({ "revoked": id }),
+    );
+    Ok(())
+}
+
+/// Asks the home, because a hub's copy of the record may lack the newest token. An invitation also drops expired ones.
+async fn valid_tokens(dir: &Directory) -> Result<Vec<Invitation>> {
+    let request = Request::DryRun(Box::new(Request::Invite(Vec::new())));
+    let record = dir.call(&request, HUB_TIMEOUT).await?.record;
+    Ok(record.context("the hub sent no record")?.invitations)
+}
+
+fn describe(token: &Invitation) -> Value {
+    json!({
+        "id": token.id(), "role": token.role, "region": token.region, "reusable": token.is_reusable,
+        "expires": expiry(token), "prefixes": token.grant.prefixes, "hosts": token.grant.hosts,
+    })
+}
+
+fn expiry(token: &Invitation) -> Option<String> {
+    (0..DATE_MAX).contains(&token.expires).then(|| {
+        let time = UNIX_EPOCH + Duration::from_millis(token.expires.unsigned_abs());
+        humantime::format_rfc3339_seconds(time).to_string()
+    })
+}

@@ -1,0 +1,217 @@
+//! The status page as text.
+
+use console::{Alignment, Style, measure_text_width, pad_str, style};
+use meridian_admin::{
+    Level,
+    history::{Chart, Unit},
+    overview::{Node, Overview, Region, Verdict, ago, duration},
+};
+
+use crate::doctor::{advice, headline};
+
+const MOVES_SHOWN: usize = 5;
+const SPARKLINE_WIDTH: usize = 40;
+
+pub(super) fn verdict(verdict: &Verdict, width: usize) -> Vec<String> {
+    let title = format!(
+        "Survives the loss of a region? {}",
+        style(&verdict.title).bold()
+    );
+    let mut lines = wrap(&with_symbol(verdict.level, &title), width);
+    lines.extend(wrap(&format!("  {}", verdict.detail), width));
+    lines
+}
+
+/// One line for each machine, and what needs attention.
+pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
+    let machines = overview.regions.iter().flat_map(|region| {
+        region
+            .nodes
+            .iter()
+            .map(move |node| machine_row(region, node))
+    });
+    let mut lines = table(
+        ["MACHINE", "ROLE", "ADDRESS", "STATE", "REVISION", "VERSION"],
+        machines,
+    );
+    let findings = overview.attention.iter().flat_map(|finding| {
+        let text = wrap(&with_symbol(finding.level, &headline(finding)), width);
+        let fix = advice(finding).map(|advice| wrap(&format!("  {advice}"), width));
+        text.into_iter().chain(fix.unwrap_or_default())
+    });
+    lines.extend(table(["NEEDS ATTENTION"], findings.map(|line| [line])));
+    lines
+}
+
+fn machine_row(region: &Region, node: &Node) -> [String; 6] {
+    let role = match node.is_hub {
+        true => &region.role,
+        false => node.role.split(',').next().unwrap_or_default(),
+    };
+    [
+        node.name.clone(),
+        role.to_owned(),
+        cell(node.host.as_ref()),
+        with_symbol(node.level, &node.state),
+        cell(node.revision),
+        cell(node.version.as_ref()),
+    ]
+}
+
+pub(super) fn details(overview: &Overview) -> Vec<String> {
+    let regions = &overview.regions;
+    let key_figures = overview.key_figures.iter().map(|figure| {
+        [
+            figure.label.clone(),
+            with_symbol(figure.level, &figure.value),
+            figure.detail.clone(),
+        ]
+    });
+    let mut lines = table([""; 3], key_figures);
+    let rows = regions.iter().map(|region| {
+        let link = region.link.as_ref().map(|link| match link.level {
+            Level::Critical => "down".to_owned(),
+            _ => amount(link.rtt_ms, Unit::Milliseconds),
+        });
+        [
+            region.name.clone(),
+            region.role.clone(),
+            cell(link),
+            cell(region.if_lost.as_ref()),
+            with_symbol(region.level, &region.state),
+        ]
+    });
+    lines.extend(table(["REGION", "ROLE", "LINK", "IF LOST", "STATE"], rows));
+    let start = overview
+        .history
+        .times
+        .first()
+        .unwrap_or(&overview.generated_unix);
+    let period = format!(
+        "LAST {}",
+        duration(overview.generated_unix.saturating_sub(*start) as f64)
+    );
+    lines.extend(table(
+        ["ALL REGIONS", "NOW", "PEAK", &period],
+        overview.history.charts.iter().map(chart_row),
+    ));
+    let moves = overview.moves.iter().take(MOVES_SHOWN).map(|one| {
+        let time = cell(one.at_unix.map(|time| ago(time, overview.generated_unix)));
+        [
+            with_symbol(one.level, &one.kind),
+            cell(one.from.as_ref()),
+            one.to.clone(),
+            time,
+            one.result.clone(),
+        ]
+    });
+    lines.extend(table(["MOVE", "FROM", "TO", "TIME", "RESULT"], moves));
+    let nodes = regions.iter().flat_map(|region| &region.nodes).map(|node| {
+        let staleness = amount(node.staleness_ms.map(|ms| ms as f64), Unit::Milliseconds);
+        [node.name.clone(), staleness, node.role.clone()]
+    });
+    lines.extend(table(["MACHINE", "STALENESS", "RUNS"], nodes));
+    lines
+}
+
+/// Formats a chart as one table row. Request rates are summed over the regions; other charts use the maximum.
+fn chart_row(chart: &Chart) -> [String; 4] {
+    const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    let combine = |a: f64, b: f64| {
+        if chart.unit == Unit::PerSecond {
+            a + b
+        } else {
+            a.max(b)
+        }
+    };
+    let total = |index: usize| {
+        chart
+            .series
+            .iter()
+            .filter_map(|one| *one.values.get(index)?)
+            .reduce(combine)
+    };
+    let values =
+        Vec::from_iter((0..chart.series.first().map_or(0, |one| one.values.len())).map(total));
+    let highest = |values: &[Option<f64>]| values.iter().flatten().copied().reduce(f64::max);
+    let peak = highest(&values);
+    let bar = |part: &[Option<f64>]| {
+        BARS.get((highest(part)? / peak? * 7.0).round() as usize)
+            .copied()
+    };
+    let bars = values
+        .chunks(values.len().div_ceil(SPARKLINE_WIDTH).max(1))
+        .map(|part| bar(part).unwrap_or(' '));
+    [
+        chart.title.clone(),
+        amount(values.last().copied().flatten(), chart.unit),
+        amount(peak, chart.unit),
+        bars.collect(),
+    ]
+}
+
+fn amount(value: Option<f64>, unit: Unit) -> String {
+    cell(value.map(|value| match unit {
+        Unit::Milliseconds => duration(value / 1e3),
+        Unit::PerSecond => format!("{value:.1}/s"),
+        Unit::BytesPerSecond => format!("{}/s", indicatif::DecimalBytes(value as u64)),
+    }))
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+pub(super) fn with_symbol(level: Level, text: &str) -> String {
+    let (symbol, color) = match level {
+        Level::Ok => ('✓', Style::new().green()),
+        Level::Notice => ('i', Style::new().blue()),
+        Level::Unknown => ('?', Style::new()),
+        Level::Warning => ('!', Style::new().yellow()),
+        Level::Critical => ('✕', Style::new().red()),
+    };
+    format!("{} {text}", color.bold().apply_to(symbol))
+}
+
+/// Breaks text between words, and indents the lines after the first.
+pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if measure_text_width(line) + measure_text_width(word) + 1 < width => {
+                line.extend([" ", word])
+            }
+            Some(_) => lines.push(format!("  {word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Returns an empty line, the header and the rows, or nothing if there are no rows.
+pub(crate) fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> Vec<String> {
+    let mut rows = Vec::from_iter(rows);
+    if rows.is_empty() {
+        return Vec::new();
+    }
+    if header != [""; N] {
+        rows.insert(0, header.map(|name| style(name).dim().to_string()));
+    }
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| measure_text_width(&row[column]))
+            .max()
+            .unwrap_or(0)
+    });
+    let lines = rows.iter().map(|row| {
+        let cells = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| pad_str(cell, width + 2, Alignment::Left, None));
+        String::from_iter(cells).trim_end().to_owned()
+    });
+    std::iter::once(String::new()).chain(lines).collect()
+}

@@ -1,0 +1,201 @@
+//! Checks an installation's settings on this machine, and applies them to its node.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use async_trait::async_trait;
+use meridian_conf::{Conf, LoadError};
+use meridian_home::cluster::{Credentials, FRONTEND_USER};
+use meridian_installation::{Health, LocalNode, etcd::check_flags};
+use meridian_site::{MoveRequest, Progress};
+
+use crate::{archive, audit, config, listener, status::Components};
+
+const FIRST_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node that a configuration file describes.
+pub struct ConfiguredNode {
+    file: PathBuf,
+    /// What it has started with. `None` if it does not run.
+    running: Option<Conf>,
+    /// A witness has none.
+    components: Option<Arc<Components>>,
+}
+
+impl ConfiguredNode {
+    /// Describes a node that does not run.
+    pub fn stopped(file: &Path) -> Arc<Self> {
+        Arc::new(Self {
+            file: file.to_owned(),
+            running: None,
+            components: None,
+        })
+    }
+
+    /// Describes a node that has started with `conf`. A witness has no `node`.
+    pub fn running(file: &Path, conf: &Conf, node: Option<&crate::Node>) -> Arc<Self> {
+        Arc::new(Self {
+            file: file.to_owned(),
+            running: Some(conf.clone()),
+            components: node.map(|node| node.components.clone()),
+        })
+    }
+
+    /// Tries the ports, paths and programs that `conf` needs and that the node does not use yet.
+    async fn check_machine(&self, conf: &Conf) -> Result<()> {
+        let running = self.running.as_ref();
+        let open = running.map(client_ports).unwrap_or_default();
+        for (key, address) in client_ports(conf) {
+            if open.iter().all(|(_, own)| own.port() != address.port()) {
+                listener::bind(key, address)?;
+            }
+        }
+        if let Some(table) = &conf.audit
+            && running.is_none_or(|old| old.audit != conf.audit)
+        {
+            audit::check_writable(table)?;
+        }
+        if let Some(table) = &conf.archive
+            && running.is_none_or(|old| old.archive != conf.archive)
+        {
+            archive::check(conf, table).await?;
+        }
+        let old_flags = running.and_then(|old| Some(&old.etcd.as_ref()?.flags));
+        if let Some(etcd) = &conf.etcd
+            && !etcd.flags.is_empty()
+            && old_flags != Some(&etcd.flags)
+        {
+            check_flags(etcd.binary.as_deref(), &etcd.flags)
+                .await
+                .context("etcd.flags")?;
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl LocalNode for ConfiguredNode {
+    async fn check(&self, generated: &str, runs_here: bool) -> Result<()> {
+        let conf =
+            meridian_conf::load_over(generated, &self.file).map_err(|error| match error {
+                LoadError::Invalid(_, problems) => anyhow!(problems.join(". ")),
+                other => other.into(),
+            })?;
+        let problems = crate::file_problems(&conf);
+        ensure!(problems.is_empty(), "{}", problems.join(". "));
+        // Other machines have the same keys in their directories.
+        conf.audit.iter().try_for_each(audit::check_contents)?;
+        if runs_here {
+            self.check_machine(&conf).await?;
+        }
+        Ok(())
+    }
+
+    fn reload(&self) -> Result<()> {
+        let conf = meridian_conf::load(&self.file)?;
+        let Some(node) = &self.components else {
+            return Ok(());
+        };
+        node.engine
+            .quotas()
+            .configure(&config::quota_configs(&conf));
+        if let Some(site) = node.upstream.site() {
+            site.protect_logins(config::own_logins(&conf)?);
+        }
+        node.local_reads.send_replace(conf.local_reads);
+        Ok(())
+    }
+
+    fn overrides(&self) -> BTreeMap<String, String> {
+        meridian_conf::overrides(&self.file).unwrap_or_default()
+    }
+
+    fn health(&self) -> Health {
+        let Some(node) = &self.components else {
+            return Health::Good;
+        };
+        // Later, a node goes on with the last password that etcd has accepted.
+        if node.started.elapsed() < FIRST_LOGIN_TIMEOUT
+            && let Some(reason) = config::rejected_logins()
+                .into_iter()
+                .find(|text| !text.contains(FRONTEND_USER))
+        {
+            return Health::Broken(reason);
+        }
+        if let Some(reason) = node.not_ready() {
+            return Health::Down(reason);
+        }
+        let Some(site) = node.upstream.site() else {
+            return Health::Good;
+        };
+        let status = site.status();
+        let is_home = status.home.as_ref() == Some(&status.region);
+        let failover = &status.failover;
+        let is_protected = match &status.takeover {
+            _ if is_home => {
+                !failover.without_standby && (!failover.automatic || failover.in_sync.is_some())
+            }
+            Some(takeover) => takeover.obstacle.is_none() && takeover.stopped.is_none(),
+            None => false,
+        };
+        if site.is_home() && !site.has_required_standby() {
+            Health::Down("writes wait for a standby".to_owned())
+        } else if status.is_moving() || !is_protected && site.config().sites.len() > 1 {
+            Health::Degraded
+        } else {
+            Health::Good
+        }
+    }
+
+    async fn has_valid_password(&self) -> Option<bool> {
+        let login = self.running.as_ref()?.roles.home()?.login.as_ref()?;
+        let newest = Credentials::from_file(&login.user, &login.password_file).ok()?;
+        let site = self.components.as_ref()?.upstream.site()?;
+        let (version, users) = site.users().await?;
+        Some(!version.enabled || users?.has_root_login(&newest).await)
+    }
+
+    async fn switch_over(&self, to: &str) -> Result<()> {
+        let site = self
+            .components
+            .as_ref()
+            .and_then(|node| node.upstream.site());
+        ensure!(
+            site.is_none_or(|site| !site.is_paused()),
+            "automatic moves are paused"
+        );
+        let driver = site
+            .and_then(|site| site.driver())
+            .context("this hub is not elected")?;
+        let request = MoveRequest::Switchover {
+            to: to.to_owned(),
+            max_pause: None,
+            allow_direct_writes: false,
+        };
+        let mut lines = driver.start_move(request, false);
+        loop {
+            match lines
+                .recv()
+                .await
+                .context("this hub is no longer elected")?
+            {
+                Progress::Step(_) => {}
+                Progress::Done { .. } => return Ok(()),
+                Progress::Failed { why, .. } => bail!(why),
+            }
+        }
+    }
+}
+
+fn client_ports(conf: &Conf) -> Vec<(&'static str, SocketAddr)> {
+    conf.roles
+        .gateway()
+        .map(|gateway| gateway.ports())
+        .unwrap_or_default()
+}

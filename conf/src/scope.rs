@@ -1,0 +1,78 @@
+//! Who sets which key in an installation.
+
+/// Who sets a key in an installation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Meridian itself, or a test. The reference omits it.
+    Internal,
+    /// The operator, in the machine's own file.
+    Machine,
+    /// `meridian config set`, for all regions at once.
+    Installation,
+    /// `meridian config set`, for all regions or for one.
+    Region,
+}
+
+/// Keys and tables. The first match decides, and all other keys have [`Scope::Region`].
+const SCOPES: &[(&str, Scope)] = &[
+    ("admin", Scope::Machine),
+    ("archive", Scope::Installation),
+    ("audit.file_bytes", Scope::Internal),
+    ("etcd.binary", Scope::Machine),
+    ("etcd.flags", Scope::Region),
+    ("etcd", Scope::Internal),
+    ("gateway.consul.address", Scope::Machine),
+    ("gateway.consul.advertise", Scope::Machine),
+    ("gateway.consul.agent", Scope::Machine),
+    ("gateway.consul.enable_local_script_checks", Scope::Machine),
+    ("gateway.consul.global_prefixes", Scope::Installation),
+    ("gateway.consul.kv_prefix", Scope::Installation),
+    ("gateway.consul.service_files", Scope::Machine),
+    ("gateway.consul.wan_address", Scope::Machine),
+    ("gateway.etcd.advertise", Scope::Machine),
+    ("gateway.etcd.listen", Scope::Machine),
+    ("gateway.etcd.peers", Scope::Machine),
+    ("gateway.frontend_password_file", Scope::Internal),
+    ("gateway.replica.history_revisions", Scope::Internal),
+    ("gateway.replica.ready_staleness", Scope::Internal),
+    (
+        "gateway.zookeeper.container_check_interval",
+        Scope::Internal,
+    ),
+    ("home.password_file", Scope::Installation),
+    ("home.user", Scope::Installation),
+    ("home", Scope::Machine),
+    ("hub.certificate_users", Scope::Installation),
+    ("hub", Scope::Internal),
+    ("link.congestion", Scope::Region),
+    ("link.failure_grace", Scope::Installation),
+    ("link.neighbours", Scope::Region),
+    ("link", Scope::Internal),
+    ("local_reads", Scope::Installation),
+    ("mirror", Scope::Machine),
+    ("move.durability", Scope::Installation),
+    ("move.home_lease", Scope::Installation),
+    ("move.lockout", Scope::Region),
+    ("move.maintenance", Scope::Region),
+    ("move.max_pause", Scope::Installation),
+    ("move.on_standby_loss", Scope::Installation),
+    ("move.repair_command", Scope::Machine),
+    ("move", Scope::Internal),
+    ("node.drain_timeout", Scope::Region),
+    ("node.installation", Scope::Internal),
+    ("node", Scope::Machine),
+];
+
+impl Scope {
+    /// Returns the scope of a key such as `move.durability`.
+    pub fn of(key: &str) -> Self {
+        let found = SCOPES.iter().find(|(path, _)| is_within(key, path));
+        found.map_or(Self::Region, |(_, scope)| *scope)
+    }
+}
+
+/// Whether `key` is `path`, or belongs to the table of that name.
+pub fn is_within(key: &str, path: &str) -> bool {
+    key.strip_prefix(path)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}

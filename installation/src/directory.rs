@@ -1,0 +1,510 @@
+//! A node's directory: its keys, its copy of the record, and the files that follow from the record.
+
+pub(crate) mod restore;
+mod settings;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    path::{Path, PathBuf, absolute},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use meridian_conf::GENERATED_FILE;
+use meridian_delegate::link::member_line;
+use meridian_runtime::{tls::Identity, unix_ms};
+use rcgen::PublicKeyData;
+use serde_json::{Value, json};
+
+use crate::{
+    disk::{Disk, LocalDisk},
+    etcd::{
+        ARBITER_NAME, Access, Kind,
+        files::{MemberFiles, OFFERED, Origin},
+    },
+    keys::{HUB_NAME, Key, PublicKey},
+    protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any},
+    record::{Address, Machine, Record, Removal, Role},
+};
+
+const RECORD: &str = "installation.json";
+pub(crate) const CERTIFICATE: &str = "node.crt";
+
+/// The address that the operator has last given this machine. The record follows it.
+const ADDRESS: &str = "address.json";
+
+/// The removals that a recovery has undone, until they have been repeated.
+const MISSED_REMOVALS: &str = "missed-removals.json";
+
+/// The chain of a hub's intermediate CA. It is empty on the hub that has the root key.
+const ISSUERS: &str = "issuers.crt";
+
+/// The secret of the token with which a transient gateway joins again.
+pub(crate) const TOKEN: &str = "token.json";
+
+/// The directory of one node. The methods that are not `async` block the thread.
+#[derive(Clone, Debug)]
+pub struct Directory {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+}
+
+impl Directory {
+    /// The configuration file. It is written last, so a directory that has it is complete.
+    pub const CONFIG: &str = "meridian.toml";
+    /// The key that identifies the node.
+    pub const NODE_KEY: &str = "node.key";
+    /// The key of a hub's CAs.
+    pub const CA_KEY: &str = "ca.key";
+    /// The root certificate.
+    pub const ROOT: &str = "ca.crt";
+    /// The password of the hubs' etcd user.
+    pub const PASSWORD: &str = "password";
+    /// The key of the archive.
+    pub const ARCHIVE_KEY: &str = "archive.key";
+    /// Exists once the node has been removed.
+    pub const REMOVED: &str = "removed";
+
+    /// Refers to the directory at `path`, which need not exist.
+    pub fn new(path: &Path) -> Result<Self> {
+        Ok(Self::on(Arc::new(LocalDisk), absolute(path)?))
+    }
+
+    pub(crate) fn on(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        Self { disk, path }
+    }
+
+    /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given `etcd.dir`. The
+    /// node uses the file only for that order.
+    pub fn restore_file(etcd_dir: &Path) -> PathBuf {
+        etcd_dir.join(Kind::Site.name()).join(OFFERED)
+    }
+
+    fn site_files(&self) -> MemberFiles {
+        MemberFiles::new(&self.disk, &self.path("etcd"), Kind::Site)
+    }
+
+    pub(crate) fn has(&self, file: &str) -> bool {
+        self.disk.exists(&self.path(file)).unwrap_or(false)
+    }
+
+    /// Returns this node's access to the arbiter.
+    pub(crate) fn access(&self) -> Access {
+        Access {
+            ca: self.path(Self::ROOT),
+            identity: Identity {
+                cert: self.path(CERTIFICATE),
+                key: self.path(Self::NODE_KEY),
+            },
+            login: None,
+        }
+    }
+
+    /// Returns the path of a file in the directory.
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.path.join(file)
+    }
+
+    /// Reads a file.
+    pub fn read(&self, file: &str) -> Result<String> {
+        let path = self.path(file);
+        self.disk.read_text(&path).map_err(|error| {
+            let fix = match error.kind() {
+                io::ErrorKind::PermissionDenied => "Run the command as the node's user or as root",
+                _ => "Pass the --dir that `meridian init` or `join` has set up",
+            };
+            anyhow::anyhow!("cannot read {}: {error}. {fix}", path.display())
+        })
+    }
+
+    /// Replaces a file atomically, unless it has these contents.
+    pub fn write(&self, file: &str, contents: impl AsRef<[u8]>) -> Result<()> {
+        let path = self.path(file);
+        let written = self.disk.update(&path, contents.as_ref());
+        written.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Like [`Self::write`], but fails rather than replace another key.
+    pub fn write_key(&self, file: &str, key: &[u8]) -> Result<()> {
+        let path = self.path(file);
+        let loss = match file {
+            Self::ARCHIVE_KEY => "the archive that it encrypts cannot be restored",
+            _ => "its certificates are useless",
+        };
+        ensure!(
+            !self.has(file) || self.disk.read(&path).is_ok_and(|old| old == key),
+            "{} has another key, without which {loss}. Move it away, or choose another --dir",
+            path.display()
+        );
+        self.write(file, key)
+    }
+
+    /// Stores the secret of a token, if this machine needs it to join again.
+    pub fn keep_token(&self, secret: &[u8]) -> Result<()> {
+        match self.record()?.1.state.is_transient {
+            true => self.write(TOKEN, serde_json::to_vec(secret)?),
+            false => Ok(()),
+        }
+    }
+
+    /// Reads a private key.
+    pub fn key(&self, file: &str) -> Result<Key> {
+        Key::from_pem(&self.read(file)?)
+            .with_context(|| format!("cannot use {}", self.path(file).display()))
+    }
+
+    /// Returns the key of the root CA.
+    pub fn root(&self) -> Result<PublicKey> {
+        PublicKey::of_pem(&self.read(Self::ROOT)?)
+    }
+
+    /// Reads the node's copy of the record, and its own entry.
+    pub fn record(&self) -> Result<(Record, Machine)> {
+        let record = self.with_own_address(&self.stored_record()?)?;
+        let me = self.own_entry(&record)?.clone();
+        Ok((record, me))
+    }
+
+    /// The record as the hubs have it.
+    pub(crate) fn stored_record(&self) -> Result<Record> {
+        serde_json::from_str(&self.read(RECORD)?)
+            .with_context(|| format!("cannot parse {}", self.path(RECORD).display()))
+    }
+
+    /// Gives this machine the address of `me`, from the node's next start on.
+    pub fn set_address(&self, me: &Machine) -> Result<()> {
+        let address = Address {
+            host: me.host.clone(),
+            listen: me.listen,
+        };
+        self.stored_record()?.set_address(&me.key, &address)?;
+        self.write(ADDRESS, serde_json::to_vec(&address)?)?;
+        self.store(&self.stored_record()?)
+    }
+
+    /// Returns what [`Self::set_address`] has stored.
+    pub(crate) fn address(&self) -> Option<Address> {
+        serde_json::from_str(&self.read(ADDRESS).ok()?).ok()
+    }
+
+    fn with_own_address(&self, record: &Record) -> Result<Record> {
+        let mut record = record.clone();
+        let key = self.key(Self::NODE_KEY)?.public();
+        let me = record.machines.iter_mut().find(|one| one.key == key);
+        if let Some((me, address)) = me.zip(self.address()) {
+            me.host = address.host;
+            me.listen = address.listen;
+        }
+        Ok(record)
+    }
+
+    fn own_entry<'a>(&self, record: &'a Record) -> Result<&'a Machine> {
+        record
+            .machine(&self.key(Self::NODE_KEY)?.public())
+            .context("the installation does not list this machine's key")
+    }
+
+    /// Sends a request as this node. See [`call_any`].
+    pub async fn call(&self, request: &Request, limit: Duration) -> Result<Reply, Refusal> {
+        let read = || anyhow::Ok((self.key(Self::NODE_KEY)?, self.root()?, self.record()?));
+        let (key, root, (record, me)) = read().map_err(Refusal::unavailable)?;
+        let hubs = record.hubs_near(&me.region);
+        call_any(&key, &root, &hubs, request, limit).await
+    }
+
+    /// Fails while a hub may run a release that would drop the record's newer fields.
+    pub async fn require_upgraded_hubs(&self) -> Result<()> {
+        if self.stored_record()?.format < Record::FORMAT {
+            let raised = self.call(&Request::RaiseFormat, RESPONSE_TIMEOUT).await;
+            raised.context("this needs release 0.4 on all machines of sites")?;
+        }
+        Ok(())
+    }
+
+    /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if
+    /// all known hubs have moved or are gone. Returns whether that record was newer.
+    pub async fn find_hubs(&self, token: &Token) -> Result<bool> {
+        let known = self.stored_record()?.hubs_near(&token.region);
+        let unknown = token
+            .hubs
+            .iter()
+            .filter(|hub| known.iter().all(|(address, _)| address != *hub));
+        let hubs = Vec::from_iter(unknown.map(|hub| (hub.clone(), None)));
+        if hubs.is_empty() {
+            return Ok(false);
+        }
+        let key = self.key(Self::NODE_KEY)?;
+        let reply = call_any(
+            &key,
+            &self.root()?,
+            &hubs,
+            &Request::Fetch(-1),
+            Duration::ZERO,
+        )
+        .await?;
+        let record = reply.record.context("the hub sent no record")?;
+        let is_newer = record.supersedes(&self.stored_record()?);
+        if is_newer {
+            self.store(&record)?;
+        }
+        Ok(is_newer)
+    }
+
+    /// Creates the root CA and the files of the first machine. The keys must exist.
+    pub fn create(&self, record: Record) -> Result<()> {
+        let key = self.key(Self::CA_KEY)?;
+        // An interrupted command may have had other options.
+        self.site_files().drop_permit(0)?;
+        self.install(Reply {
+            root: key.certify_ca(&key.public())?,
+            record: Some(Record {
+                format: Record::FORMAT,
+                ..record
+            }),
+            ..Reply::default()
+        })
+    }
+
+    /// Stores the response to [`Request::Join`]. The keys must exist.
+    pub fn install(&self, reply: Reply) -> Result<()> {
+        let record = reply.record.context("the hub sent no record")?;
+        let me = self.own_entry(&record)?;
+        self.write(Self::ROOT, reply.root)?;
+        if let Some(settings) = &reply.settings {
+            self.store_settings(settings)?;
+        }
+        if let Some(password) = reply.password {
+            self.write(Self::PASSWORD, password)?;
+        }
+        if let Some(key) = reply.archive_key {
+            self.write_key(Self::ARCHIVE_KEY, key.as_bytes())?;
+        }
+        if me.role == Role::Site {
+            self.write(ISSUERS, reply.chain)?;
+            self.write(CERTIFICATE, self.certify(&record, me, unix_ms())?)?;
+        } else {
+            self.write(CERTIFICATE, reply.chain)?;
+        }
+        self.store(&record)
+    }
+
+    /// Returns a new certificate chain for `machine`. Only hubs can do that.
+    pub(crate) fn certify(
+        &self,
+        record: &Record,
+        machine: &Machine,
+        now_ms: i64,
+    ) -> Result<String> {
+        let mut names = vec![machine.host.as_str(), "node.meridian.internal"];
+        names.extend((machine.role == Role::Site).then_some(HUB_NAME));
+        names.extend(machine.grant.hosts.iter().map(String::as_str));
+        names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
+
+        let leaf = self.key(Self::CA_KEY)?.certify_restricted(
+            &machine.key,
+            &machine.id().to_string(),
+            &names,
+            &machine.grant.prefixes,
+            now_ms,
+        )?;
+        Ok(leaf + &self.read(ISSUERS)? + &record.endorsement)
+    }
+
+    /// Returns the chain of an intermediate CA for another hub.
+    pub(crate) fn certify_ca(&self, key: &PublicKey) -> Result<String> {
+        Ok(self.key(Self::CA_KEY)?.certify_ca(key)? + &self.read(ISSUERS)?)
+    }
+
+    /// Stores `record` after the files that follow from it, so that an interrupted update is repeated.
+    pub(crate) fn store(&self, stored: &Record) -> Result<()> {
+        let record = &self.with_own_address(stored)?;
+        let me = self.own_entry(record)?;
+        let old = self.record().ok();
+        self.grant_permits(record, me, old.as_ref())?;
+        if let Some((old, _)) = &old {
+            let mut missed = self.missed_removals(record);
+            let new = Vec::from_iter(
+                old.removals()
+                    .filter(|it| record.has_missed(it) && !missed.contains(it)),
+            );
+            if !new.is_empty() {
+                missed.extend(new);
+                self.write(MISSED_REMOVALS, serde_json::to_vec(&missed)?)?;
+            }
+        }
+        // A witness needs no link, and must not get the data.
+        let members = record
+            .machines
+            .iter()
+            .filter(|one| one.role != Role::Witness)
+            .map(|one| {
+                member_line(
+                    &one.id(),
+                    &one.key.subject_public_key_info(),
+                    &one.grant.prefixes,
+                ) + "\n"
+            });
+        self.write("members", String::from_iter(members))?;
+        ensure!(
+            !record.client_cas.is_empty(),
+            "the installation has no client CA"
+        );
+        self.write(
+            "clients-ca.crt",
+            String::from_iter(record.client_cas.iter().map(|ca| ca.pem.clone() + "\n")),
+        )?;
+        self.write(
+            "etcd.crl",
+            self.key(Self::NODE_KEY)?
+                .revocation_list(record.removed.iter().map(|old| &old.key))?,
+        )?;
+        let header = "# Meridian rewrites this file. To change a setting, run `meridian config set KEY=VALUE`.\n\n";
+        self.write(
+            GENERATED_FILE,
+            header.to_owned() + &self.applied_configuration(record, me)?,
+        )?;
+        self.write(RECORD, serde_json::to_vec_pretty(stored)?)
+    }
+
+    /// Returns the removals that this node knows of, and that `record` lacks.
+    pub(crate) fn missed_removals(&self, record: &Record) -> Vec<Removal> {
+        let text = self
+            .disk
+            .read(&self.path(MISSED_REMOVALS))
+            .unwrap_or_default();
+        let mut missed: Vec<Removal> = serde_json::from_slice(&text).unwrap_or_default();
+        missed.retain(|removal| record.has_missed(removal));
+        missed
+    }
+
+    /// Lets the members found the clusters that `record` has newly assigned to this machine. A permit is granted only
+    /// once, because a machine that has lost its data must not start an empty home.
+    fn grant_permits(
+        &self,
+        record: &Record,
+        me: &Machine,
+        old: Option<&(Record, Machine)>,
+    ) -> Result<()> {
+        if record
+            .recovery
+            .as_ref()
+            .is_some_and(|last| last.home != me.region)
+        {
+            self.site_files()
+                .cancel_restore(record.generation(Kind::Site, &me.region))?;
+        }
+        let is_in_init = record.version == 0 && !self.has(Self::CONFIG);
+        for kind in [Kind::Site, Kind::Arbiter] {
+            let assigned = |record: &Record, me: &Machine| {
+                let founds = match kind {
+                    Kind::Site => me.state.founds_site && me.in_site_cluster(),
+                    Kind::Arbiter => me.state.founds_arbiter,
+                };
+                founds.then(|| record.generation(kind, &me.region))
+            };
+            let before = old
+                .filter(|_| !is_in_init)
+                .and_then(|(old, me)| assigned(old, me));
+            if let Some(generation) = assigned(record, me).filter(|now| before != Some(*now)) {
+                let origin = match kind {
+                    Kind::Site if record.version > 0 => Origin::Snapshot,
+                    Kind::Site if record.restore.is_some() => Origin::Restored,
+                    Kind::Site | Kind::Arbiter => Origin::Empty,
+                };
+                MemberFiles::new(&self.disk, &self.path("etcd"), kind).grant(origin, generation)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn configuration(&self, record: &Record, me: &Machine) -> Value {
+        let listen = |port| SocketAddr::new(me.listen, port).to_string();
+        let url = |address: String| format!("https://{address}");
+        let tls = json!({ "ca": self.path(Self::ROOT), "cert": self.path(CERTIFICATE), "key": self.path(Self::NODE_KEY) });
+        let member = |kind| {
+            let is_member = |one: &&Machine| one.is_member(kind, &me.region);
+            let members = Vec::from_iter(record.started().filter(is_member));
+            let others = members
+                .iter()
+                .filter(|other| other.key != me.key)
+                .map(|other| other.client_address(kind));
+            let removed = record
+                .removed
+                .iter()
+                .filter(|old| is_member(old) && members.iter().all(|new| new.id() != old.id()));
+            let removed = BTreeSet::from_iter(removed.map(Machine::member_name));
+            let mut member =
+                json!({ "client": me.client_address(kind), "peer": me.peer_address(kind) });
+            for (key, list) in [
+                ("others", Vec::from_iter(others)),
+                ("removed", Vec::from_iter(removed)),
+            ] {
+                if !list.is_empty() {
+                    member[key] = json!(list);
+                }
+            }
+            member
+        };
+        let mut conf = json!({ "node": { "name": me.name, "region": me.region } });
+        if me.role != Role::Gateway {
+            conf["etcd"] = tls.clone();
+            conf["etcd"]["dir"] = json!(self.path("etcd"));
+            conf["etcd"]["crl"] = json!(self.path("etcd.crl"));
+        }
+        if me.in_site_cluster() {
+            conf["etcd"]["site"] = member(Kind::Site);
+            conf["home"] = json!({ "endpoints": [url(me.client_address(Kind::Site))], "tls": tls, "peers": { "endpoints": [url(me.peer_address(Kind::Site))], "tls": tls } });
+        }
+        if me.state.in_arbiter {
+            conf["etcd"]["arbiter"] = member(Kind::Arbiter);
+        }
+        if me.role == Role::Witness {
+            return conf;
+        }
+        conf["link"] = tls.clone();
+        conf["link"]["members"] = json!(self.path("members"));
+        conf["gateway"]["etcd"] = json!({
+            "listen": listen(me.client_port),
+            "advertise": [format!("https://{}", me.address(me.client_port))],
+            "tls": {
+                "cert": tls["cert"],
+                "key": tls["key"],
+                "client_ca": self.path("clients-ca.crt"),
+                "client_auth": if record.allows_password_clients { "optional" } else { "required" },
+            },
+        });
+        let mut sites = BTreeMap::<_, Vec<_>>::new();
+        let is_listed =
+            |hub: &&Machine| hub.role == Role::Site && (hub.state.has_started || *hub == me);
+        for hub in record.machines.iter().filter(is_listed) {
+            sites
+                .entry(&hub.region)
+                .or_default()
+                .push(hub.address(hub.port));
+        }
+        let relay = if me.role == Role::Site {
+            "move"
+        } else {
+            "link"
+        };
+        if me.role == Role::Site {
+            conf["hub"] = json!({ "listen": listen(me.port) });
+            conf["move"] = json!({
+                "first": record.first,
+                "state_dir": self.path("site"),
+                "sites": sites,
+            });
+            if record.has_arbiter {
+                conf["move"]["arbiter"] = json!({ "endpoints": Vec::from_iter(record.arbiter().map(|one| url(one.client_address(Kind::Arbiter)))), "tls": tls });
+            }
+        } else {
+            conf["link"]["hubs"] = json!(Vec::from_iter(sites.values().flatten()));
+        }
+        conf[relay]["listen"] = json!(listen(me.port + 1));
+        conf[relay]["advertise"] = json!(me.address(me.port + 1));
+        conf
+    }
+}

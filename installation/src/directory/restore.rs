@@ -1,0 +1,292 @@
+//! What an archive keeps of an installation, and how a new one starts from that (decision 0039).
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_home::cluster::{Credentials, HUB_USER};
+use meridian_revlog::topology;
+use meridian_standby::{bootstrap::Image, leases::extension, reserved};
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+use super::{Directory, ISSUERS};
+use crate::{
+    disk::blocking,
+    etcd::files::RESTORED,
+    keys::{Key, PublicKey},
+    protocol::{Reply, hash},
+    record::{self, ClientCa, DEPTH_MAX, Machine, Record, Role},
+    settings::{HUB_PASSWORD, SharedSettings, Values},
+};
+
+/// etcd's default.
+const BCRYPT_COST: u32 = 10;
+
+/// All that a restore needs and that etcd does not have. It contains secrets.
+#[derive(Serialize, Deserialize)]
+pub struct Backup {
+    root: String,
+    /// The CA of the hub that has made the backup: its key, its chain, and the length of that.
+    ca_key: String,
+    issuers: String,
+    depth: u8,
+    endorsement: String,
+    client_cas: Vec<ClientCa>,
+    allows_password_clients: bool,
+    /// The present and former machines whose certificates etcd would accept.
+    machines: Vec<Machine>,
+    settings: SharedSettings,
+}
+
+impl Backup {
+    /// Reads a result of [`Driver::backup`](crate::Driver::backup).
+    pub fn parse(text: &str) -> Result<Self> {
+        // The parser's message may quote a secret.
+        serde_json::from_str(text).ok().context(
+            "cannot read the settings and CAs in the archive. Use the release that has written it",
+        )
+    }
+
+    /// The key of the root CA.
+    pub fn root(&self) -> Result<PublicKey> {
+        PublicKey::of_pem(&self.root)
+    }
+
+    /// Returns the archived key if the new hub must use it, because a CA below it could not admit another hub.
+    pub fn inherited_key(&self) -> Result<Option<Key>> {
+        let is_last = self.depth >= DEPTH_MAX - 1;
+        is_last.then(|| Key::from_pem(&self.ca_key)).transpose()
+    }
+
+    /// Adds the old installation's trust to the `record` of a new one, whose only hub has the CA key `ca`.
+    fn welcome(self, mut record: Record, ca: &PublicKey) -> Result<Reply> {
+        let issuer = Key::from_pem(&self.ca_key)?;
+        let (chain, depth) = match issuer.public() == *ca {
+            true => (self.issuers, self.depth),
+            false => (issuer.certify_ca(ca)? + &self.issuers, self.depth + 1),
+        };
+        record.machines[0].state.depth = depth;
+        record.client_cas.extend(self.client_cas);
+        Ok(Reply {
+            root: self.root,
+            chain,
+            settings: Some(self.settings),
+            record: Some(Record {
+                format: Record::FORMAT,
+                endorsement: self.endorsement,
+                allows_password_clients: self.allows_password_clients,
+                // One that returns must not join the etcd of a new machine at an old address.
+                removed: self.machines,
+                ..record
+            }),
+            ..Reply::default()
+        })
+    }
+}
+
+impl Directory {
+    /// Returns a number that differs between installations, also if one was restored from the other.
+    pub fn installation_id(&self) -> Result<u64> {
+        let of_root = hash(&self.root()?.0);
+        let original = u64::from_be_bytes(*of_root.first_chunk().expect("the hash has 32 bytes"));
+        Ok(self.stored_record()?.restore.map_or(original, |it| it.id))
+    }
+
+    /// Returns a hub's [`Backup`] as text.
+    pub(crate) fn backup(&self) -> Result<Arc<str>> {
+        let (record, me) = self.record()?;
+        let all = record.removed.into_iter().chain(record.machines);
+        let backup = Backup {
+            root: self.read(Self::ROOT)?,
+            ca_key: self.read(Self::CA_KEY)?,
+            issuers: self.read(ISSUERS)?,
+            depth: me.state.depth,
+            endorsement: record.endorsement,
+            client_cas: record.client_cas,
+            allows_password_clients: record.allows_password_clients,
+            machines: all.filter(|one| one.role != Role::Gateway).collect(),
+            settings: self.settings()?,
+        };
+        Ok(serde_json::to_string(&backup)?.into())
+    }
+
+    /// Like [`Self::create`], for a record with [`Record::restore`]. The node founds its cluster from `image` when it
+    /// first starts. Returns what the operator should know.
+    pub async fn restore(
+        &self,
+        record: Record,
+        backup: Option<Backup>,
+        mut image: Image,
+    ) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        match backup {
+            Some(mut old) => {
+                warnings.extend(old.settings.detach(record.archive.is_some()));
+                self.site_files().drop_permit(0)?;
+                self.install(old.welcome(record, &self.key(Self::CA_KEY)?.public())?)?;
+            }
+            None => self.create(record)?,
+        }
+        let (_, me) = self.record()?;
+        let settings = self.settings_with_secrets(&me)?;
+        self.store_settings(&settings)?;
+        // They name the old sites, their addresses and their positions.
+        image
+            .records
+            .retain(|old| old.key() != topology::KEY && !old.key().starts_with(reserved::PREFIX));
+        let (user, password) = hub_login(&settings.values_for(&me))
+            .context("the archived settings have no login for the hubs")?;
+        warnings.extend(prepare_image(&mut image, &user, &password).await?);
+        blocking(|| image.write(&self.site_files().path(RESTORED)))?;
+        Ok(warnings)
+    }
+}
+
+/// Prepares restored data for a site whose hubs log in as `user`, with the contents of that `password_file`. Returns a
+/// warning if that changes a user of the operator's.
+pub async fn prepare_image(
+    image: &mut Image,
+    user: &str,
+    password_file: &str,
+) -> Result<Option<String>> {
+    for (_, ttl) in &mut image.leases {
+        *ttl = extension::extend(*ttl);
+    }
+    // The nodes have the current list of machines.
+    image.records.retain(|old| old.key() != record::KEY);
+    let password = password_file.trim_end_matches(['\r', '\n']);
+    let login = Credentials::new(user, password);
+    let users = &mut image.users;
+    if !users.inventory.enabled || users.has_root_login(&login).await {
+        return Ok(None);
+    }
+    let hashed = bcrypt::hash(password, BCRYPT_COST).expect("the cost is valid");
+    users
+        .passwords
+        .insert(user.to_owned(), BASE64_STANDARD.encode(hashed));
+    let roles = users.inventory.users.entry(user.to_owned()).or_default();
+    roles.insert("root".to_owned());
+    Ok((!login.is_builtin()).then(|| {
+        format!("the hubs log in as {user:?} (home.user), so that user gets their current password and the role root")
+    }))
+}
+
+/// Returns the hubs' etcd user, and the contents of its password file.
+fn hub_login(values: &Values) -> Option<(String, String)> {
+    let text = |key: &str| values.get(key).and_then(Value::as_str);
+    let Some(user) = text("home.user") else {
+        return Some((HUB_USER.to_owned(), text(HUB_PASSWORD)?.to_owned()));
+    };
+    let file = BASE64_STANDARD.decode(text("home.password_file")?).ok()?;
+    Some((user.to_owned(), String::from_utf8(file).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use meridian_home::cluster::Users;
+    use meridian_keyspace::Revision;
+
+    use super::*;
+    use crate::{
+        etcd::files::Origin,
+        record::{Restore, tests::machine},
+    };
+
+    fn image() -> Image {
+        Image {
+            revision: Revision::new(7),
+            records: Vec::new(),
+            leases: Vec::new(),
+            users: Users::default(),
+            auth_revision: 1,
+        }
+    }
+
+    async fn restored(path: &Path, id: u64, backup: Option<Backup>) -> Result<Directory> {
+        std::fs::create_dir(path)?;
+        let dir = Directory::new(path)?;
+        let key = Key::generate()?;
+        let inherited = backup.as_ref().and_then(|it| it.inherited_key().unwrap());
+        let ca = inherited.unwrap_or(Key::generate()?);
+        dir.write(Directory::NODE_KEY, key.to_pem())?;
+        dir.write(Directory::CA_KEY, ca.to_pem())?;
+        let mut me = machine("us", "a", Role::Site);
+        me.key = key.public();
+        me.state.founds_site = true;
+        let record = Record {
+            machines: vec![me],
+            client_cas: vec![ClientCa {
+                hub: Some(key.public()),
+                pem: ca.client_ca()?,
+            }],
+            restore: Some(Restore {
+                id,
+                revision: 7,
+                archive_end: 0,
+            }),
+            ..Record::default()
+        };
+        dir.restore(record, backup, image()).await?;
+        Ok(dir)
+    }
+
+    #[tokio::test]
+    async fn any_number_of_restores_keeps_the_root_and_room_for_another_hub() -> Result<()> {
+        let temp = tempfile::tempdir()?;
+        let mut old = restored(&temp.path().join("0"), 0, None).await?;
+        for count in 1..=8 {
+            let backup = Backup::parse(&old.backup()?)?;
+            let new = restored(&temp.path().join(count.to_string()), count, Some(backup)).await?;
+            let (record, me) = new.record()?;
+            assert_eq!(new.root()?, old.root()?);
+            assert_ne!(new.installation_id()?, old.installation_id()?);
+            assert_eq!(record.removed.len() as u64, count);
+            assert_eq!(record.client_cas.len() as u64, count + 1);
+            assert!(me.state.depth < DEPTH_MAX);
+            let issuers = new.read(ISSUERS)?.matches("BEGIN").count();
+            assert_eq!(issuers, usize::from(me.state.depth));
+            assert_eq!(new.site_files().permit(0), Some(Origin::Restored));
+            old = new;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn recovery_at_another_site_cancels_a_waiting_restore() -> Result<()> {
+        let temp = tempfile::tempdir()?;
+        let dir = restored(&temp.path().join("us"), 0, None).await?;
+        let files = dir.site_files();
+        for (home, origin) in [("us", Origin::Restored), ("eu", Origin::Snapshot)] {
+            let mut record = dir.stored_record()?.next_version(1);
+            record.recovery = Some(meridian_site::Recovery {
+                home: home.to_owned(),
+                epoch: meridian_revlog::Epoch::FIRST,
+            });
+            dir.store(&record)?;
+            assert_eq!(files.permit(0), Some(origin));
+            assert_eq!(files.path(RESTORED).exists(), home == "us");
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn hubs_can_log_in_whatever_users_were_archived() -> Result<()> {
+        let mut image = image();
+        image.users.inventory.enabled = true;
+        for (user, password, warns) in [
+            (HUB_USER, "random", false),
+            ("own", "old", true),
+            ("own", "old", false),
+            ("own", "new", true),
+        ] {
+            let warning = prepare_image(&mut image, user, &format!("{password}\n")).await?;
+            assert_eq!(warning.is_some(), warns);
+            let login = Credentials::new(user, password);
+            assert!(image.users.has_root_login(&login).await);
+        }
+        Ok(())
+    }
+}

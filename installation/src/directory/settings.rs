@@ -1,0 +1,314 @@
+//! The shared settings on a machine's disk, and the part of its configuration that follows from them.
+
+use std::{
+    collections::BTreeSet,
+    fs::{File, TryLockError},
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_conf::{INSTALLATION_DEFAULTS, Kind, Setting, insert, is_within};
+use meridian_home::cluster::HUB_USER;
+use meridian_runtime::unix_ms;
+use serde::de::DeserializeOwned;
+use toml::{Table, Value};
+
+use super::{CERTIFICATE, Directory};
+use crate::{
+    protocol::{Request, SettingsRequest, hash},
+    record::{Machine, Record, Role},
+    settings::{
+        ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings, Values, applied::Applied,
+    },
+};
+
+const SETTINGS: &str = "settings.json";
+const APPLIED: &str = "settings-applied.json";
+
+/// The directories for the files that settings name: those in use, and those that are being checked.
+const FILES: &str = "settings";
+const CANDIDATE_FILES: &str = "settings-candidate";
+
+impl Directory {
+    /// Keeps out a second node, and commands that change settings without one, while the result exists. Returns `None`
+    /// if another process has the lock.
+    pub fn try_lock(&self) -> Result<Option<File>> {
+        self.read(Self::NODE_KEY)?;
+        let file = File::open(self.path(Self::NODE_KEY))?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => Ok(None),
+            // Some file systems do not support locks.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(file)),
+        }
+    }
+
+    /// Generates the configuration for a start of the node. It has the newest settings if they pass `is_usable` and have
+    /// not failed here.
+    pub(crate) async fn prepare_start(
+        &self,
+        is_usable: impl AsyncFn(&Values) -> bool,
+    ) -> Result<()> {
+        let (_, me) = self.record()?;
+        if !me.state.has_started || !self.has(SETTINGS) {
+            self.fetch_settings().await?;
+        }
+        let settings = self.settings_with_secrets(&me)?;
+        self.store_settings(&settings)?;
+        let mut wanted = settings.values_for(&me);
+        let mut applied = self
+            .read_json(APPLIED)?
+            .unwrap_or(Applied::new(wanted.clone()));
+        // A node that has restarted itself has just checked them. A second opinion could make it restart for ever.
+        if wanted != applied.values && applied.restart.is_none() && !is_usable(&wanted).await {
+            wanted.clone_from(
+                applied
+                    .trial
+                    .as_ref()
+                    .map_or(&applied.values, |trial| &trial.previous),
+            );
+        }
+        applied.start(wanted, settings.restart_digest_for(&me));
+        self.store_applied(&applied)?;
+        self.store(&self.stored_record()?)
+    }
+
+    /// Handles a start that has failed. Returns whether the next one would have other settings.
+    pub(crate) async fn find_other_settings(
+        &self,
+        reason: String,
+        is_usable: impl AsyncFn(&Values) -> bool,
+    ) -> Result<bool> {
+        let mut applied = self.applied()?;
+        if applied.revert(reason) {
+            self.store_applied(&applied)?;
+            return Ok(true);
+        }
+        let (_, me) = self.record()?;
+        self.fetch_settings().await?;
+        let settings = self.settings()?;
+        let wanted = settings.values_for(&me);
+        Ok(wanted != applied.values
+            && applied
+                .failure_of(settings.restart_digest_for(&me))
+                .is_none()
+            && is_usable(&wanted).await)
+    }
+
+    /// Adds the settings of the first hub that responds, if any does.
+    async fn fetch_settings(&self) -> Result<()> {
+        let reply = self
+            .call(&Request::Settings(SettingsRequest::Fetch), Duration::ZERO)
+            .await;
+        let Some(fetched) = reply.ok().and_then(|reply| reply.settings) else {
+            return Ok(());
+        };
+        let mut settings = self.settings()?;
+        settings.merge(&fetched, unix_ms());
+        self.store_settings(&settings)
+    }
+
+    pub(crate) fn settings(&self) -> Result<SharedSettings> {
+        Ok(self.read_json(SETTINGS)?.unwrap_or_default())
+    }
+
+    /// Like [`Self::settings`]. A hub adds what a new installation, or one from an earlier release, still lacks.
+    pub(crate) fn settings_with_secrets(&self, me: &Machine) -> Result<SharedSettings> {
+        let mut settings = self.settings()?;
+        if me.role == Role::Site {
+            settings.merge(&self.settings_of_init(&self.stored_record()?), unix_ms());
+            settings.create_secrets(&self.applied()?.values, unix_ms())?;
+        }
+        Ok(settings)
+    }
+
+    /// Stores the CA that `meridian init` was given for the archive.
+    pub fn set_archive_ca(&self, pem: &[u8]) -> Result<()> {
+        let mut settings = self.settings()?;
+        settings.set_option("archive.ca", &BASE64_STANDARD.encode(pem));
+        self.store_settings(&settings)
+    }
+
+    fn settings_of_init(&self, record: &Record) -> SharedSettings {
+        SharedSettings::of_init(record, self.read(Self::PASSWORD).ok())
+    }
+
+    pub(crate) fn store_settings(&self, settings: &SharedSettings) -> Result<()> {
+        self.write(SETTINGS, serde_json::to_vec_pretty(settings)?)
+    }
+
+    pub(crate) fn applied(&self) -> Result<Applied> {
+        Ok(self.read_json(APPLIED)?.unwrap_or_default())
+    }
+
+    pub(crate) fn store_applied(&self, applied: &Applied) -> Result<()> {
+        self.write(APPLIED, serde_json::to_vec_pretty(applied)?)
+    }
+
+    fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
+        if !self.disk.exists(&self.path(file))? {
+            return Ok(None);
+        }
+        // The parser's message may quote a secret.
+        serde_json::from_str(&self.read(file)?)
+            .ok()
+            .with_context(|| {
+                format!(
+                    "{} is damaged. Move it away. The node then fetches the settings from another hub; without one, apply them again",
+                    self.path(file).display()
+                )
+            })
+    }
+
+    /// Returns the machine's configuration, and writes the files that its settings name.
+    pub(super) fn applied_configuration(&self, record: &Record, me: &Machine) -> Result<String> {
+        let values = match self.read_json::<Applied>(APPLIED)? {
+            Some(applied) => applied.values,
+            None => self.settings_of_init(record).values_for(me),
+        };
+        if let Some(key) = values.get(ARCHIVE_KEY).and_then(Value::as_str)
+            && needs_archive_key(&values)
+            && !self.disk.exists(&self.path(Self::ARCHIVE_KEY))?
+        {
+            self.write(Self::ARCHIVE_KEY, key)?;
+        }
+        // The archive needs an operator's key also after the setting has changed.
+        if let Some(encoded) = values.get("archive.key_file").and_then(Value::as_str) {
+            let key = BASE64_STANDARD.decode(encoded)?;
+            let id = String::from_iter(hash(&key)[..4].iter().map(|byte| format!("{byte:02x}")));
+            self.write(&format!("archive-{id}.key"), key)?;
+        }
+        self.generate(record, me, &values, FILES)
+    }
+
+    /// Returns the configuration that `values` would give this machine. It is valid until the next call.
+    pub(crate) fn candidate_configuration(&self, values: &Values) -> Result<String> {
+        let (record, me) = self.record()?;
+        self.generate(&record, &me, values, CANDIDATE_FILES)
+    }
+
+    pub(crate) fn remove_candidate(&self) -> Result<()> {
+        Ok(self.disk.remove(&self.path(CANDIDATE_FILES))?)
+    }
+
+    fn generate(
+        &self,
+        record: &Record,
+        me: &Machine,
+        values: &Values,
+        files: &str,
+    ) -> Result<String> {
+        let mut conf = Table::try_from(self.configuration(record, me))?;
+        let mut unused = BTreeSet::from_iter(self.disk.list(&self.path(files)));
+        let mut write = |name: &str, contents: &[u8]| {
+            let file = format!("{files}/{name}");
+            self.disk.create_dir(&self.path(files))?;
+            self.write(&file, contents)?;
+            unused.remove(&self.path(&file));
+            anyhow::Ok(path_value(self.path(&file)))
+        };
+        for (key, value) in self.defaults(me, values) {
+            insert(&mut conf, &key, value);
+        }
+        for (secret, key, is_used) in [
+            (HUB_PASSWORD, "home.password_file", uses_hub_user(values)),
+            (FRONTEND_PASSWORD, "gateway.frontend_password_file", true),
+            (
+                ARCHIVE_KEY,
+                "archive.key_file",
+                needs_archive_key(values) && !self.has(Self::ARCHIVE_KEY),
+            ),
+        ] {
+            if let Some(text) = values
+                .get(secret)
+                .and_then(Value::as_str)
+                .filter(|_| is_used)
+            {
+                insert(&mut conf, key, write(secret, text.as_bytes())?);
+            }
+        }
+        for (key, value) in values {
+            // A hub must not set what belongs to the machine, such as the programs that it runs.
+            let Ok(setting) = Setting::find(key) else {
+                continue;
+            };
+            let resolved = match (setting.kind, setting.port_only(value)) {
+                (Kind::File, _) => write(
+                    key,
+                    &BASE64_STANDARD.decode(value.as_str().unwrap_or_default())?,
+                )?,
+                (_, Some(port)) => SocketAddr::new(me.listen, port).to_string().into(),
+                (_, None) => value.clone(),
+            };
+            insert(&mut conf, key, resolved);
+        }
+        for file in unused {
+            self.disk.remove(&file)?;
+        }
+        Ok(toml::to_string(&conf)?)
+    }
+
+    /// Returns what an installation provides by itself, unless `values` has the same key.
+    fn defaults(&self, me: &Machine, values: &Values) -> Values {
+        let mut defaults = Values::new();
+        let mut set = |key: &str, value: Value| drop(defaults.insert(key.to_owned(), value));
+        let text = |key: &str| values.get(key).and_then(Value::as_str);
+        let file = |name| path_value(self.path(name));
+        if me.role == Role::Site {
+            for (key, value) in INSTALLATION_DEFAULTS {
+                set(key, value.into());
+            }
+        }
+        if uses_hub_user(values) {
+            set("home.user", HUB_USER.into());
+        }
+        if needs_archive_key(values) {
+            set("archive.key_file", file(Self::ARCHIVE_KEY));
+        }
+        for (table, listen) in [("gateway.consul", "http"), ("gateway.zookeeper", "listen")] {
+            let is_shared = |address: &str| {
+                !address
+                    .parse::<SocketAddr>()
+                    .is_ok_and(|it| it.ip().is_loopback())
+            };
+            let is_plaintext =
+                values.get(&format!("{table}.allow_plaintext")) == Some(&true.into());
+            let has_tls_key = values
+                .keys()
+                .any(|key| is_within(key, &format!("{table}.tls")));
+            if has_tls_key
+                || !is_plaintext && text(&format!("{table}.{listen}")).is_some_and(is_shared)
+            {
+                set(&format!("{table}.tls.cert"), file(CERTIFICATE));
+                set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
+                set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
+            }
+        }
+        if let Some(("" | "0.0.0.0" | "[::]", port)) =
+            text("gateway.consul.http").and_then(|it| it.rsplit_once(':'))
+            && let (Ok(ip), Ok(number)) = (me.host.parse::<IpAddr>(), port.parse())
+        {
+            set(
+                "gateway.consul.advertise",
+                SocketAddr::new(ip, number).to_string().into(),
+            );
+        }
+        defaults
+    }
+}
+
+fn uses_hub_user(values: &Values) -> bool {
+    values.contains_key(HUB_PASSWORD) && !values.keys().any(|key| is_within(key, "home"))
+}
+
+fn needs_archive_key(values: &Values) -> bool {
+    values.contains_key("archive.url")
+        && !values.contains_key("archive.key_file")
+        && values.get("archive.allow_unencrypted") != Some(&true.into())
+}
+
+fn path_value(path: PathBuf) -> Value {
+    path.display().to_string().into()
+}

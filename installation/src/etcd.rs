@@ -1,0 +1,12 @@
+//! Managed etcd: the stock etcd members that a node runs as child processes (decision 0021).
+
+pub(crate) mod api;
+pub(crate) mod client;
+mod config;
+pub(crate) mod external;
+pub(crate) mod files;
+pub(crate) mod process;
+
+pub(crate) use config::{ARBITER_NAME, Access, split_name};
+pub use config::{Kind, Launch, MemberConfig, Members};
+pub use process::{Binary, check_flags, exec_if_child, find_etcd};

@@ -1,0 +1,136 @@
+//! What the driver needs from etcd: its programs, a running member, and calls to a member.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use meridian_home::cluster::MemberInfo;
+use meridian_keyspace::Revision;
+use meridian_runtime::address::HostPort;
+
+use super::config::{Access, Launch, split_name};
+
+/// The limit of a read. A handshake, a login and two reads take eight round trips.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The limit of other calls. etcd itself gives up on a proposal after 7 s.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// etcd takes up to 7 s to hand over its leadership, and as long to end its streams.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[async_trait]
+pub(crate) trait Etcd: Send + Sync {
+    /// Finds the program, and keeps other nodes out of the member's directory from now on.
+    async fn prepare(&self, launch: &Launch) -> Result<()>;
+
+    async fn spawn(&self, launch: &Launch, start: Start) -> Result<Box<dyn Process>>;
+
+    /// Creates the data directory `to` from a database file. Its cluster has a new id, and only this member.
+    async fn restore(&self, launch: &Launch, database: &Path, to: &Path) -> Result<()>;
+
+    /// Fails if [`Self::restore`] lacks its program.
+    async fn check_restore_tool(&self, launch: &Launch) -> Result<()>;
+
+    /// Returns the revision in a database file, if that can be read. Blocks.
+    fn revision(&self, database: &Path) -> Option<Revision>;
+
+    /// Returns a connection that is closed when it is dropped.
+    fn connect(&self, access: &Access, address: &HostPort) -> Result<Box<dyn Client>>;
+}
+
+/// How a member finds its cluster.
+#[derive(Clone, Debug)]
+pub(crate) enum Start {
+    /// From its data directory.
+    Resume,
+    /// It creates an empty one.
+    Empty,
+    /// From this member list, to which it has just been added.
+    Join(Vec<MemberInfo>),
+}
+
+/// A member's process. Dropping it kills it.
+#[async_trait]
+pub(crate) trait Process: Send + Sync {
+    /// Waits until it ends. Cancel-safe.
+    async fn wait(&mut self);
+
+    /// Returns why it has ended, if it has.
+    fn exit(&mut self) -> Option<Exit>;
+
+    /// Returns the version of the installed program, if that differs from the running one.
+    async fn new_version(&mut self) -> Result<Option<String>>;
+
+    /// Stops it, and kills it after `limit`. Returns whether it has ended in order, and so has written everything to
+    /// its database file.
+    async fn stop(&mut self, limit: Duration) -> bool;
+}
+
+/// Why etcd has ended.
+pub(crate) struct Exit {
+    pub(crate) message: String,
+    pub(crate) is_damaged: bool,
+}
+
+/// A connection to one member. Every call has a timeout.
+#[async_trait]
+pub(crate) trait Client: Send + Sync {
+    async fn status(&self) -> Result<Status>;
+
+    /// Fails unless the member is a voter in a quorum.
+    async fn view(&self) -> Result<View>;
+
+    /// Returns the new member list.
+    async fn add_learner(&self, peer_url: String) -> Result<Vec<MemberInfo>>;
+
+    async fn promote(&self, id: u64) -> Result<()>;
+
+    async fn remove(&self, id: u64) -> Result<()>;
+
+    async fn set_peer_url(&self, id: u64, url: String) -> Result<()>;
+}
+
+/// What a member reports without asking others.
+pub(crate) struct Status {
+    pub(crate) version: String,
+    pub(crate) has_leader: bool,
+    pub(crate) is_learner: bool,
+}
+
+/// A cluster with a quorum, as one of its members reports it.
+pub(crate) struct View {
+    pub(crate) cluster_id: u64,
+    /// The member that has responded.
+    pub(crate) member_id: u64,
+    pub(crate) members: Vec<MemberInfo>,
+}
+
+impl View {
+    pub(crate) fn find(&self, launch: &Launch) -> Option<&MemberInfo> {
+        let url = launch.peer_url();
+        self.members
+            .iter()
+            .find(|member| member.peer_urls.contains(&url) || member.name == launch.member_name())
+    }
+
+    pub(crate) fn is_of(&self, generation: i64) -> bool {
+        let mut started = self.members.iter().filter(|member| !member.name.is_empty());
+        started.all(|member| split_name(&member.name).1 == generation)
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberInfo> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+}
+
+/// Returns `None` for a member that has never started.
+pub(crate) fn client_address(member: &MemberInfo) -> Option<HostPort> {
+    let url = member.client_urls.first()?;
+    url.strip_prefix("https://")?.parse().ok()
+}
+
+/// The minor version of a release of etcd 3.
+pub(crate) fn minor(version: &str) -> Option<u32> {
+    version.strip_prefix("3.")?.split('.').next()?.parse().ok()
+}

@@ -1,0 +1,130 @@
+//! Reads and changes the member list of a managed cluster.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use async_trait::async_trait;
+use meridian_etcd_api::{
+    Method,
+    etcdserverpb::{
+        MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberRemoveRequest,
+        MemberUpdateRequest,
+    },
+};
+use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, MemberInfo},
+};
+use meridian_runtime::{TaskGroup, address::HostPort};
+use tokio::time::timeout;
+use tokio_util::sync::DropGuard;
+
+use super::{
+    api::{CALL_TIMEOUT, Client, PROBE_TIMEOUT, Status, View},
+    config::Access,
+};
+
+/// A connection to one member. It is closed when this is dropped.
+pub(crate) struct Connection {
+    pub(crate) cluster: Cluster,
+    _tasks: DropGuard,
+}
+
+impl Connection {
+    pub(crate) fn open(access: &Access, address: &HostPort, tasks: &TaskGroup) -> Result<Self> {
+        let tasks = tasks.child("client");
+        let remote = RemoteConfig {
+            tls: Some(RemoteTls {
+                ca: Some(access.ca.clone()),
+                identity: Some(access.identity.clone()),
+            }),
+            connections: 1,
+            credentials: access.login.clone(),
+            ..RemoteConfig::of([format!("https://{address}")])
+        };
+        let home = RemoteHome::connect(remote, &tasks).context("cannot connect to etcd")?;
+        Ok(Self {
+            cluster: Cluster::new(home, access.login.clone()),
+            _tasks: tasks.token().drop_guard(),
+        })
+    }
+}
+
+/// Gives a call to etcd a timeout.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T> {
+    match timeout(limit, call).await {
+        Ok(result) => result.map_err(|error| anyhow!("a request to etcd failed: {error}")),
+        Err(_) => Err(anyhow!("a request to etcd timed out")),
+    }
+}
+
+#[async_trait]
+impl Client for Connection {
+    async fn status(&self) -> Result<Status> {
+        let status = within(PROBE_TIMEOUT, self.cluster.status()).await?;
+        Ok(Status {
+            version: status.version,
+            has_leader: status.leader.is_some(),
+            is_learner: status.is_learner,
+        })
+    }
+
+    async fn view(&self) -> Result<View> {
+        let read = async {
+            let header = self.cluster.read_index().await?;
+            Ok(View {
+                cluster_id: header.cluster_id,
+                member_id: header.member_id,
+                members: self.cluster.members().await?,
+            })
+        };
+        within(PROBE_TIMEOUT, read).await
+    }
+
+    async fn add_learner(&self, peer_url: String) -> Result<Vec<MemberInfo>> {
+        let request = MemberAddRequest {
+            peer_ur_ls: vec![peer_url],
+            is_learner: true,
+        };
+        let call = self.cluster.call(Method::ClusterMemberAdd, &request);
+        let added: MemberAddResponse = within(CALL_TIMEOUT, call).await?;
+        let members = added.members.into_iter().map(|member| MemberInfo {
+            id: member.id,
+            name: member.name,
+            peer_urls: member.peer_ur_ls,
+            client_urls: member.client_ur_ls,
+            is_learner: member.is_learner,
+        });
+        Ok(members.collect())
+    }
+
+    async fn promote(&self, id: u64) -> Result<()> {
+        let request = MemberPromoteRequest { id };
+        let call = self.cluster.call(Method::ClusterMemberPromote, &request);
+        within(CALL_TIMEOUT, call).await
+    }
+
+    async fn remove(&self, id: u64) -> Result<()> {
+        let request = MemberRemoveRequest { id };
+        let call = self.cluster.call(Method::ClusterMemberRemove, &request);
+        within::<()>(CALL_TIMEOUT, call).await?;
+        // etcd stores that the removal is committed only with its next log entry, which listing the alarms is. A last
+        // member that is killed before that needs the removed one's vote for ever. This fails if it removed itself.
+        let entry = self.cluster.call::<()>(Method::MaintenanceAlarm, &());
+        let _ = within(PROBE_TIMEOUT, entry).await;
+        Ok(())
+    }
+
+    async fn set_peer_url(&self, id: u64, url: String) -> Result<()> {
+        let request = MemberUpdateRequest {
+            id,
+            peer_ur_ls: vec![url],
+        };
+        let call = self.cluster.call(Method::ClusterMemberUpdate, &request);
+        within(CALL_TIMEOUT, call).await
+    }
+}

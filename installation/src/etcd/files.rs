@@ -1,0 +1,363 @@
+//! The files of a managed member. Every change is one rename, so a crash at any point leaves a usable state.
+//!
+//! | name | contents |
+//! |---|---|
+//! | `data` | etcd's data directory. Its file `generation` names the cluster that it belongs to |
+//! | `next`, `next-saved`, `next-recovered` | a complete replacement for `data`. The name says where `data` goes |
+//! | `previous` | the last `data` that was replaced |
+//! | `before-recovery` | the `data` from whose database the last recovery has founded a cluster |
+//! | `kept-N` | a replaced `data` that may have the last copy of a write, until an operator acknowledges it |
+//! | `permit`, `permit-GENERATION` | allows the member to found that cluster once |
+//! | `others` | the client addresses of the other members, as last seen |
+//! | `offered.db`, `restored.db` | a database from `meridian restore`, before and after the node has accepted it |
+//! | `work`, `founded`, `trial` | temporary files |
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result};
+use meridian_keyspace::Revision;
+use meridian_runtime::address::HostPort;
+
+use super::{api::Etcd, config::Kind};
+use crate::disk::Disk;
+
+pub(crate) const DATA: &str = "data";
+pub(crate) const OFFERED: &str = "offered.db";
+pub(crate) const RESTORED: &str = "restored.db";
+const PREVIOUS: &str = "previous";
+const BEFORE_RECOVERY: &str = "before-recovery";
+const KEPT: [&str; 2] = ["kept-1", "kept-2"];
+
+/// Where the data of a new cluster comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// It has none: the first home, or the arbiter.
+    Empty,
+    /// The home's snapshot: a standby site.
+    Snapshot,
+    /// The member's own data, whose cluster has lost its quorum.
+    OwnData,
+    /// Data that the member has set aside, because it has no other.
+    SetAside,
+    /// The database from `meridian restore`.
+    Restored,
+}
+
+/// Where a replaced data directory goes, and so what may delete it.
+#[derive(Clone, Copy)]
+pub(crate) enum Aside {
+    /// Any later replacement.
+    Previous,
+    /// Nothing, until an operator has acknowledged it.
+    Kept,
+    /// Only the next recovery. Its Raft log may end with writes whose commit the member never learned of.
+    BeforeRecovery,
+}
+
+impl Aside {
+    pub(crate) fn kept_if(keep: bool) -> Self {
+        if keep { Self::Kept } else { Self::Previous }
+    }
+
+    /// The name of the replacement while it waits for that.
+    fn next_name(self) -> &'static str {
+        match self {
+            Self::Previous => "next-saved",
+            Self::Kept => "next",
+            Self::BeforeRecovery => "next-recovered",
+        }
+    }
+}
+
+/// What is on a member's disk.
+#[derive(Default)]
+pub(crate) struct Contents {
+    /// Whether etcd would continue from `data`. Otherwise it would start a new member.
+    pub(crate) has_data: bool,
+    /// The generation of `data`.
+    pub(crate) generation: i64,
+    /// Whether a replacement of `data` was interrupted.
+    pub(crate) has_next: bool,
+    pub(crate) permit: Option<Origin>,
+    pub(crate) others: Vec<HostPort>,
+}
+
+/// A readable database file.
+pub(crate) struct Database {
+    pub(crate) path: PathBuf,
+    pub(crate) revision: Revision,
+    /// `None` if it has been set aside.
+    pub(crate) generation: Option<i64>,
+}
+
+/// A member's directory. All methods block.
+#[derive(Clone)]
+pub(crate) struct MemberFiles {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+}
+
+impl MemberFiles {
+    /// `dir` is `etcd.dir`.
+    pub(crate) fn new(disk: &Arc<dyn Disk>, dir: &Path, kind: Kind) -> Self {
+        Self {
+            disk: disk.clone(),
+            dir: dir.join(kind.name()),
+        }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// The database file in the data directory `name`.
+    pub(crate) fn database(&self, name: &str) -> PathBuf {
+        self.path(name).join("member/snap/db")
+    }
+
+    /// Reads the directory for a member of `generation`.
+    pub(crate) fn contents(&self, generation: i64) -> Contents {
+        Contents {
+            has_data: self.has_raft_log() && self.exists(&self.database(DATA)),
+            generation: self.generation(DATA),
+            has_next: self.interrupted_replacement().is_some(),
+            permit: self.permit(generation),
+            others: self.read("others").lines().flat_map(str::parse).collect(),
+        }
+    }
+
+    /// Returns the member's database. If it has none with any write, returns the longest one that it has set aside:
+    /// the cluster that it wanted to join may have been lost before it got the data.
+    pub(crate) fn best_database(&self, etcd: &dyn Etcd) -> Option<Database> {
+        let read = |name| {
+            let path = self.database(name);
+            Some(Database {
+                revision: etcd.revision(&path).filter(|at| at.get() > 1)?,
+                path,
+                generation: (name == DATA).then(|| self.generation(DATA)),
+            })
+        };
+        let set_aside = KEPT
+            .into_iter()
+            .chain([PREVIOUS, BEFORE_RECOVERY])
+            .filter_map(read);
+        read(DATA).or_else(|| set_aside.max_by_key(|database| database.revision))
+    }
+
+    /// Allows the member to found the cluster of `generation` once, unless it has a permit or data for that.
+    pub(crate) fn grant(&self, origin: Origin, generation: i64) -> Result<()> {
+        self.checked(self.disk.create_dir(&self.dir))?;
+        let has_data = !self.is_empty() && self.generation(DATA) == generation;
+        if has_data || self.permit(generation).is_some() {
+            return Ok(());
+        }
+        self.write(&permit_file(generation), &format!("{origin:?}"))
+    }
+
+    pub(crate) fn permit(&self, generation: i64) -> Option<Origin> {
+        let text = self.read(&permit_file(generation));
+        let all = [
+            Origin::Empty,
+            Origin::Snapshot,
+            Origin::OwnData,
+            Origin::SetAside,
+            Origin::Restored,
+        ];
+        all.into_iter().find(|origin| format!("{origin:?}") == text)
+    }
+
+    pub(crate) fn drop_permit(&self, generation: i64) -> Result<()> {
+        self.remove(&permit_file(generation))
+    }
+
+    /// Lets the member found that cluster from the home's data, instead of from a restored database.
+    pub(crate) fn cancel_restore(&self, generation: i64) -> Result<()> {
+        if self.permit(generation) != Some(Origin::Restored) {
+            return Ok(());
+        }
+        self.remove(RESTORED)?;
+        self.write(&permit_file(generation), &format!("{:?}", Origin::Snapshot))
+    }
+
+    pub(crate) fn save_others(&self, others: &[HostPort]) -> Result<()> {
+        let lines = others.iter().map(|other| format!("{other}\n"));
+        self.write("others", &String::from_iter(lines))
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        self.checked(self.disk.remove(&self.path(name)))
+    }
+
+    pub(crate) fn rename(&self, from: &Path, to: &str) -> Result<()> {
+        self.checked(self.disk.rename(from, &self.path(to)))
+    }
+
+    pub(crate) fn kept(&self) -> Vec<PathBuf> {
+        let all = KEPT.into_iter().map(|name| self.path(name));
+        all.filter(|path| self.exists(path)).collect()
+    }
+
+    /// Fails if `data` could not be kept.
+    pub(crate) fn check_room(&self) -> Result<()> {
+        if !self.is_empty() {
+            self.free_name()?;
+        }
+        Ok(())
+    }
+
+    /// Turns the kept directories into the previous one.
+    pub(crate) fn acknowledge(&self) -> Result<()> {
+        self.kept().iter().try_for_each(|kept| {
+            self.remove(PREVIOUS)?;
+            self.rename(kept, PREVIOUS)
+        })
+    }
+
+    /// Leaves an empty `data` of `generation`. With `keep`, nothing deletes the old one until it is acknowledged.
+    pub(crate) fn clear(&self, generation: i64, keep: bool) -> Result<()> {
+        self.set_aside(Aside::kept_if(keep))?;
+        self.set_generation(&self.path(DATA), generation)
+    }
+
+    /// Replaces `data` with the directory `new`. After the first rename, a restart completes the replacement.
+    pub(crate) fn replace(&self, new: &Path, generation: i64, aside: Aside) -> Result<()> {
+        self.set_generation(new, generation)?;
+        self.rename(new, aside.next_name())?;
+        self.finish_replacement()
+    }
+
+    pub(crate) fn finish_replacement(&self) -> Result<()> {
+        let Some(aside) = self.interrupted_replacement() else {
+            return Ok(());
+        };
+        let next = aside.next_name();
+        self.drop_permit(self.generation(next))?;
+        self.remove("others")?;
+        self.set_aside(aside)?;
+        self.rename(&self.path(next), DATA)
+    }
+
+    /// The generation of the data directory `name`.
+    fn generation(&self, name: &str) -> i64 {
+        self.read(&format!("{name}/generation"))
+            .parse()
+            .unwrap_or(0)
+    }
+
+    fn interrupted_replacement(&self) -> Option<Aside> {
+        let mut all = [Aside::Kept, Aside::Previous, Aside::BeforeRecovery].into_iter();
+        all.find(|aside| self.exists(&self.path(aside.next_name())))
+    }
+
+    fn set_aside(&self, aside: Aside) -> Result<()> {
+        if self.is_empty() {
+            return self.remove(DATA);
+        }
+        let name = match aside {
+            Aside::Previous => PREVIOUS,
+            Aside::Kept => self.free_name()?,
+            Aside::BeforeRecovery => BEFORE_RECOVERY,
+        };
+        self.remove(name)?;
+        tracing::warn!(dir = %self.path(name).display(), "etcd's data directory set aside");
+        self.rename(&self.path(DATA), name)
+    }
+
+    fn free_name(&self) -> Result<&'static str> {
+        let free = KEPT.into_iter().find(|name| !self.exists(&self.path(name)));
+        free.context("two earlier data directories wait for `meridian lost-writes --acknowledge`")
+    }
+
+    fn set_generation(&self, data: &Path, generation: i64) -> Result<()> {
+        if generation == 0 {
+            return Ok(());
+        }
+        self.checked(self.disk.create_dir(data))?;
+        let text = generation.to_string();
+        self.checked(self.disk.write(&data.join("generation"), text.as_bytes()))
+    }
+
+    fn has_raft_log(&self) -> bool {
+        let files = self.disk.list(&self.path("data/member/wal"));
+        files
+            .iter()
+            .any(|file| file.extension().is_some_and(|end| end == "wal"))
+    }
+
+    /// Whether there is certainly nothing to preserve.
+    fn is_empty(&self) -> bool {
+        !self.has_raft_log() && matches!(self.disk.exists(&self.database(DATA)), Ok(false))
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        self.disk.exists(path).unwrap_or(false)
+    }
+
+    fn read(&self, name: &str) -> String {
+        self.disk.read_text(&self.path(name)).unwrap_or_default()
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<()> {
+        self.checked(self.disk.update(&self.path(name), text.as_bytes()))
+    }
+
+    fn checked(&self, result: io::Result<()>) -> Result<()> {
+        result.with_context(|| format!("cannot use {}", self.dir.display()))
+    }
+}
+
+fn permit_file(generation: i64) -> String {
+    match generation {
+        0 => "permit".to_owned(),
+        _ => format!("permit-{generation}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::disk::LocalDisk;
+
+    fn create(files: &MemberFiles, name: &str, text: &str) -> PathBuf {
+        for (parent, file) in [("member/wal", "0.wal"), ("member/snap", "db")] {
+            fs::create_dir_all(files.path(name).join(parent)).unwrap();
+            fs::write(files.path(name).join(parent).join(file), text).unwrap();
+        }
+        files.path(name)
+    }
+
+    #[test]
+    fn kept_directories_are_bounded_and_never_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let files = MemberFiles::new(&(Arc::new(LocalDisk) as _), root.path(), Kind::Site);
+        let read = |name| fs::read_to_string(files.database(name)).unwrap();
+        create(&files, "data", "recovered");
+        files
+            .replace(&create(&files, "new", "0"), 0, Aside::BeforeRecovery)
+            .unwrap();
+        for (text, keep) in [("1", true), ("2", false), ("3", false), ("4", true)] {
+            files
+                .replace(&create(&files, "new", text), 0, Aside::kept_if(keep))
+                .unwrap();
+        }
+        assert!(
+            files
+                .replace(&create(&files, "new", "5"), 0, Aside::Kept)
+                .is_err()
+        );
+        let all = ["kept-1", "previous", "kept-2", "data"].map(read);
+        assert_eq!(all, ["0", "2", "3", "4"]);
+        files.acknowledge().unwrap();
+        files.finish_replacement().unwrap();
+        assert_eq!(["kept-1", "data"].map(read), ["4", "5"]);
+        assert_eq!(read("before-recovery"), "recovered");
+        files.grant(Origin::Empty, 0).unwrap();
+        assert_eq!(files.permit(0), None);
+    }
+}

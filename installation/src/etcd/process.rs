@@ -1,0 +1,462 @@
+//! Finds etcd and runs it as a child process that ends with the node.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fs::{self, File},
+    io,
+    os::unix::{
+        fs::{FileExt, MetadataExt},
+        process::CommandExt,
+    },
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use async_trait::async_trait;
+use meridian_keyspace::Revision;
+use meridian_runtime::{TaskGroup, address::HostPort};
+use meridian_site::disturbs_etcd;
+use meridian_standby::bootstrap::{Tool, database_revision};
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+use super::{
+    api::{Client, Etcd, Exit, Process, Start, minor},
+    client::Connection,
+    config::{Access, Launch},
+    files::DATA,
+};
+use crate::disk::{Disk, LocalDisk};
+
+const INSTALL: &str = "Install etcd 3.5 or later with its tools (Debian 13: apt install etcd-server etcd-client; others: \
+    https://etcd.io/docs/latest/install/), or set etcd.binary";
+
+/// The first argument with which the node's own program starts etcd. See [`exec_if_child`].
+const CHILD: &str = "exec-child";
+const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
+const LOG_BYTES_MAX: u64 = 8 << 20;
+/// Enough for a Go panic with all its goroutines.
+const LOG_TAIL_BYTES: u64 = 1 << 20;
+
+/// Words in etcd's last message that indicate damaged files, and words that indicate another cause.
+const DAMAGE: [&str; 9] = [
+    "wal", "snap", "database", "backend", "bolt", "corrupt", "page", "crc", "fault",
+];
+const NO_DAMAGE: [&str; 8] = [
+    "no space",
+    "quota",
+    "denied",
+    "bind:",
+    "too many",
+    "version",
+    "memory",
+    "read-only",
+];
+
+/// An etcd program.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Binary {
+    /// Its path.
+    pub path: PathBuf,
+    /// Its version, such as `3.6.5`.
+    pub version: String,
+    /// The file's inode and time of change.
+    stamp: Option<(u64, i64)>,
+}
+
+impl Binary {
+    /// The `etcdutl` of the same release, if it is in the same directory.
+    pub(crate) fn etcdutl(&self) -> Option<PathBuf> {
+        Some(self.path.with_file_name("etcdutl")).filter(|path| path.exists())
+    }
+
+    /// Fails if there is no program that can create a data directory for this etcd.
+    pub async fn check_restore_tool(&self) -> Result<()> {
+        let tool = Tool::find(self.etcdutl().as_deref(), &self.version).await;
+        ensure!(
+            tool.is_ok(),
+            "etcdutl {} is neither beside {} nor in PATH. Install it",
+            self.version,
+            self.path.display()
+        );
+        Ok(())
+    }
+
+    /// Whether the file has been replaced since it was examined.
+    fn has_changed(&self) -> bool {
+        stamp(&self.path) != self.stamp
+    }
+}
+
+fn stamp(path: &Path) -> Option<(u64, i64)> {
+    fs::metadata(path)
+        .ok()
+        .map(|file| (file.ino(), file.ctime()))
+}
+
+/// Finds etcd at `binary` or in `PATH`, and checks its version.
+pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
+    let dirs = std::env::var_os("PATH").unwrap_or_default();
+    let mut paths = std::env::split_paths(&dirs).map(|dir| dir.join("etcd"));
+    let path = binary
+        .map(Path::to_owned)
+        .or(paths.find(|path| path.is_file()));
+    let path = path.with_context(|| format!("etcd is not in PATH. {INSTALL}"))?;
+    let problem = |text: String| anyhow!("{} {text}. {INSTALL}", path.display());
+    let stamp = stamp(&path);
+    let output = timeout(VERSION_TIMEOUT, command(&path).arg("--version").output()).await;
+    let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = output.map_err(|error| problem(format!("cannot be run: {error}")))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd Version: "));
+    let version = version.unwrap_or("unknown").to_owned();
+    if minor(&version).is_none_or(|minor| minor < 5) {
+        return Err(problem(format!("has version {version}")));
+    }
+    Ok(Binary {
+        path,
+        version,
+        stamp,
+    })
+}
+
+/// Checks that the etcd at `binary` or in `PATH` can parse `flags`.
+pub async fn check_flags(binary: Option<&Path>, flags: &[String]) -> Result<()> {
+    let Binary { path, version, .. } = find_etcd(binary).await?;
+    let output = timeout(
+        VERSION_TIMEOUT,
+        command(&path).arg("--version").args(flags).output(),
+    )
+    .await??;
+    ensure!(
+        output.status.success(),
+        "etcd {version} refuses them: {}",
+        String::from_utf8_lossy(&output.stderr)
+            .lines()
+            .next()
+            .unwrap_or_default()
+    );
+    Ok(())
+}
+
+/// etcd derives a cluster's id from the token, so members of an old cluster cannot connect to a new one.
+pub(crate) fn cluster_token() -> String {
+    format!("meridian-{:x}", fastrand::u64(..))
+}
+
+fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| disturbs_etcd(&name.to_string_lossy()))
+    {
+        command.env_remove(name);
+    }
+    command.kill_on_drop(true);
+    command
+}
+
+/// Becomes etcd if a node has started this process for that purpose, and otherwise returns `Ok`. Call it first in `main`.
+///
+/// The step in between makes the kernel kill etcd when the node ends, even by SIGKILL.
+pub fn exec_if_child() -> io::Result<()> {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    let [_, first, parent, program, flags @ ..] = &arguments[..] else {
+        return Ok(());
+    };
+    if first != CHILD {
+        return Ok(());
+    }
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    if *parent != *std::os::unix::process::parent_id().to_string() {
+        return Err(io::Error::other("the node has ended"));
+    }
+    Err(std::process::Command::new(program).args(flags).exec())
+}
+
+/// The etcd that is installed on this machine.
+pub(crate) struct StockEtcd {
+    /// By the member's directory.
+    prepared: Mutex<BTreeMap<PathBuf, Prepared>>,
+    tasks: TaskGroup,
+}
+
+struct Prepared {
+    /// Keeps other nodes out until it and all its copies are closed.
+    lock: File,
+    binary: Binary,
+}
+
+impl StockEtcd {
+    /// Connections run in `tasks`.
+    pub(crate) fn new(tasks: TaskGroup) -> Self {
+        Self {
+            prepared: Mutex::default(),
+            tasks,
+        }
+    }
+
+    fn prepared(&self, launch: &Launch) -> Result<Prepared> {
+        let all = self.prepared.lock();
+        let found = all
+            .get(&member_dir(launch))
+            .context("its directory is not locked")?;
+        Ok(Prepared {
+            lock: found.lock.try_clone()?,
+            binary: found.binary.clone(),
+        })
+    }
+}
+
+#[async_trait]
+impl Etcd for StockEtcd {
+    async fn prepare(&self, launch: &Launch) -> Result<()> {
+        let dir = member_dir(launch);
+        let is_current = |binary: &Binary| {
+            !binary.has_changed()
+                && launch
+                    .binary
+                    .as_ref()
+                    .is_none_or(|path| *path == binary.path)
+        };
+        let lock = match self.prepared(launch) {
+            // The directory may have been deleted.
+            Ok(known) if dir.join("lock").exists() && is_current(&known.binary) => return Ok(()),
+            Ok(known) if dir.join("lock").exists() => known.lock,
+            Ok(_) | Err(_) => {
+                lock(&dir).with_context(|| format!("cannot use {}", dir.display()))?
+            }
+        };
+        let binary = find_etcd(launch.binary.as_deref()).await?;
+        self.prepared.lock().insert(dir, Prepared { lock, binary });
+        Ok(())
+    }
+
+    async fn spawn(&self, launch: &Launch, start: Start) -> Result<Box<dyn Process>> {
+        let mut members = vec![own_entry(launch)];
+        let state = match start {
+            Start::Empty => "new",
+            Start::Resume => "existing",
+            Start::Join(all) => {
+                for member in all {
+                    let urls = member
+                        .peer_urls
+                        .iter()
+                        .filter(|url| **url != launch.peer_url());
+                    members.extend(urls.map(|url| format!("{:x}={url}", member.id)));
+                }
+                "existing"
+            }
+        };
+        let flags = [
+            format!("--initial-cluster={}", members.join(",")),
+            format!("--initial-cluster-state={state}"),
+            format!("--initial-cluster-token={}", cluster_token()),
+        ];
+        let child = ChildProcess::spawn(launch, self.prepared(launch)?, &flags);
+        Ok(Box::new(child.with_context(|| {
+            format!("cannot start etcd in {}", member_dir(launch).display())
+        })?))
+    }
+
+    async fn restore(&self, launch: &Launch, database: &Path, to: &Path) -> Result<()> {
+        let Prepared { lock, binary } = self.prepared(launch)?;
+        let arguments = [
+            "snapshot".to_owned(),
+            "restore".to_owned(),
+            database.display().to_string(),
+            "--skip-hash-check".to_owned(),
+            format!("--data-dir={}", to.display()),
+            format!("--name={}", launch.member_name()),
+            format!("--initial-cluster={}", own_entry(launch)),
+            format!("--initial-advertise-peer-urls={}", launch.peer_url()),
+            format!("--initial-cluster-token={}", cluster_token()),
+        ];
+        let tool = Tool::find(binary.etcdutl().as_deref(), &binary.version).await?;
+        Ok(tool.run(&arguments, lock).await?)
+    }
+
+    async fn check_restore_tool(&self, launch: &Launch) -> Result<()> {
+        let binary = find_etcd(launch.binary.as_deref()).await?;
+        binary.check_restore_tool().await
+    }
+
+    fn revision(&self, database: &Path) -> Option<Revision> {
+        database_revision(database).ok()
+    }
+
+    fn connect(&self, access: &Access, address: &HostPort) -> Result<Box<dyn Client>> {
+        Ok(Box::new(Connection::open(access, address, &self.tasks)?))
+    }
+}
+
+fn member_dir(launch: &Launch) -> PathBuf {
+    launch.dir.join(launch.kind.name())
+}
+
+fn own_entry(launch: &Launch) -> String {
+    format!("{}={}", launch.member_name(), launch.peer_url())
+}
+
+fn lock(dir: &Path) -> Result<File> {
+    LocalDisk.create_dir(dir)?;
+    let file = File::create(dir.join("lock"))?;
+    ensure!(file.try_lock().is_ok(), "another node or its etcd uses it");
+    Ok(file)
+}
+
+/// A running etcd. It is killed when the thread that has started it ends.
+struct ChildProcess {
+    launch: Launch,
+    binary: Binary,
+    child: Child,
+    log: File,
+    log_path: PathBuf,
+    /// Where this process's output starts in the log.
+    log_start: u64,
+}
+
+impl ChildProcess {
+    /// Starts etcd. It inherits the lock, so that the directory stays locked until it has ended.
+    fn spawn(
+        launch: &Launch,
+        Prepared { lock, binary }: Prepared,
+        cluster_flags: &[String],
+    ) -> io::Result<Self> {
+        let dir = member_dir(launch);
+        let log_path = dir.join("etcd.log");
+        let log = File::options()
+            .create(true)
+            .read(true)
+            .append(true)
+            .open(&log_path)?;
+        let log_start = log.metadata()?.len();
+        // Unlike its path, this link works after an upgrade has replaced the program.
+        let child = command(Path::new("/proc/self/exe"))
+            .args([CHILD, &std::process::id().to_string()])
+            .arg(&binary.path)
+            .arg("--data-dir")
+            .arg(dir.join(DATA))
+            .args(cluster_flags)
+            .args(launch.arguments(minor(&binary.version).unwrap_or_default()))
+            .stdin(lock)
+            .stdout(Stdio::null())
+            .stderr(log.try_clone()?)
+            // Ctrl-C must reach only the node, which stops etcd last.
+            .process_group(0)
+            .spawn()?;
+        let (cluster, version) = (launch.kind.name(), &binary.version);
+        tracing::info!(cluster, version, pid = child.id(), log = %log_path.display(), "etcd started");
+        Ok(Self {
+            launch: launch.clone(),
+            binary,
+            child,
+            log,
+            log_path,
+            log_start,
+        })
+    }
+
+    /// Moves a full log to `etcd.log.1`.
+    fn rotate_log(&mut self) {
+        if self
+            .log
+            .metadata()
+            .is_ok_and(|log| log.len() > LOG_BYTES_MAX)
+        {
+            let _ = fs::copy(&self.log_path, self.log_path.with_added_extension("1"));
+            let _ = self.log.set_len(0);
+            self.log_start = 0;
+        }
+    }
+}
+
+#[async_trait]
+impl Process for ChildProcess {
+    async fn wait(&mut self) {
+        let _ = self.child.wait().await;
+    }
+
+    async fn stop(&mut self, limit: Duration) -> bool {
+        let Some(pid) = self
+            .child
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()))
+        else {
+            return false;
+        };
+        let _ = kill_process(pid, Signal::TERM);
+        let ended = timeout(limit, self.child.wait()).await;
+        let _ = self.child.kill().await;
+        // etcd raises the signal again after its shutdown.
+        let is_orderly = |status: std::process::ExitStatus| {
+            std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::TERM.as_raw())
+                || status.success()
+        };
+        matches!(ended, Ok(Ok(status)) if is_orderly(status))
+    }
+
+    fn exit(&mut self) -> Option<Exit> {
+        let Some(status) = self.child.try_wait().ok()? else {
+            self.rotate_log();
+            return None;
+        };
+        let end = self.log.metadata().map_or(0, |log| log.len());
+        let start = self.log_start.max(end.saturating_sub(LOG_TAIL_BYTES));
+        let mut tail = vec![0; end.saturating_sub(start) as usize];
+        let _ = self.log.read_exact_at(&mut tail, start);
+        let fatal = String::from_utf8_lossy(&tail)
+            .lines()
+            .find_map(fatal_message);
+        let text = fatal
+            .as_deref()
+            .unwrap_or_default()
+            .replace(&*self.launch.dir.to_string_lossy(), "")
+            .to_lowercase();
+        let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        Some(Exit {
+            is_damaged: has_any(&DAMAGE) && !has_any(&NO_DAMAGE),
+            message: format!(
+                "etcd ended ({}). See {}",
+                fatal.unwrap_or(status.to_string()),
+                self.log_path.display()
+            ),
+        })
+    }
+
+    async fn new_version(&mut self) -> Result<Option<String>> {
+        if !self.binary.has_changed() {
+            return Ok(None);
+        }
+        let new = find_etcd(self.launch.binary.as_deref()).await?;
+        if new.version != self.binary.version {
+            return Ok(Some(new.version));
+        }
+        self.binary = new;
+        Ok(None)
+    }
+}
+
+/// The message of a line with which etcd or Go's runtime gives up.
+fn fatal_message(line: &str) -> Option<String> {
+    let Ok(entry) = serde_json::from_str::<serde_json::Value>(line) else {
+        let is_fatal = ["panic: ", "fatal error: ", "flag provided", "error: "];
+        return is_fatal
+            .iter()
+            .any(|start| line.starts_with(start))
+            .then(|| line.to_owned());
+    };
+    let parts = ["msg", "error"]
+        .into_iter()
+        .filter_map(|field| entry[field].as_str());
+    matches!(entry["level"].as_str(), Some("fatal" | "panic"))
+        .then(|| Vec::from_iter(parts).join(": "))
+}

@@ -1,0 +1,395 @@
+//! A running [`Site`] as the driver's [`Hub`].
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use meridian_delegate::SiteService;
+use meridian_home::{
+    Durability,
+    cluster::{Cluster, Guard, MemberInfo, RangeRead, WriteOp},
+};
+use meridian_keyspace::{KeyRange, LeaseId, Revision};
+use meridian_revlog::{
+    Epoch,
+    topology::{self, Topology},
+};
+use meridian_runtime::{TaskGroup, address::HostPort};
+use meridian_site::{Comparison, LostTailError, LostWrites, Outlook, Site};
+use meridian_standby::{
+    bootstrap::{self, BootstrapError, BootstrapOptions, Fetch, LocalMembers, SnapshotSource},
+    leases::Hold,
+};
+use parking_lot::Mutex;
+use tokio_util::sync::DropGuard;
+
+use super::{HomeState, Hub, SNAPSHOT};
+use crate::{
+    etcd::{
+        Access, Launch,
+        api::{CALL_TIMEOUT, View, client_address},
+        client::{Connection, within},
+        external::RepairCommand,
+        files::DATA,
+        find_etcd,
+        process::cluster_token,
+    },
+    record::KEY,
+};
+
+/// A mirror replays this many revisions in about a minute. Beyond that, a download is faster than a rewind.
+const REPLAY_MAX: i64 = 500_000;
+
+/// A write this many revisions after a copy's end may follow a restore. The documented restore skips ten times as many.
+const GAP_MAX: i64 = 100_000_000;
+
+/// Opens a connection to the home that ends with the tasks.
+pub type HomeConnector =
+    Box<dyn Fn(&TaskGroup) -> Result<(Cluster, Box<dyn SnapshotSource>)> + Send + Sync>;
+
+/// The hub on a driver's machine.
+pub struct SiteHub {
+    site: Arc<Site>,
+    /// Its calls pass the gate, like those of clients.
+    home: Cluster,
+    connect: HomeConnector,
+    command: Option<RepairCommand>,
+    voters: Mutex<Vec<(HostPort, Connection)>>,
+    tasks: TaskGroup,
+}
+
+/// A connection to another site that does not depend on this hub's role.
+struct RemoteSite {
+    home: Cluster,
+    snapshots: Box<dyn SnapshotSource>,
+    _tasks: DropGuard,
+}
+
+impl SiteHub {
+    /// `repair_command` is `move.repair_command`, and may be empty.
+    pub fn new(site: Arc<Site>, repair_command: &[String], connect: HomeConnector) -> Self {
+        let command = repair_command
+            .split_first()
+            .zip(site.config().state_dir.as_ref());
+        Self {
+            home: site.home_client(),
+            command: command.map(|((program, arguments), state_dir)| RepairCommand {
+                program: program.clone(),
+                arguments: arguments.to_vec(),
+                work: state_dir.join("repair"),
+            }),
+            tasks: site.threads().clients.clone(),
+            site,
+            connect,
+            voters: Mutex::default(),
+        }
+    }
+
+    fn remote(&self) -> Result<RemoteSite> {
+        let tasks = self.tasks.child("repair");
+        let guard = tasks.token().drop_guard();
+        let (home, snapshots) = (self.connect)(&tasks)?;
+        Ok(RemoteSite {
+            home,
+            snapshots,
+            _tasks: guard,
+        })
+    }
+
+    fn home_for(&self, durability: Durability) -> Cluster {
+        match durability {
+            Durability::Standby => self.home.clone(),
+            Durability::Home => self.site.ungated_home_client(),
+        }
+    }
+
+    /// Until a recovery, the topology record does not show that a cluster was restored from a backup.
+    async fn find_restore(&self, comparison: Comparison, home: &Cluster) -> Result<HomeState> {
+        match comparison {
+            Comparison::Outdated(last) if !has_write_after(home, last).await? => {
+                Ok(HomeState::Restored)
+            }
+            Comparison::Diverged(lost) => {
+                let compacted = self.site.cluster().compacted_revision().await?;
+                let is_restored = compacted.get() >= lost.divergence.base
+                    && compacted > within(CALL_TIMEOUT, home.read_index()).await?.revision;
+                Ok(if is_restored {
+                    HomeState::RestoredHere
+                } else {
+                    HomeState::Elsewhere
+                })
+            }
+            Comparison::Outdated(_)
+            | Comparison::Unknown
+            | Comparison::Following
+            | Comparison::Different => Ok(HomeState::Elsewhere),
+        }
+    }
+}
+
+#[async_trait]
+impl Hub for SiteHub {
+    fn linked_nodes(&self) -> Vec<String> {
+        let links = self.site.hub().status().peers;
+        links.into_iter().map(|link| link.peer).collect()
+    }
+
+    fn is_home(&self) -> bool {
+        self.site.is_home()
+    }
+
+    fn newest_home(&self) -> Option<(Epoch, String)> {
+        let newest = self.site.host().topology();
+        newest
+            .as_ref()
+            .map(|record| (record.epoch, record.next_home().to_owned()))
+    }
+
+    async fn outlook(&self) -> Outlook {
+        self.site.outlook().await
+    }
+
+    fn epoch_at(&self, revision: Revision) -> Epoch {
+        self.site.epoch_at(revision)
+    }
+
+    fn claimable_epoch(&self, highest: Epoch) -> Epoch {
+        let config = self.site.config();
+        let first = || Topology::first(&config.region, Revision::new(1), 0, config.sites.clone());
+        let newest = self.site.host().topology().clone().unwrap_or_else(first);
+        newest.claimable_epoch(highest, &config.region)
+    }
+
+    fn observe_epoch(&self, epoch: Epoch) {
+        self.site.observe_epoch(epoch);
+    }
+
+    fn observe_members(&self, cluster: Option<(&Access, &View)>) {
+        let mut voters = self.voters.lock();
+        if let Some((access, view)) = cluster {
+            let addresses = Vec::from_iter(view.voters().filter_map(client_address));
+            if voters.iter().map(|(address, _)| address).eq(&addresses) {
+                return;
+            }
+            let connect = |address| {
+                let connection =
+                    Connection::open(access, &address, &self.site.threads().replication);
+                Some((address, connection.ok()?))
+            };
+            *voters = addresses.into_iter().filter_map(connect).collect();
+        } else {
+            // The tokens of these connections are useless in a new cluster.
+            voters.clear();
+        }
+        let clients = voters.iter().map(|(_, voter)| voter.cluster.clone());
+        self.site.set_members(clients.collect());
+    }
+
+    async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>> {
+        let (_, stored) = self.home_for(durability).get(KEY).await?;
+        Ok(stored.map(|stored| (stored.fields().value.to_vec(), stored.mod_revision())))
+    }
+
+    async fn write_record(
+        &self,
+        value: Vec<u8>,
+        revision: Revision,
+        durability: Durability,
+    ) -> Result<bool> {
+        let put = WriteOp::Put {
+            key: KEY.into(),
+            value: value.into(),
+            lease: LeaseId::NONE,
+        };
+        let guard = Guard::ModifiedAt {
+            key: KEY.into(),
+            revision,
+        };
+        let home = self.home_for(durability);
+        Ok(home.transact(&[guard], &[put]).await?.succeeded)
+    }
+
+    async fn home_members(&self) -> Result<Vec<MemberInfo>> {
+        within(CALL_TIMEOUT, self.home.members()).await
+    }
+
+    async fn compare_with_home(&self) -> Result<Comparison> {
+        Ok(self.site.compare_with_home().await?)
+    }
+
+    async fn examine_home(&self, comparison: Comparison) -> Result<HomeState> {
+        let remote = self.remote()?;
+        let region = &self.site.config().region;
+        let is_here = |record: &Topology| record.home == *region || record.next_home() == region;
+        let stored = within(CALL_TIMEOUT, remote.home.get(topology::KEY)).await;
+        let stored = stored.map(|(_, record)| Topology::parse(record?.fields().value).ok());
+        let known = self.site.host().topology().clone();
+        Ok(match stored {
+            Ok(Some(record)) if !is_here(&record) && !self.site.is_home() => {
+                self.find_restore(comparison, &remote.home).await?
+            }
+            _ if known.as_ref().is_some_and(is_here) => HomeState::Here,
+            Ok(_) => HomeState::Unavailable("no other site is the home".to_owned()),
+            Err(error) => HomeState::Unavailable(format!("the home does not respond: {error}")),
+        })
+    }
+
+    async fn is_restored(&self) -> Result<bool> {
+        self.site
+            .is_restored()
+            .await
+            .context("cannot examine this site's etcd")
+    }
+
+    async fn is_paused(&self) -> bool {
+        self.site.refresh_pause().await;
+        self.site.is_paused()
+    }
+
+    async fn save(&self, lost: LostWrites) -> Result<bool> {
+        let Err(error) = self.site.preserve(lost).await else {
+            return Ok(true);
+        };
+        let is_final = match &error {
+            LostTailError::NotSaved(next) => {
+                self.site.cluster().compacted_revision().await?.get() >= *next
+            }
+            error => matches!(error, LostTailError::TooLarge(_)),
+        };
+        if !is_final || self.command.is_some() {
+            bail!("{error}. {}", error.fix());
+        }
+        Ok(false)
+    }
+
+    async fn close(&self, lost: LostWrites) {
+        self.site.archive_tail(lost).await;
+    }
+
+    fn saved_files(&self) -> Vec<PathBuf> {
+        self.site.unacknowledged_tails()
+    }
+
+    async fn rewind(&self, lost: LostWrites, dir: &Path, member: Option<&Launch>) -> Result<()> {
+        let remote = self.remote()?;
+        let home = &remote.home;
+        let base = Revision::new(lost.divergence.base);
+        let behind = within(CALL_TIMEOUT, home.read_index())
+            .await?
+            .revision
+            .get()
+            - base.get();
+        ensure!(
+            behind <= REPLAY_MAX && home.compacted_revision().await? < base,
+            "the home is too far ahead"
+        );
+        let options = bootstrap_options(dir, member, Fetch::Copied).await?;
+        bootstrap::rewind((self.site.cluster(), home), base, &options.file, &Log).await?;
+        options
+            .plan(home)
+            .await?
+            .run(&*remote.snapshots, &Log)
+            .await?;
+        Ok(())
+    }
+
+    async fn download(&self, dir: &Path, member: Option<&Launch>) -> Result<()> {
+        let remote = self.remote()?;
+        let options = bootstrap_options(dir, member, Fetch::IfNeeded).await?;
+        let run = async {
+            options
+                .plan(&remote.home)
+                .await?
+                .run(&*remote.snapshots, &Log)
+                .await
+        };
+        let Err(error) = run.await else {
+            return Ok(());
+        };
+        let can_resume = matches!(
+            error,
+            BootstrapError::Interrupted(_) | BootstrapError::Home(_)
+        );
+        if !can_resume {
+            let _ = tokio::fs::remove_dir_all(dir).await;
+        }
+        Err(error.into())
+    }
+
+    fn repair_command(&self) -> Option<&RepairCommand> {
+        self.command.as_ref()
+    }
+}
+
+/// Also creates `dir`.
+async fn bootstrap_options(
+    dir: &Path,
+    member: Option<&Launch>,
+    fetch: Fetch,
+) -> Result<BootstrapOptions> {
+    let created = tokio::fs::create_dir_all(dir).await;
+    created.with_context(|| format!("cannot create {}", dir.display()))?;
+    let tool = match member {
+        Some(launch) => find_etcd(launch.binary.as_deref()).await?.etcdutl(),
+        None => None,
+    };
+    Ok(BootstrapOptions {
+        file: dir.join(SNAPSHOT),
+        hold: Hold::EXTENDED.duration(),
+        members: vec![bootstrap::Member {
+            name: member.map(Launch::member_name).unwrap_or_default(),
+            peer_url: member.map(Launch::peer_url).unwrap_or_default(),
+        }],
+        local: member.map(|_| LocalMembers {
+            data_dir: dir.join(DATA),
+            only: Vec::new(),
+        }),
+        token: cluster_token(),
+        client_urls: Vec::new(),
+        requires_client_certificates: true,
+        tool,
+        fetch,
+    })
+}
+
+/// Whether the revisions that `home` has compacted include a write soon after `last`. Those that a restore skips
+/// include none.
+async fn has_write_after(home: &Cluster, last: Revision) -> Result<bool> {
+    let at = Some(home.compacted_revision().await?);
+    let mut from = vec![0];
+    loop {
+        let read = RangeRead {
+            at,
+            limit: 2_000,
+            keys_only: true,
+            ..RangeRead::of(KeyRange::from_wire(&from, &[0]))
+        };
+        let page = within(CALL_TIMEOUT, home.range(read)).await?;
+        let mut gaps = page
+            .records
+            .iter()
+            .map(|record| record.mod_revision().get() - last.get());
+        let is_found = gaps.any(|gap| (1..=GAP_MAX).contains(&gap));
+        match page.records.last() {
+            Some(record) if page.more && !is_found => from = [record.fields().key, &[0]].concat(),
+            _ => return Ok(is_found),
+        }
+    }
+}
+
+struct Log;
+
+impl bootstrap::Progress for Log {
+    fn step(&self, message: &str) {
+        tracing::info!("{message}");
+    }
+
+    fn note(&self, message: &str) {
+        tracing::info!("{message}");
+    }
+
+    fn bytes(&self, _: u64, _: u64) {}
+}

@@ -1,0 +1,114 @@
+//! What the record stores of a token.
+
+use std::fmt;
+
+use anyhow::{Result, bail, ensure};
+use meridian_conf::{HostPort, check_name};
+use serde::{Deserialize, Serialize};
+
+/// Every machine that joins with a token has a copy of its grant in the record.
+const GRANT_BYTES_MAX: usize = 320;
+
+/// What a machine runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// A hub, a gateway and, unless the site's etcd is external, a member of it.
+    Site,
+    /// A member of the arbiter. It receives no data.
+    Witness,
+    /// A gateway.
+    Gateway,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// Allows machines to join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// The SHA-256 hash of the token's secret.
+    pub(crate) hash: Vec<u8>,
+    /// The region of the machines.
+    pub region: String,
+    /// Their role.
+    pub role: Role,
+    /// In Unix milliseconds, or [`Self::NEVER`].
+    pub expires: i64,
+    /// Whether it admits more than one machine.
+    #[serde(default)]
+    pub is_reusable: bool,
+    /// What their certificates contain.
+    #[serde(default)]
+    pub grant: Grant,
+}
+
+/// What a token adds to every certificate of a machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// If there are any, a gateway receives and serves only the keys with these prefixes.
+    pub prefixes: Vec<String>,
+    /// Further names under which clients reach the machine, such as that of a load balancer.
+    pub hosts: Vec<String>,
+}
+
+/// Whether a machine's certificate may have this IP address or DNS name.
+pub(crate) fn is_valid_host(host: &str) -> bool {
+    let address = match host.contains(':') {
+        true => format!("[{host}]:1"),
+        false => format!("{host}:1"),
+    };
+    // Names under meridian.internal grant rights.
+    address.parse::<HostPort>().is_ok_and(|parsed| {
+        parsed.host() == host && parsed.ip().is_none_or(|ip| !ip.is_unspecified())
+    }) && host.len() <= 253
+        && !host.contains("meridian.internal")
+}
+
+impl Grant {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Invitation {
+    /// The expiry of a reusable token that is valid until it is revoked.
+    pub const NEVER: i64 = i64::MAX;
+
+    /// Returns the public name of the token.
+    pub fn id(&self) -> String {
+        String::from_iter(self.hash.iter().take(6).map(|byte| format!("{byte:02x}")))
+    }
+
+    /// Whether a hub of release 0.3 would ignore a part of it.
+    pub fn needs_upgraded_hubs(&self) -> bool {
+        self.is_reusable || !self.grant.is_empty()
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        let Grant { prefixes, hosts } = &self.grant;
+        check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;
+        ensure!(
+            prefixes.is_empty() || self.role == Role::Gateway,
+            "only a gateway can be restricted with --prefix"
+        );
+        ensure!(
+            hosts.is_empty() || self.role != Role::Witness,
+            "a witness serves no clients. Omit --host"
+        );
+        for host in hosts {
+            ensure!(
+                is_valid_host(host),
+                "--host {host:?} is not valid. Use an IP address or a lowercase DNS name, without a port"
+            );
+        }
+        ensure!(
+            serde_json::to_vec(&self.grant)?.len() <= GRANT_BYTES_MAX,
+            "--prefix and --host take more than {GRANT_BYTES_MAX} bytes. Use fewer or shorter ones"
+        );
+        Ok(())
+    }
+}

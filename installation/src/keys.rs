@@ -1,0 +1,303 @@
+//! Keys and certificates. All keys are ECDSA P-256.
+//!
+//! The first hub has the root CA, and every other hub an intermediate CA. A CA's subject follows from its public
+//! key, so the root's public key is enough to verify a certificate.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use aws_lc_rs::{
+    digest::{SHA256, digest},
+    signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey},
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+
+use meridian_delegate::link::prefix_uri;
+use meridian_runtime::{unix_secs, unix_time};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, RevokedCertParams, SanType, SerialNumber,
+    SignatureAlgorithm, SigningKey,
+};
+use rustls::{
+    RootCertStore,
+    client::verify_server_name,
+    pki_types::{CertificateDer, pem::PemObject},
+    server::ParsedCertificate,
+};
+use serde::{Deserialize, Serialize};
+use x509_parser::extensions::GeneralName;
+
+/// The TLS server name of hubs.
+pub(crate) const HUB_NAME: &str = "hub.meridian.internal";
+
+/// The length of a [`PublicKey`].
+pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
+
+const DAY: Duration = Duration::from_secs(86_400);
+const CA_DAYS: u32 = 7_300;
+
+/// A node renews its certificate after a third of this time.
+const NODE_DAYS: u32 = 90;
+
+/// A public key: an uncompressed point, which is Base64 in JSON.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PublicKey(pub(crate) Vec<u8>);
+
+impl TryFrom<String> for PublicKey {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let bytes = STANDARD
+            .decode(text)
+            .ok()
+            .filter(|bytes| bytes.len() == PUBLIC_KEY_BYTES);
+        bytes.map(Self).ok_or("expected a P-256 public key")
+    }
+}
+
+impl From<PublicKey> for String {
+    fn from(key: PublicKey) -> Self {
+        STANDARD.encode(key.0)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl PublicKey {
+    /// Returns the key in a DER certificate, without verifying the certificate.
+    pub(crate) fn of_certificate(der: &[u8]) -> Result<Self> {
+        let (_, parsed) = x509_parser::parse_x509_certificate(der)?;
+        Ok(Self(parsed.public_key().subject_public_key.data.to_vec()))
+    }
+
+    pub(crate) fn of_pem(certificate: &str) -> Result<Self> {
+        Self::of_certificate(&CertificateDer::from_pem_slice(certificate.as_bytes())?)
+    }
+
+    pub(crate) fn has_signed(&self, message: &[u8], signature: &str) -> bool {
+        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &self.0);
+        STANDARD
+            .decode(signature)
+            .is_ok_and(|signature| key.verify(message, &signature).is_ok())
+    }
+
+    /// Returns a trust store with the root CA that has this key.
+    pub(crate) fn as_root(&self) -> Result<RootCertStore> {
+        // Only the subject and the key of a trust anchor matter, so anyone can sign it.
+        let (signer, mut roots) = (Key::generate()?, RootCertStore::empty());
+        roots.add(
+            self.ca_params("nodes")
+                .signed_by(self, &signer.issuer("nodes"))?
+                .der()
+                .clone(),
+        )?;
+        Ok(roots)
+    }
+
+    /// The serial number of all node certificates for this key, so that one entry revokes them all.
+    fn serial(&self) -> SerialNumber {
+        SerialNumber::from_slice(&[&[1], &digest(&SHA256, &self.0).as_ref()[..15]].concat())
+    }
+
+    pub(crate) fn ca_params(&self, purpose: &str) -> CertificateParams {
+        let id = self.serial().to_string().replace(':', "");
+        let mut params = params(
+            DnType::CommonName,
+            &format!("Meridian {purpose} CA {id}"),
+            CA_DAYS,
+        );
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+}
+
+/// A private key.
+pub struct Key(KeyPair);
+
+impl Key {
+    /// Creates a random key.
+    pub fn generate() -> Result<Self> {
+        Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
+    }
+
+    pub(crate) fn from_pem(pem: &str) -> Result<Self> {
+        let pair = KeyPair::from_pem(pem)?;
+        ensure!(
+            pair.is_compatible(&PKCS_ECDSA_P256_SHA256),
+            "Meridian has not created this key. Move it away, or choose another --dir"
+        );
+        Ok(Self(pair))
+    }
+
+    /// Returns the private key as PEM.
+    pub fn to_pem(&self) -> String {
+        self.0.serialize_pem()
+    }
+
+    /// Returns the public key.
+    pub fn public(&self) -> PublicKey {
+        PublicKey(self.0.public_key_raw().to_vec())
+    }
+
+    pub(crate) fn sign(&self, message: &[u8]) -> Result<String> {
+        Ok(STANDARD.encode(self.0.sign(message)?))
+    }
+
+    fn issuer(&self, purpose: &str) -> Issuer<'static, &KeyPair> {
+        Issuer::new(self.public().ca_params(purpose), &self.0)
+    }
+
+    /// Signs the certificate of the CA for nodes that has `key`. With its own key, that is a root certificate.
+    pub fn certify_ca(&self, key: &PublicKey) -> Result<String> {
+        Ok(key
+            .ca_params("nodes")
+            .signed_by(key, &self.issuer("nodes"))?
+            .pem())
+    }
+
+    /// Signs a node's certificate. It has no common name, which etcd would take for a user.
+    pub fn certify_node(
+        &self,
+        key: &PublicKey,
+        node: &str,
+        hosts: &[&str],
+        now_ms: i64,
+    ) -> Result<String> {
+        self.certify_restricted(key, node, hosts, &[], now_ms)
+    }
+
+    /// Like [`Self::certify_node`]. If there are `prefixes`, the node gets only the keys under them.
+    pub(crate) fn certify_restricted(
+        &self,
+        key: &PublicKey,
+        node: &str,
+        hosts: &[&str],
+        prefixes: &[String],
+        now_ms: i64,
+    ) -> Result<String> {
+        let mut params = params(DnType::OrganizationName, "Meridian", NODE_DAYS);
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1)
+            + Duration::from_millis(now_ms.try_into()?)
+            + DAY * NODE_DAYS;
+        params.serial_number = Some(key.serial());
+        params.subject_alt_names =
+            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| host.to_string())))?
+                .subject_alt_names;
+        params
+            .subject_alt_names
+            .push(SanType::URI(format!("meridian://{node}").try_into()?));
+        for prefix in prefixes {
+            let uri = prefix_uri(prefix.as_bytes()).try_into()?;
+            params.subject_alt_names.push(SanType::URI(uri));
+        }
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
+    }
+
+    /// Returns the self-signed CA for clients. It is separate, so that no node is a client and no client a node.
+    pub fn client_ca(&self) -> Result<String> {
+        Ok(self
+            .public()
+            .ca_params("clients")
+            .self_signed(&self.0)?
+            .pem())
+    }
+
+    /// Signs a client's certificate.
+    pub fn certify_client(&self, key: &PublicKey, name: &str, days: u32) -> Result<String> {
+        let mut params = params(DnType::CommonName, name, days);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        Ok(params.signed_by(key, &self.issuer("clients"))?.pem())
+    }
+
+    /// Returns a DER revocation list for the node certificates of `keys`. etcd compares only the serial numbers.
+    pub(crate) fn revocation_list<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a PublicKey>,
+    ) -> Result<Vec<u8>> {
+        let validity = self.public().ca_params("nodes");
+        let entry = |key: &PublicKey| RevokedCertParams {
+            serial_number: key.serial(),
+            revocation_time: validity.not_before,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: validity.not_before,
+            next_update: validity.not_after,
+            crl_number: unix_secs().into(),
+            issuing_distribution_point: None,
+            revoked_certs: keys.map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        Ok(list.signed_by(&self.issuer("nodes"))?.der().to_vec())
+    }
+}
+
+/// Fails if a node certificate (PEM) is unreadable, is not for `host`, or should be renewed at the Unix time `now_ms`.
+pub(crate) fn check_fresh(certificate: &str, host: &str, now_ms: i64) -> Result<()> {
+    let now = now_ms / 1_000;
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).context("it is not PEM")?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
+    verify_server_name(&ParsedCertificate::try_from(&der)?, &host.try_into()?)?;
+    ensure!(
+        parsed.validity().not_before.timestamp() <= now,
+        "it is not valid yet"
+    );
+    let left = parsed.validity().not_after.timestamp() - now;
+    ensure!(
+        left > i64::from(NODE_DAYS) * 86_400 * 2 / 3,
+        "it expires in {} days",
+        left / 86_400
+    );
+    Ok(())
+}
+
+/// Fails unless a node certificate (PEM) is restricted to exactly these `prefixes`.
+pub(crate) fn check_prefixes(certificate: &str, prefixes: &[String]) -> Result<()> {
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
+    let names = parsed
+        .subject_alternative_name()?
+        .context("it has no names")?;
+    let found = names
+        .value
+        .general_names
+        .iter()
+        .filter_map(|name| match name {
+            GeneralName::URI(uri) if uri.starts_with(&prefix_uri(b"")) => Some(*uri),
+            _ => None,
+        });
+    ensure!(
+        found.eq(prefixes.iter().map(|prefix| prefix_uri(prefix.as_bytes()))),
+        "it is for other prefixes"
+    );
+    Ok(())
+}
+
+fn params(kind: DnType, name: &str, days: u32) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    // A fixed start keeps the certificate valid if this machine's clock is ahead, or if another one's is behind.
+    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + unix_time() + DAY * days;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(kind, name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.use_authority_key_identifier_extension = true;
+    params
+}

@@ -1,0 +1,62 @@
+//! An installation: which machines exist, and what each of them runs (decisions 0021, 0022, 0035 and 0036).
+//!
+//! One [`Record`] lists all machines. Hubs store it in the home's etcd and serve it on their TCP port. Each node keeps
+//! a copy in its [`Directory`], so it can start without the home.
+//!
+//! `planner` is the state machine. From the record, the machine's disk and what etcd and the peers report, it derives
+//! the next step: start or stop a member, join, replace data, move a seat, renew a certificate, or wait and say why.
+//! The [`Driver`] collects those facts and performs the steps. It uses the outside world only through traits, so
+//! `tests` runs it on virtual time and crashes it after every step.
+
+/// Runs a statement while a test has planted the bug. Other builds contain nothing of it.
+macro_rules! planted {
+    ($bug:ident, $statement:stmt) => {
+        #[cfg(test)]
+        if $crate::tests::Bug::$bug.is_planted() {
+            $statement
+        }
+    };
+}
+
+mod directory;
+mod disk;
+mod driver;
+mod endorsement;
+pub mod etcd;
+mod hub;
+mod invitation;
+mod keys;
+mod local;
+mod planner;
+mod protocol;
+mod record;
+mod server;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+pub use directory::{
+    Directory,
+    restore::{Backup, prepare_image},
+};
+pub use driver::{
+    Driver, Settings,
+    rollout::editor::{Editor, LocalNode},
+};
+pub use endorsement::{endorse, has_same_issuer};
+pub use hub::site::{HomeConnector, SiteHub};
+pub use invitation::{Grant, Invitation};
+pub use keys::{Key, PublicKey};
+pub use local::LocalRecord;
+pub use planner::{
+    recovery::Order,
+    rollout::{Health, RESTART_TIMEOUT},
+};
+pub use protocol::{REQUEST_BYTES_MAX, Refusal, Reply, Request, SettingsRequest, Token, call_any};
+pub use record::{ClientCa, KEY, Machine, Record, Restore, Role};
+pub use server::listen;
+pub use settings::{
+    Difference, Edit,
+    progress::{MachineSummary, Progress, Summary},
+    split_name,
+};

@@ -1,0 +1,554 @@
+//! A node's copy of the record: how it follows the hubs, and how a hub changes it.
+//!
+//! A hub changes the record with a compare-and-swap in the home's etcd. The value is signed, because clients of
+//! an external cluster may be able to write it. The highest version wins, so restoring etcd does not undo a change.
+
+use std::{
+    collections::BTreeMap, convert::Infallible, future::pending, path::Path, sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_home::Durability;
+use meridian_keyspace::Revision;
+use meridian_runtime::{Backoff, unix_ms};
+use meridian_site::Outlook;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    directory::{CERTIFICATE, Directory, TOKEN},
+    disk::blocking,
+    hub::Hub,
+    keys::{Key, PublicKey, check_fresh, check_prefixes},
+    protocol::{Caller, Network, RESPONSE_TIMEOUT, Refusal, Reply, Request, Tcp},
+    record::{Machine, Record, Role},
+};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
+
+/// Hubs get a recovery this long before witnesses and gateways, which cannot pass it on. If only they had it when the
+/// recovering machine is lost, they would accept no record of the remaining hubs.
+const RECOVERY_DELAY: Duration = Duration::from_secs(5);
+
+/// How often a witness or gateway checks that the hubs have its last recovery.
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Longer than an automatic failover.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// A hub probes its etcd for 3 s, and then reads the member's file.
+const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A witness that runs asks each hub for the record more often than this.
+const WITNESS_SILENCE: Duration = RESPONSE_TIMEOUT.saturating_add(OUTLOOK_TIMEOUT);
+
+/// Returns the time in Unix milliseconds.
+pub(crate) type Clock = Box<dyn Fn() -> i64 + Send + Sync>;
+
+/// How far a change of the record goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Commit {
+    DryRun,
+    Normal,
+    /// For a standby that cannot store the change until it has been made.
+    WithoutStandby,
+}
+
+/// The newest record that a node has, and the node's identity.
+pub struct LocalRecord {
+    pub(crate) dir: Directory,
+    /// This machine when the node started.
+    pub(crate) me: Machine,
+    key: Key,
+    root: PublicKey,
+    record: watch::Sender<Arc<Record>>,
+    changing: Mutex<()>,
+    /// When each witness has last asked this hub for the record.
+    witnesses: parking_lot::Mutex<Vec<(PublicKey, Instant)>>,
+    network: Arc<dyn Network>,
+    clock: Clock,
+    /// When this hub has last had contact with each transient gateway.
+    gateways: parking_lot::Mutex<BTreeMap<PublicKey, Instant>>,
+    /// Why this transient gateway cannot join again.
+    pub(crate) rejoin_problem: parking_lot::Mutex<Option<String>>,
+}
+
+/// The value in etcd.
+#[derive(Serialize, Deserialize)]
+struct Signed {
+    record: String,
+    hub: PublicKey,
+    signature: String,
+}
+
+impl LocalRecord {
+    /// Prepares the start of the node in `dir`. Load its configuration afterwards. The first start waits for the home;
+    /// later ones need no other machine.
+    ///
+    /// Fails with a [`Refusal`] if the machine was removed.
+    pub async fn open(dir: &Path) -> Result<Arc<Self>> {
+        Self::open_with(Directory::new(dir)?, Arc::new(Tcp), Box::new(unix_ms)).await
+    }
+
+    pub(crate) async fn open_with(
+        dir: Directory,
+        network: Arc<dyn Network>,
+        clock: Clock,
+    ) -> Result<Arc<Self>> {
+        match dir.read(Directory::REMOVED) {
+            Ok(reason) if reason.is_empty() => bail!(Refusal::Removed),
+            Ok(reason) => bail!(Refusal::Rejected(reason)),
+            Err(_) => {}
+        }
+        let local = Self {
+            me: dir.record()?.1,
+            key: dir.key(Directory::NODE_KEY)?,
+            root: dir.root()?,
+            record: watch::Sender::new(Arc::new(dir.stored_record()?)),
+            changing: Mutex::default(),
+            witnesses: Default::default(),
+            dir,
+            network,
+            clock,
+            gateways: Default::default(),
+            rejoin_problem: Default::default(),
+        };
+        while !local.get().started().any(|one| one.key == local.me.key) {
+            match local.call_any(&Request::Start, RETRY_DELAY_MAX).await {
+                Ok(reply) => {
+                    let record = reply.record.context("the hub sent no record")?;
+                    local.record.send_replace(Arc::new(record));
+                }
+                Err(Refusal::Unavailable(problem)) => {
+                    for hub in local.get().hubs() {
+                        let reply = local.call(hub, &Request::Fetch(-1)).await;
+                        if local.me.state.is_transient
+                            && matches!(reply, Err(Refusal::NotListed(_)))
+                        {
+                            local.rejoin(hub).await;
+                            continue;
+                        }
+                        ensure!(
+                            !reply.is_err_and(|refusal| local.is_left_out(&refusal)),
+                            Refusal::Removed
+                        );
+                    }
+                    tracing::warn!(problem, "waiting for the home");
+                }
+                Err(refusal) => bail!(refusal),
+            }
+        }
+        local.dir.store(&local.get())?;
+        // A hub certifies itself, and cannot start without a certificate.
+        if local.me.role == Role::Site && local.check_certificate().is_err() {
+            local.renew_certificate().await?;
+        }
+        Ok(Arc::new(local))
+    }
+
+    /// Returns the record.
+    pub fn get(&self) -> Arc<Record> {
+        self.record.borrow().clone()
+    }
+
+    /// Runs `read` while no newer record can change the directory's files.
+    pub(crate) fn while_unchanged<T>(&self, read: impl FnOnce(&Arc<Record>) -> T) -> T {
+        blocking(|| read(&self.record.borrow()))
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Record>> {
+        self.record.subscribe()
+    }
+
+    /// The time in Unix milliseconds.
+    pub(crate) fn now(&self) -> i64 {
+        (self.clock)()
+    }
+
+    /// Sends a request to one hub.
+    pub(crate) async fn call(&self, hub: &Machine, request: &Request) -> Result<Reply, Refusal> {
+        let hub = (hub.address(hub.port), Some(hub.key.clone()));
+        self.network.call(self.caller(), &hub, request).await
+    }
+
+    /// Tries all hubs in turn until one decides, or until `limit` has passed.
+    pub(crate) async fn call_any(
+        &self,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Reply, Refusal> {
+        let hubs = self.get().hubs_near(&self.me.region);
+        self.network
+            .call_any(self.caller(), &hubs, request, limit)
+            .await
+    }
+
+    /// Returns `None` if the hub does not respond.
+    pub(crate) async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
+        let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Outlook)).await;
+        reply.ok()?.ok()?.outlook
+    }
+
+    /// Notes a request from a witness, which has no port at which to probe it.
+    pub(crate) fn observe_witness(&self, key: &PublicKey) {
+        let mut seen = self.witnesses.lock();
+        seen.retain(|(other, at)| other != key && at.elapsed() < WITNESS_SILENCE);
+        seen.push((key.clone(), Instant::now()));
+    }
+
+    /// Whether that witness has recently asked this hub for the record.
+    pub(crate) fn has_seen_witness(&self, key: &PublicKey) -> bool {
+        let seen = self.witnesses.lock();
+        seen.iter()
+            .any(|(other, at)| other == key && at.elapsed() < WITNESS_SILENCE)
+    }
+
+    /// Whether the node of a hub or witness runs.
+    pub(crate) async fn responds(&self, machine: &Machine) -> bool {
+        if machine.role == Role::Witness {
+            return self.has_seen_witness(&machine.key);
+        }
+        let reply = timeout(OUTLOOK_TIMEOUT, self.call(machine, &Request::LastRecovery)).await;
+        matches!(reply, Ok(Ok(_)))
+    }
+
+    /// Notes contact with the machine that has `key`, if it is a transient gateway.
+    pub(crate) fn observe_gateway(&self, key: &PublicKey) {
+        if let Some(seen) = self.gateways.lock().get_mut(key) {
+            *seen = Instant::now();
+        }
+    }
+
+    /// Returns when this hub last had contact with each transient gateway. Only its time as the home's hub counts,
+    /// because it may have been cut off before.
+    pub(crate) fn gateway_contacts(&self, hub: &dyn Hub) -> BTreeMap<PublicKey, Instant> {
+        let record = self.get();
+        let is_home = hub.is_home();
+        // A gateway whose link passes through a neighbour cannot ask for the record.
+        let linked = hub.linked_nodes();
+        let mut seen = self.gateways.lock();
+        let watched = record
+            .machines
+            .iter()
+            .filter(|one| is_home && one.state.is_transient);
+        *seen = BTreeMap::from_iter(watched.map(|one| {
+            let last = seen
+                .get(&one.key)
+                .filter(|_| !linked.contains(&one.id().to_string()));
+            (one.key.clone(), last.copied().unwrap_or_else(Instant::now))
+        }));
+        seen.clone()
+    }
+
+    /// Stores `record` if it is newer. A record without this node is published, but not stored.
+    pub(crate) fn adopt(&self, record: Record) -> Result<()> {
+        let mut result = Ok(());
+        let replace = |old: &mut Arc<Record>| {
+            let is_newer = record.supersedes(old);
+            if is_newer && record.machine(&self.me.key).is_some() {
+                result = self.dir.store(&record);
+            }
+            let is_adopted = is_newer && result.is_ok();
+            if is_adopted {
+                *old = Arc::new(record);
+            }
+            is_adopted
+        };
+        blocking(|| self.record.send_if_modified(replace));
+        result
+    }
+
+    /// Adopts the record of `hub`, if that responds.
+    pub(crate) async fn fetch_from(&self, hub: &Machine) {
+        let fetched = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Fetch(-1))).await;
+        if let Ok(Ok(reply)) = fetched {
+            self.adopt_reply(reply);
+        }
+    }
+
+    /// Adopts newer records from all hubs. Returns when this node has been removed.
+    pub(crate) async fn follow(&self) -> Refusal {
+        let mut records = self.subscribe();
+        loop {
+            let record = records.borrow_and_update().clone();
+            if record.machine(&self.me.key).is_none() {
+                return Refusal::Removed;
+            }
+            let mut fetches = FuturesUnordered::new();
+            for hub in record.hubs() {
+                if hub.key != self.me.key {
+                    fetches.push(self.follow_hub(hub, &record));
+                }
+            }
+            tokio::select! {
+                _ = records.changed() => {}
+                Some(reason) = fetches.next() => return reason,
+            }
+        }
+    }
+
+    /// Sends every hub the address that the operator has given this machine, if any.
+    pub(crate) async fn announce_address(&self) -> Infallible {
+        if let Some((address, (record, _))) = self.dir.address().zip(self.dir.record().ok()) {
+            let request = Request::Move(address);
+            let hubs = record.hubs().into_iter();
+            join_all(hubs.map(|hub| self.announce(hub, &request))).await;
+        }
+        pending().await
+    }
+
+    /// Fails with the reason if the node's certificate should be renewed.
+    pub(crate) fn check_certificate(&self) -> Result<()> {
+        self.check_chain(&self.dir.read(CERTIFICATE)?)
+    }
+
+    fn check_chain(&self, chain: &str) -> Result<()> {
+        let record = self.get();
+        let grant = &record.machine(&self.me.key).unwrap_or(&self.me).grant;
+        for host in grant.hosts.iter().chain([&self.me.host]) {
+            check_fresh(chain, host, self.now())?;
+        }
+        ensure!(
+            chain.ends_with(&record.endorsement),
+            "it has another issuer"
+        );
+        check_prefixes(chain, &grant.prefixes)
+    }
+
+    pub(crate) async fn renew_certificate(&self) -> Result<()> {
+        let chain = match self.me.role {
+            Role::Site => self.dir.certify(&self.get(), &self.me, self.now())?,
+            Role::Witness | Role::Gateway => {
+                self.call_any(&Request::Renew, Duration::ZERO).await?.chain
+            }
+        };
+        self.check_chain(&chain)
+            .context("the new certificate is unusable, so a clock is wrong or a hub is cut off")?;
+        blocking(|| self.dir.write(CERTIFICATE, chain))
+    }
+
+    /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.
+    pub(crate) async fn read(&self, hub: &dyn Hub, durability: Durability) -> Result<Revision> {
+        let Some((value, revision)) = hub.read_record(durability).await? else {
+            return Ok(Revision::ZERO);
+        };
+        let known = self.get();
+        if let Ok(signed) = serde_json::from_slice::<Signed>(&value)
+            && let Ok(record) = serde_json::from_str::<Record>(&signed.record)
+            && record.supersedes(&known)
+        {
+            let is_hub = known
+                .machine(&signed.hub)
+                .is_some_and(|signer| signer.role == Role::Site);
+            // A hub that this one has missed may have signed it. Overwriting it would undo that change.
+            ensure!(
+                is_hub
+                    && signed
+                        .hub
+                        .has_signed(&message(&signed.record), &signed.signature),
+                "the key {} is not signed by a known hub. If this lasts, delete the key in etcd",
+                crate::record::KEY.escape_ascii()
+            );
+            self.adopt(record)?;
+        }
+        Ok(revision)
+    }
+
+    /// Applies `change` to the newest record, and returns the result. `change` sees the version that it will get.
+    pub(crate) async fn change(
+        &self,
+        hub: &dyn Hub,
+        commit: Commit,
+        change: impl Fn(&mut Record) -> Result<()>,
+    ) -> Result<Record, Refusal> {
+        let durability = match commit {
+            Commit::DryRun | Commit::Normal => Durability::Standby,
+            Commit::WithoutStandby => Durability::Home,
+        };
+        let attempts = async {
+            let _lock = self.changing.lock().await;
+            loop {
+                let revision = self
+                    .read(hub, durability)
+                    .await
+                    .map_err(Refusal::unavailable)?;
+                let known = self.get();
+                let unchanged = known.next_version(self.now());
+                let mut record = unchanged.clone();
+                change(&mut record).map_err(Refusal::rejected)?;
+                if commit == Commit::DryRun || record == unchanged {
+                    record.version = known.version;
+                    return Ok(record);
+                }
+                let value = self.sign(&record).map_err(Refusal::unavailable)?;
+                let written = hub.write_record(value, revision, durability).await;
+                if written.map_err(Refusal::unavailable)? {
+                    self.adopt(record.clone()).map_err(Refusal::unavailable)?;
+                    return Ok(record);
+                }
+            }
+        };
+        let late = |_| Refusal::Unavailable("the home does not accept writes".into());
+        timeout(CHANGE_TIMEOUT, attempts).await.map_err(late)?
+    }
+
+    fn caller(&self) -> Caller<'_> {
+        Caller {
+            key: &self.key,
+            root: &self.root,
+        }
+    }
+
+    fn sign(&self, record: &Record) -> Result<Vec<u8>> {
+        let record = serde_json::to_string(record)?;
+        let signed = Signed {
+            signature: self.key.sign(&message(&record))?,
+            hub: self.key.public(),
+            record,
+        };
+        Ok(serde_json::to_vec(&signed)?)
+    }
+
+    fn adopt_reply(&self, reply: Reply) {
+        *self.rejoin_problem.lock() = None;
+        if let Some(Err(error)) = reply.record.map(|record| self.adopt(record)) {
+            tracing::error!("cannot store the installation record: {error:#}");
+        }
+    }
+
+    /// Returns when `hub` reports that this node was removed.
+    async fn follow_hub(&self, hub: &Machine, record: &Record) -> Refusal {
+        let mut next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
+        // The release before an upgrade may have stored only a part of this version.
+        let mut version = record.version - i64::from(record.format < Record::FORMAT);
+        loop {
+            if Instant::now() >= next_check {
+                self.check_recovery(hub, record).await;
+                next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
+            }
+            match self.call(hub, &Request::Fetch(version)).await {
+                Ok(Reply {
+                    record: Some(new), ..
+                }) if self.me.role != Role::Site
+                    && new.recovery_epoch() > record.recovery_epoch() =>
+                {
+                    sleep(RECOVERY_DELAY).await;
+                    self.fetch_from(hub).await;
+                }
+                Ok(reply) => {
+                    version = record.version;
+                    self.adopt_reply(reply);
+                }
+                Err(Refusal::NotListed(_)) if self.me.state.is_transient => self.rejoin(hub).await,
+                Err(refusal) if self.is_left_out(&refusal) => {
+                    return Refusal::Rejected(format!(
+                        "this machine was removed by a recovery on a machine that did not know it. Keep {}, which may have the last copy \
+                         of acknowledged writes, and join with another --dir",
+                        self.dir.path("etcd").display()
+                    ));
+                }
+                Err(Refusal::Removed) if self.knows_recovery(hub, record).await => {
+                    return Refusal::Removed;
+                }
+                Err(Refusal::Removed) => {
+                    tracing::error!(hub = %hub.id(), "this hub has missed the recovery, and had removed this machine. Stop it");
+                    sleep(RETRY_DELAY_MAX).await;
+                }
+                Err(problem) => tracing::trace!(%problem, "cannot fetch the installation record"),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Joins again with the stored token. That changes nothing if only the record of `hub` was outdated.
+    async fn rejoin(&self, hub: &Machine) {
+        let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
+        let mut machine = self.me.clone();
+        machine.state.has_started = true;
+        let request = Request::Join {
+            // Without a token, the hub's refusal names the fix.
+            secret: serde_json::from_str(&secret).unwrap_or_default(),
+            machine,
+            client_ca: String::new(),
+            format: Record::FORMAT,
+        };
+        match self.call(hub, &request).await {
+            Ok(reply) => self.adopt_reply(reply),
+            Err(Refusal::Rejected(reason)) => {
+                let problem = format!(
+                    "the installation has dropped this gateway, and it cannot join again: {reason}. Then run `meridian join TOKEN` here"
+                );
+                if self
+                    .rejoin_problem
+                    .lock()
+                    .replace(problem.clone())
+                    .is_none()
+                {
+                    tracing::error!("{problem}");
+                }
+                sleep(RETRY_DELAY_MAX).await;
+            }
+            Err(problem) => tracing::debug!(%problem, "cannot join again"),
+        }
+    }
+
+    /// Warns if this machine follows a recovery that it cannot pass on to `hub`.
+    async fn check_recovery(&self, hub: &Machine, record: &Record) {
+        let Some(recovery) = record
+            .recovery
+            .as_ref()
+            .filter(|_| self.me.role != Role::Site)
+        else {
+            return;
+        };
+        let reply = self.call(hub, &Request::LastRecovery).await;
+        if reply.is_ok_and(|reply| reply.recovery < Some(recovery.epoch)) {
+            tracing::error!(
+                "{hub} has missed the recovery in {home}. Let it reach {home}, or stop it. If {home} is lost for good, run \
+                 `meridian remove {me}` on {hub}, and join this machine again with an empty directory",
+                hub = hub.id(),
+                home = recovery.home,
+                me = self.me.id(),
+            );
+        }
+    }
+
+    /// Whether a recovery has started from a record without this machine. No later record will list it.
+    fn is_left_out(&self, refusal: &Refusal) -> bool {
+        matches!(refusal, Refusal::NotListed(recovery) if *recovery > self.get().recovery_epoch())
+    }
+
+    /// Whether `hub` has the last recovery in `record`. Otherwise its own record counts for nothing.
+    async fn knows_recovery(&self, hub: &Machine, record: &Record) -> bool {
+        if record.recovery.is_none() {
+            return true;
+        }
+        let reply = self.call(hub, &Request::LastRecovery).await;
+        reply.is_ok_and(|reply| reply.recovery >= Some(record.recovery_epoch()))
+    }
+
+    async fn announce(&self, hub: &Machine, request: &Request) {
+        let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
+        while let Err(problem) = self.call(hub, request).await {
+            match problem {
+                Refusal::Unavailable(_) | Refusal::NotListed(_) => {
+                    tracing::debug!(%problem, "cannot announce the address")
+                }
+                Refusal::Rejected(_) | Refusal::Removed => {
+                    tracing::warn!(%problem, "cannot announce the address")
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+}
+
+fn message(record: &str) -> Vec<u8> {
+    [b"meridian installation 1\0", record.as_bytes()].concat()
+}

@@ -1,0 +1,96 @@
+//! The small duties: applying the record to the node, and what a hub changes in the record by itself.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::Next;
+use crate::{
+    etcd::Kind,
+    keys::PublicKey,
+    record::{Machine, Record, Removal},
+};
+
+/// How long the only machine of a site waits for members that were removed. Longer than they take to leave.
+const ABANDONED_AFTER: Duration = Duration::from_secs(30);
+
+/// How long a transient gateway stays in the record without contact. One that runs has contact twice a minute.
+pub(crate) const GONE_AFTER: Duration = Duration::from_secs(600);
+
+pub(crate) struct ConfigurationFacts {
+    pub(crate) newest: Arc<Record>,
+    pub(crate) me: PublicKey,
+    /// The record that the members follow.
+    pub(crate) of_members: Arc<Record>,
+    /// The record that the hub and the links follow.
+    pub(crate) of_node: Arc<Record>,
+    /// The generation of the site's cluster in which this machine's member runs or may be starting.
+    pub(crate) active_generation: Option<i64>,
+}
+
+#[derive(Debug)]
+pub(crate) enum ConfigurationStep {
+    ConfigureMembers,
+    ConfigureNode,
+}
+
+pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
+    let Some(me) = facts.newest.machine(&facts.me) else {
+        return Next::Idle;
+    };
+    if facts.newest.supersedes(&facts.of_members) {
+        return Next::Do(ConfigurationStep::ConfigureMembers);
+    }
+    // The hub must not start the epoch of a recovery in the cluster that this recovery replaces.
+    let generation = facts.of_members.generation(Kind::Site, &me.region);
+    let is_current = facts
+        .active_generation
+        .is_none_or(|active| active == generation);
+    match is_current && facts.of_members.supersedes(&facts.of_node) {
+        true => Next::Do(ConfigurationStep::ConfigureNode),
+        false => Next::Idle,
+    }
+}
+
+pub(crate) struct RecordFacts {
+    pub(crate) record: Arc<Record>,
+    pub(crate) me: Machine,
+    /// The removals that a recovery from an outdated record has undone.
+    pub(crate) missed_removals: Vec<Removal>,
+    pub(crate) home: Option<String>,
+    /// Since when this machine's member of the site's cluster has waited for other members.
+    pub(crate) lacks_peers_since: Option<Instant>,
+    /// Asked only while it waits.
+    pub(crate) is_paused: bool,
+    /// When the home's hub last had contact with each transient gateway. Empty on other hubs.
+    pub(crate) gateway_contacts: BTreeMap<PublicKey, Instant>,
+}
+
+#[derive(Debug)]
+pub(crate) enum RecordStep {
+    Remove(Removal),
+    DropGateways(Vec<PublicKey>),
+    /// Founds the site's cluster again, from the home's data.
+    Rebuild,
+}
+
+pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordStep> {
+    let RecordFacts { record, me, .. } = facts;
+    let is_standby = facts.home.as_ref().is_some_and(|home| *home != me.region);
+    // No other machine can continue the old cluster, so this needs no operator.
+    let is_abandoned = record.site(&me.region).count() == 1
+        && facts
+            .lacks_peers_since
+            .is_some_and(|since| now - since > ABANDONED_AFTER);
+    let gone = facts
+        .gateway_contacts
+        .iter()
+        .filter(|(_, last)| now - **last > GONE_AFTER);
+    let gone = Vec::from_iter(gone.map(|(key, _)| key.clone()));
+    match facts.missed_removals.first() {
+        _ if is_standby && is_abandoned && !facts.is_paused => Next::Do(RecordStep::Rebuild),
+        Some(removal) => Next::Do(RecordStep::Remove(removal.clone())),
+        None if gone.is_empty() => Next::Idle,
+        None => Next::Do(RecordStep::DropGateways(gone)),
+    }
+}

@@ -1,0 +1,466 @@
+//! Tokens, and requests to a hub's TCP port: one line of JSON in each direction, over TLS.
+//!
+//! The caller signs keying material of the TLS session with its node key. It needs no certificate, so a node whose
+//! certificate has expired can renew it.
+
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use async_trait::async_trait;
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use meridian_runtime::{tls::provider, unix_ms};
+use rustls::{ClientConfig, ConnectionCommon, version::TLS13};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+use tokio_rustls::TlsConnector;
+
+use crate::{
+    invitation::{Grant, Invitation},
+    keys::{HUB_NAME, Key, PUBLIC_KEY_BYTES, PublicKey},
+    record::{Address, INVITATION_MS_MAX, Machine, Record, Role},
+    settings::{
+        Digest, Edit, SharedSettings,
+        progress::{Report, Summary},
+    },
+};
+
+/// How long a hub may take to respond, and how long it holds a [`Request::Fetch`].
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The largest request. Enough for a change of settings with a few certificates.
+pub const REQUEST_BYTES_MAX: u64 = 128 << 10;
+
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const REPLY_BYTES_MAX: u64 = 4 << 20;
+const SECRET_BYTES: usize = 16;
+const TOKEN_HUBS_MAX: usize = 4;
+
+/// Lets machines join. Its text is `ROLE:REGION:BASE64`.
+#[derive(Clone)]
+pub struct Token {
+    /// The role that it allows.
+    pub role: Role,
+    /// The region that it allows.
+    pub region: String,
+    /// The key of the root CA.
+    pub root: PublicKey,
+    /// Proves that the token is genuine.
+    pub secret: Vec<u8>,
+    /// The addresses of some hubs.
+    pub hubs: Vec<String>,
+}
+
+impl Token {
+    /// Hubs shorten a longer lifetime to this, unless the token is reusable.
+    pub const LIFETIME_MAX: Duration = Duration::from_millis(INVITATION_MS_MAX.unsigned_abs());
+
+    /// Creates a token on the machine that has the key `inviter`. It is valid for `lifetime` once a hub has stored the invitation.
+    pub fn new(
+        record: &Record,
+        inviter: &PublicKey,
+        root: PublicKey,
+        (role, region): (Role, &str),
+        lifetime: Duration,
+    ) -> Result<(Self, Invitation)> {
+        let mut secret = vec![0; SECRET_BYTES];
+        aws_lc_rs::rand::fill(&mut secret).context("cannot create a secret")?;
+        let expires = unix_ms().saturating_add(lifetime.as_millis().try_into()?);
+        let invitation = Invitation {
+            hash: hash(&secret),
+            region: region.to_owned(),
+            role,
+            expires,
+            is_reusable: false,
+            grant: Grant::default(),
+        };
+        // Only the inviter is known to run. One hub of each site follows, so that the token survives the loss
+        // of a region.
+        let (mut hubs, mut regions) = (record.hubs(), std::collections::BTreeSet::new());
+        hubs.sort_by_cached_key(|hub| (hub.key != *inviter, !regions.insert(hub.region.clone())));
+        hubs.truncate(TOKEN_HUBS_MAX);
+        // The first one that responds certifies the machine, and chains have a limited length.
+        hubs.sort_by_key(|hub| hub.state.depth);
+        let hubs = hubs.iter().map(|hub| hub.address(hub.port)).collect();
+        Ok((
+            Self {
+                role,
+                region: region.to_owned(),
+                root,
+                secret,
+                hubs,
+            },
+            invitation,
+        ))
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = [&self.root.0, &self.secret, self.hubs.join(",").as_bytes()].concat();
+        write!(
+            f,
+            "{}:{}:{}",
+            self.role,
+            self.region,
+            URL_SAFE_NO_PAD.encode(bytes)
+        )
+    }
+}
+
+impl FromStr for Token {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parse = || {
+            let (role, rest) = text.trim().split_once(':')?;
+            let (region, rest) = rest.split_once(':')?;
+            let bytes = URL_SAFE_NO_PAD.decode(rest).ok()?;
+            let (root, rest) = bytes.split_at_checked(PUBLIC_KEY_BYTES)?;
+            let (secret, hubs) = rest.split_at_checked(SECRET_BYTES)?;
+            Some(Self {
+                role: serde_json::from_value(role.into()).ok()?,
+                region: region.to_owned(),
+                root: PublicKey(root.to_vec()),
+                secret: secret.to_vec(),
+                hubs: str::from_utf8(hubs)
+                    .ok()?
+                    .split(',')
+                    .map(str::to_owned)
+                    .collect(),
+            })
+        };
+        parse()
+            .context("the token is malformed. Copy all of it from the output of `meridian token`")
+    }
+}
+
+pub(crate) fn hash(secret: &[u8]) -> Vec<u8> {
+    digest(&SHA256, secret).as_ref().to_vec()
+}
+
+/// A request to a hub. Each can be repeated.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Adds the caller to the installation.
+    Join {
+        /// From the token.
+        secret: Vec<u8>,
+        /// The caller.
+        machine: Machine,
+        /// The client CA of a new hub. Its key is also that of the hub's intermediate CA.
+        client_ca: String,
+        /// The caller's [`Record::FORMAT`].
+        #[serde(default)]
+        format: u32,
+    },
+    /// Reports the caller's first start.
+    Start,
+    /// Waits for a record with a higher version than this.
+    Fetch(i64),
+    /// Asks for a new certificate.
+    Renew,
+    /// Makes tokens valid. Only hubs may do that.
+    Invite(Vec<Invitation>),
+    /// Ends the token with this [`Invitation::id`]. Only hubs may do that.
+    RevokeToken(String),
+    /// Sets [`Record::endorsement`]. Only hubs may do that.
+    Endorse(String),
+    /// Raises [`Record::format`], if all hubs have this release.
+    RaiseFormat,
+    /// Removes a machine. Only hubs may remove others.
+    Remove {
+        /// `REGION/NAME`.
+        id: String,
+        /// Whether the client certificates that it has issued become invalid.
+        revokes_clients: bool,
+    },
+    /// Asks for the epoch of the last recovery that the hub knows. A removed machine may do that too.
+    LastRecovery,
+    /// Reports that the caller has a new address. Only hubs may do that, because a certificate for it follows.
+    Move(Address),
+    /// Asks what the hub sees, and what its machine has. Only hubs may do that.
+    Outlook,
+    /// Checks a request and changes nothing.
+    DryRun(Box<Request>),
+    /// Reads, changes or rolls out the shared settings.
+    Settings(SettingsRequest),
+}
+
+/// A request about the shared settings. It needs no home.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SettingsRequest {
+    /// Changes them, and asks for a [`Summary`].
+    Edit(Edit),
+    /// Asks for those that the caller may have.
+    Fetch,
+    /// Like `Fetch`, but waits for news.
+    Sync {
+        /// What this hub has last sent.
+        known: Option<Digest>,
+        /// The caller's state.
+        report: Report,
+    },
+    /// Asks whether the caller may restart now.
+    Turn,
+    /// Moves the home to this region, before or after a restart. Only hubs may do that.
+    Switchover(String),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Envelope {
+    pub(crate) key: PublicKey,
+    pub(crate) signature: String,
+    pub(crate) request: Request,
+}
+
+/// A hub's response.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Reply {
+    /// The hub's clock, in Unix milliseconds.
+    pub time: i64,
+    /// The hub's [`Record::FORMAT`].
+    #[serde(default)]
+    pub format: u32,
+    /// The record, unless the caller has it.
+    pub record: Option<Record>,
+    /// The root certificate, for a machine that joins.
+    pub root: String,
+    /// The chain of the caller's certificate, or of a new hub's intermediate CA.
+    pub chain: String,
+    /// The password of [`Record::user`], for a new hub.
+    pub password: Option<String>,
+    /// The key of [`Record::archive`], for a new hub.
+    pub archive_key: Option<String>,
+    /// The answer to [`Request::LastRecovery`].
+    pub recovery: Option<meridian_revlog::Epoch>,
+    /// The settings that the caller may have, if it has asked for them or joins.
+    pub settings: Option<SharedSettings>,
+    /// The answer to [`SettingsRequest::Edit`].
+    pub summary: Option<Summary>,
+    /// The answer to [`Request::Outlook`].
+    pub outlook: Option<meridian_site::Outlook>,
+}
+
+/// Why a request failed.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    /// It may succeed later, or at another hub.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Repeating it does not help.
+    #[error("{0}")]
+    Rejected(String),
+    /// The hub's record lacks the caller, and has a recovery with this epoch. The record may just be outdated.
+    #[error("the installation does not list this machine")]
+    NotListed(meridian_revlog::Epoch),
+    /// The caller is no longer part of the installation.
+    #[error(
+        "this machine was removed from the installation. To use it again, join with an empty directory"
+    )]
+    Removed,
+}
+
+impl Refusal {
+    pub(crate) fn rejected(error: anyhow::Error) -> Self {
+        Self::Rejected(error.to_string())
+    }
+
+    pub(crate) fn unavailable(error: impl Into<anyhow::Error>) -> Self {
+        Self::Unavailable(format!("{:#}", error.into()))
+    }
+}
+
+/// Returns what the caller signs.
+pub(crate) fn challenge<T>(session: &ConnectionCommon<T>) -> Result<Vec<u8>> {
+    let material =
+        session.export_keying_material([0; 32], b"EXPORTER-meridian-installation", None)?;
+    Ok([b"meridian request 1\0".as_slice(), &material].concat())
+}
+
+pub(crate) async fn send(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> Result<()> {
+    stream
+        .write_all((serde_json::to_string(message)? + "\n").as_bytes())
+        .await?;
+    Ok(stream.flush().await?)
+}
+
+pub(crate) async fn receive<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    limit: u64,
+) -> Result<T> {
+    let mut line = Vec::new();
+    BufReader::new(stream.take(limit))
+        .read_until(b'\n', &mut line)
+        .await?;
+    serde_json::from_slice(&line)
+        .context("the message is incomplete or from an incompatible release")
+}
+
+/// A hub's address and, if it is known, its key.
+pub(crate) type HubAddress = (String, Option<PublicKey>);
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) key: &'a Key,
+    /// The hub must have a certificate from this CA.
+    pub(crate) root: &'a PublicKey,
+}
+
+/// Carries requests to hubs.
+#[async_trait]
+pub(crate) trait Network: Send + Sync {
+    async fn call(
+        &self,
+        caller: Caller<'_>,
+        hub: &HubAddress,
+        request: &Request,
+    ) -> Result<Reply, Refusal>;
+
+    /// See [`call_any`].
+    async fn call_any(
+        &self,
+        caller: Caller<'_>,
+        hubs: &[HubAddress],
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Reply, Refusal> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let mut problems = Vec::new();
+            for hub in hubs {
+                match self.call(caller, hub, request).await {
+                    Err(problem @ (Refusal::Unavailable(_) | Refusal::NotListed(_))) => {
+                        problems.push(problem.to_string())
+                    }
+                    decided => return decided,
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(Refusal::Unavailable(format!(
+                    "no hub can serve the request: {}. Check that `meridian run` runs there, that the port is open and that the clocks agree. \
+                     A change also needs a working home: see `meridian status`",
+                    problems.join("; ")
+                )));
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+pub(crate) struct Tcp;
+
+#[async_trait]
+impl Network for Tcp {
+    async fn call(
+        &self,
+        caller: Caller<'_>,
+        hub: &HubAddress,
+        request: &Request,
+    ) -> Result<Reply, Refusal> {
+        call(caller, hub, request).await
+    }
+}
+
+async fn call(
+    Caller { key, root }: Caller<'_>,
+    (address, hub_key): &HubAddress,
+    request: &Request,
+) -> Result<Reply, Refusal> {
+    let exchange = async {
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_root_certificates(root.as_root()?)
+            .with_no_client_auth();
+        let connect = async {
+            let stream = TcpStream::connect(address).await?;
+            anyhow::Ok(
+                TlsConnector::from(Arc::new(config))
+                    .connect(HUB_NAME.try_into()?, stream)
+                    .await?,
+            )
+        };
+        let mut stream = timeout(CONNECT_TIMEOUT, connect)
+            .await
+            .map_err(|_| anyhow!("cannot connect in time"))??;
+        let session = stream.get_ref().1;
+        let certificate = session
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .context("it has no certificate")?;
+        let actual = PublicKey::of_certificate(certificate)?;
+        ensure!(
+            hub_key.as_ref().is_none_or(|key| *key == actual),
+            "another machine has this address"
+        );
+        let signature = key.sign(&challenge(session)?)?;
+        send(
+            &mut stream,
+            &Envelope {
+                key: key.public(),
+                signature,
+                request: request.clone(),
+            },
+        )
+        .await?;
+        timeout(
+            RESPONSE_TIMEOUT + CONNECT_TIMEOUT,
+            receive(&mut stream, REPLY_BYTES_MAX),
+        )
+        .await?
+    };
+    let result: Result<Result<Reply, Refusal>> = exchange.await;
+    result
+        .with_context(|| format!("the hub at {address} (TCP)"))
+        .map_err(Refusal::unavailable)?
+}
+
+/// Tries `hubs` in turn until one decides, or until `limit` has passed.
+pub async fn call_any(
+    key: &Key,
+    root: &PublicKey,
+    hubs: &[(String, Option<PublicKey>)],
+    request: &Request,
+    limit: Duration,
+) -> Result<Reply, Refusal> {
+    Tcp.call_any(Caller { key, root }, hubs, request, limit)
+        .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::tests::machine;
+
+    #[test]
+    fn token_names_the_inviter_and_a_hub_of_each_site() {
+        let mut record = Record::default();
+        for region in ["us", "eu", "ap"] {
+            for name in ["a", "b", "c"] {
+                let hub = machine(region, name, Role::Site);
+                record.machines.push(hub.clone());
+                record.start(&hub.key);
+            }
+        }
+        let inviter = &record.machines[8].key;
+        let invited = (Role::Site, "us");
+        let (token, _) =
+            Token::new(&record, inviter, inviter.clone(), invited, Duration::ZERO).unwrap();
+        assert_eq!(
+            token.hubs,
+            ["c.ap:7379", "a.us:7379", "a.eu:7379", "a.ap:7379"]
+        );
+    }
+}

@@ -1,0 +1,1001 @@
+//! The list of machines, and the rules for changing it. It does no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use meridian_conf::check_name;
+use meridian_delegate::NodeName;
+use meridian_revlog::Epoch;
+use meridian_site::Recovery;
+use serde::{Deserialize, Serialize};
+
+pub use crate::invitation::Role;
+use crate::{
+    etcd::Kind,
+    invitation::{Grant, Invitation, is_valid_host},
+    keys::PublicKey,
+};
+
+/// The etcd key of the record.
+pub const KEY: &[u8] = b"meridian/v1/installation";
+
+/// With about 400 bytes for each machine, these limits keep the record below etcd's request limit.
+const MACHINES_MAX: usize = 1_000;
+const REMOVED_MAX: usize = 1_000;
+const INVITATIONS_MAX: usize = 100;
+const GENERATIONS_MAX: usize = 32;
+const CLIENT_CAS_MAX: usize = 200;
+
+/// The places that gateways with a reusable token leave free, so that a site's machine can always be replaced.
+const MACHINES_RESERVED: usize = 100;
+
+/// The longest lifetime of a token that is not reusable.
+pub(crate) const INVITATION_MS_MAX: i64 = 86_400_000;
+
+/// TLS libraries accept six intermediate CAs.
+pub(crate) const DEPTH_MAX: u8 = 6;
+
+pub(crate) const ARBITER_MEMBERS: usize = 3;
+
+/// One machine of the installation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    /// Its region.
+    pub region: String,
+    /// Its name, unique in the region.
+    pub name: String,
+    /// What it runs.
+    pub role: Role,
+    /// The DNS name or IP address at which others reach it.
+    pub host: String,
+    /// The address on which it listens.
+    pub listen: IpAddr,
+    /// The first of its six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
+    pub port: u16,
+    /// The port for etcd clients.
+    pub client_port: u16,
+    /// Whether the operator runs the site's etcd.
+    pub is_external: bool,
+    /// Identifies the machine.
+    pub key: PublicKey,
+    /// What the hubs have decided about it.
+    pub state: MachineState,
+    /// From its token.
+    #[serde(default, skip_serializing_if = "Grant::is_empty")]
+    pub grant: Grant,
+}
+
+/// The part of a [`Machine`] that the machine does not choose.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineState {
+    /// Whether it has ever run. Until then no other machine depends on it.
+    pub has_started: bool,
+    /// Whether it creates its site's cluster.
+    pub founds_site: bool,
+    /// Whether it runs a member of the arbiter.
+    pub in_arbiter: bool,
+    /// Whether it creates the arbiter.
+    pub founds_arbiter: bool,
+    /// The number of intermediate CAs in a hub's certificate chain.
+    pub depth: u8,
+    /// Whether its seat at the arbiter has moved to another machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_seat: bool,
+    /// Whether it is a gateway that joined with a reusable token. It is dropped from the record when it is gone, and
+    /// joins again if it returns.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_transient: bool,
+}
+
+/// Where a machine is. See the same fields of [`Machine`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Address {
+    pub(crate) host: String,
+    pub(crate) listen: IpAddr,
+}
+
+impl Machine {
+    /// Returns its region and name.
+    pub fn id(&self) -> NodeName {
+        NodeName {
+            region: self.region.clone(),
+            name: self.name.clone(),
+        }
+    }
+
+    /// Returns `HOST:PORT` for a port of this machine.
+    pub fn address(&self, port: u16) -> String {
+        match self.host.contains(':') {
+            true => format!("[{}]:{port}", self.host),
+            false => format!("{}:{port}", self.host),
+        }
+    }
+
+    /// The name of its etcd members, without their generation.
+    pub(crate) fn member_name(&self) -> String {
+        format!("{}@{}", self.name, self.region)
+    }
+
+    pub(crate) fn client_address(&self, kind: Kind) -> String {
+        match kind {
+            Kind::Site => self.address(self.port + 2),
+            Kind::Arbiter => self.address(self.port + 4),
+        }
+    }
+
+    pub(crate) fn peer_address(&self, kind: Kind) -> String {
+        match kind {
+            Kind::Site => self.address(self.port + 3),
+            Kind::Arbiter => self.address(self.port + 5),
+        }
+    }
+
+    /// Whether it runs a member of the arbiter, or of the site's cluster in `region`.
+    pub(crate) fn is_member(&self, kind: Kind, region: &str) -> bool {
+        match kind {
+            Kind::Site => self.in_site_cluster() && self.region == region,
+            Kind::Arbiter => self.state.in_arbiter,
+        }
+    }
+
+    /// Returns whether it runs a member of its site's cluster.
+    pub fn in_site_cluster(&self) -> bool {
+        self.role == Role::Site && !self.is_external
+    }
+
+    fn shares_ports_with(&self, other: &Self) -> bool {
+        // Only its own region has to reach a gateway, and private addresses repeat between regions.
+        let are_apart = self.region != other.region
+            && (self.role, other.role) == (Role::Gateway, Role::Gateway);
+        !are_apart && self.host == other.host && self.port.abs_diff(other.port) <= 5
+    }
+
+    /// Checks the values that the machine has chosen.
+    pub fn check(&self) -> Result<()> {
+        check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;
+        check_name(&self.name).or_else(|problem| bail!("--name {problem}"))?;
+        ensure!(
+            (1..=u16::MAX - 5).contains(&self.port) && self.client_port > 0,
+            "--port must leave room for six ports, and no port may be 0"
+        );
+        ensure!(
+            is_valid_host(&self.host),
+            "--address {:?} is not valid. Use this machine's IP address or lowercase DNS name, without a port",
+            self.host
+        );
+        Ok(())
+    }
+}
+
+/// A CA whose client certificates the gateways accept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCa {
+    /// The hub that has its key. `None` for the CA of an adopted cluster.
+    pub hub: Option<PublicKey>,
+    /// Its certificates.
+    pub pem: String,
+}
+
+/// The removal of a machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Removal {
+    pub(crate) key: PublicKey,
+    pub(crate) revokes_clients: bool,
+}
+
+/// The `meridian init --restore-from` that has created an installation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// Random. It distinguishes the installation from the old one, which has the same root.
+    pub id: u64,
+    /// The restored revision.
+    pub revision: i64,
+    /// Identifies the archive's newest object at that time. A later one shows that the old installation is alive.
+    pub archive_end: u64,
+}
+
+/// The installation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The time of the last change in Unix milliseconds, or more. It increases with every change.
+    pub version: i64,
+    /// The [`Self::FORMAT`] that all hubs are known to have. An older hub drops newer fields when it makes a change.
+    #[serde(default)]
+    pub format: u32,
+    /// The result of [`endorse`](crate::endorse), which ends the certificate chain of every machine.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub endorsement: String,
+    /// The value of `move.first`.
+    pub first: String,
+    /// The machines, in the order in which they joined.
+    pub machines: Vec<Machine>,
+    /// The machines that were removed last.
+    pub removed: Vec<Machine>,
+    /// The tokens that are reusable or have not been used.
+    pub invitations: Vec<Invitation>,
+    /// The CAs of clients.
+    pub client_cas: Vec<ClientCa>,
+    /// Whether clients may connect without a certificate, because they log in with a password.
+    pub allows_password_clients: bool,
+    /// The `home.user` that `meridian init` was given.
+    pub user: Option<String>,
+    /// The `archive.url` that `meridian init` was given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<String>,
+    /// `None` if the installation has started empty, or with an existing cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Restore>,
+    /// Whether the arbiter has formed. Only a recovery or the removal of its last member resets it, because
+    /// a home without an arbiter renews no lease.
+    pub has_arbiter: bool,
+    /// The last `meridian recover`.
+    #[serde(default)]
+    pub recovery: Option<Recovery>,
+    /// The machine on which it ran.
+    #[serde(default)]
+    pub recovered_by: Option<PublicKey>,
+    /// The last generations of each site whose cluster was replaced, and the newest epoch before each of them.
+    #[serde(default)]
+    pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
+    /// The generation of the arbiter, which every recovery replaces.
+    #[serde(default)]
+    pub arbiter_generation: i64,
+}
+
+impl Record {
+    /// The format of this release. That of 0.3 is 0.
+    pub const FORMAT: u32 = 1;
+
+    /// Whether this record replaces `other`. That of a recovery replaces all that the former home has made.
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
+        // An older release stores a version without its newer fields.
+        let order = |record: &Self| (record.recovery_epoch(), record.version, record.format);
+        order(self) > order(other)
+    }
+
+    pub(crate) fn recovery_epoch(&self) -> Epoch {
+        self.recovery.as_ref().map_or(Epoch::ZERO, |it| it.epoch)
+    }
+
+    /// Returns a copy with the version of a change at `now`.
+    pub(crate) fn next_version(&self, now: i64) -> Self {
+        Self {
+            version: now.max(self.version + 1),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn removals(&self) -> impl Iterator<Item = Removal> {
+        self.removed.iter().map(|old| Removal {
+            key: old.key.clone(),
+            revokes_clients: self
+                .client_cas
+                .iter()
+                .all(|ca| ca.hub.as_ref() != Some(&old.key)),
+        })
+    }
+
+    /// Whether `removal` has to be repeated. A recovery from an outdated record brings machines back.
+    pub(crate) fn has_missed(&self, Removal { key, .. }: &Removal) -> bool {
+        self.machine(key).is_some() && self.recovered_by.as_ref() != Some(key)
+    }
+
+    /// Returns the generation of the cluster in which a machine of `region` runs a member of this kind.
+    pub fn generation(&self, kind: Kind, region: &str) -> i64 {
+        match kind {
+            Kind::Site => self
+                .site_generations
+                .get(region)
+                .and_then(|all| all.keys().max().copied())
+                .unwrap_or(0),
+            Kind::Arbiter => self.arbiter_generation,
+        }
+    }
+
+    /// Returns the newest epoch that a site's data of `generation` can have, if that generation has been replaced.
+    pub(crate) fn last_epoch_of(&self, region: &str, generation: i64) -> Option<Epoch> {
+        planted!(OverratesDataThatWasLeftOut, return None);
+        let mut later = self.site_generations.get(region)?.range(generation + 1..);
+        later.next().map(|(_, epoch)| *epoch)
+    }
+
+    /// Returns the peer URLs of the machines that must no longer be in that cluster.
+    pub fn former_peers(&self, kind: Kind, region: &str) -> Vec<String> {
+        let is_member = |one: &Machine| one.is_member(kind, region);
+        let url = |one: &Machine| format!("https://{}", one.peer_address(kind));
+        let current = Vec::from_iter(self.machines.iter().filter(|one| is_member(one)).map(url));
+        let unseated = (self.machines.iter().chain(&self.removed))
+            .filter(|one| kind == Kind::Arbiter && one.state.has_lost_seat);
+        let former = self
+            .removed
+            .iter()
+            .filter(|one| is_member(one))
+            .chain(unseated);
+        former
+            .map(url)
+            .filter(|url| !current.contains(url))
+            .collect()
+    }
+
+    /// Returns the machines that can take the seat of `holder` at the arbiter, those of its region first.
+    pub(crate) fn spares<'a>(
+        &'a self,
+        holder: &Machine,
+    ) -> impl Iterator<Item = &'a Machine> + use<'a> {
+        let mut spares = self.hubs();
+        spares.extend(self.started().filter(|one| one.role == Role::Witness));
+        spares.retain(|spare| {
+            let mut seats = self.arbiter().filter(|one| one.region == spare.region);
+            seats.all(|seat| seat.key == holder.key) && spare.key != holder.key
+        });
+        spares.sort_by_key(|spare| spare.region != holder.region);
+        spares.into_iter()
+    }
+
+    /// Gives the seat of `from` to `to`. Does nothing unless `to` is still a spare for it.
+    pub(crate) fn move_seat(&mut self, from: &PublicKey, to: &PublicKey) {
+        let holder = self.machine(from).filter(|holder| holder.state.in_arbiter);
+        if !holder.is_some_and(|holder| self.spares(holder).any(|spare| spare.key == *to)) {
+            return;
+        }
+        for Machine { key, state, .. } in &mut self.machines {
+            if key == from || key == to {
+                state.in_arbiter = key == to;
+                state.has_lost_seat = key == from;
+                state.founds_arbiter = false;
+            }
+        }
+    }
+
+    /// Gives the machine that has `key` another address.
+    pub(crate) fn set_address(&mut self, key: &PublicKey, address: &Address) -> Result<()> {
+        let index = self.machines.iter().position(|one| one.key == *key);
+        let index = index.context("this machine was removed")?;
+        let moved = Machine {
+            host: address.host.clone(),
+            listen: address.listen,
+            ..self.machines[index].clone()
+        };
+        moved.check()?;
+        // The machine would get a certificate for the other one's address.
+        let is_taken = |other: &&Machine| {
+            other.key != *key && other.host == moved.host && self.machines[index].host != moved.host
+        };
+        if let Some(other) = self.machines.iter().find(is_taken) {
+            bail!("{} has the address {}", other.id(), moved.host);
+        }
+        self.machines[index] = moved;
+        Ok(())
+    }
+
+    /// Makes the site of `me` the home, with a new arbiter.
+    pub(crate) fn recover(&mut self, me: &Machine, recovery: Recovery, running: &[PublicKey]) {
+        self.recovery = Some(recovery);
+        self.recovered_by = Some(me.key.clone());
+        planted!(RecoversWithTheOldArbiter, return);
+        self.replace_arbiter(&me.key, running);
+    }
+
+    /// Lets `founder` create the next generation of its site's cluster. The record's version must be new.
+    pub(crate) fn replace_cluster(&mut self, founder: &Machine, newest: Epoch) {
+        let generations = self
+            .site_generations
+            .entry(founder.region.clone())
+            .or_default();
+        generations.insert(self.version, newest);
+        if generations.len() > GENERATIONS_MAX {
+            generations.pop_first();
+        }
+        for machine in &mut self.machines {
+            if machine.region == founder.region {
+                machine.state.founds_site = machine.key == founder.key;
+            }
+        }
+    }
+
+    /// Like [`Self::replace_cluster`], for the arbiter. The home needs no lease until the new one has formed.
+    pub(crate) fn replace_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
+        self.has_arbiter = false;
+        self.arbiter_generation = self.version;
+        for Machine { state, .. } in &mut self.machines {
+            state.in_arbiter = false;
+            state.founds_arbiter = false;
+            state.has_lost_seat = false;
+        }
+        self.fill_arbiter(founder, running);
+    }
+
+    /// Returns the machine that has `key`.
+    pub fn machine(&self, key: &PublicKey) -> Option<&Machine> {
+        self.machines.iter().find(|machine| machine.key == *key)
+    }
+
+    /// Returns the machines that have started.
+    pub fn started(&self) -> impl Iterator<Item = &Machine> {
+        self.machines
+            .iter()
+            .filter(|machine| machine.state.has_started)
+    }
+
+    /// Returns the hubs that have started, those with short certificate chains first.
+    pub fn hubs(&self) -> Vec<&Machine> {
+        let mut hubs = Vec::from_iter(self.started().filter(|machine| machine.role == Role::Site));
+        hubs.sort_by_key(|hub| hub.state.depth);
+        hubs
+    }
+
+    /// Returns the addresses and keys of the hubs, those in `region` first.
+    pub(crate) fn hubs_near(&self, region: &str) -> Vec<(String, Option<PublicKey>)> {
+        let mut hubs = self.hubs();
+        hubs.sort_by_key(|hub| hub.region != region);
+        hubs.iter()
+            .map(|hub| (hub.address(hub.port), Some(hub.key.clone())))
+            .collect()
+    }
+
+    /// Returns the hubs in `region` that have started.
+    pub(crate) fn site(&self, region: &str) -> impl Iterator<Item = &Machine> {
+        self.started()
+            .filter(move |one| one.role == Role::Site && one.region == region)
+    }
+
+    pub(crate) fn arbiter(&self) -> impl Iterator<Item = &Machine> {
+        self.started().filter(|machine| machine.state.in_arbiter)
+    }
+
+    pub(crate) fn invite(&mut self, new: &[Invitation], now: i64) -> Result<()> {
+        for new in new {
+            new.check()?;
+            ensure!(
+                self.format > 0 || !new.needs_upgraded_hubs(),
+                "this token needs release 0.4 on all machines of sites. Upgrade them first"
+            );
+        }
+        self.invitations
+            .retain(|old| old.expires > now && new.iter().all(|new| new.hash != old.hash));
+        self.invitations.extend(new.iter().map(|new| Invitation {
+            expires: match new.is_reusable {
+                true => new.expires,
+                false => new.expires.min(now + INVITATION_MS_MAX),
+            },
+            ..new.clone()
+        }));
+        ensure!(
+            self.invitations.len() <= INVITATIONS_MAX,
+            "there are {INVITATIONS_MAX} valid tokens. Revoke some of those that `meridian token --list` shows"
+        );
+        Ok(())
+    }
+
+    /// Adds `new`, and uses up its token unless that is reusable. `depth` is that of the admitting hub. Does nothing if
+    /// `new` has joined. The record must be discarded after an error.
+    pub(crate) fn admit(
+        &mut self,
+        new: &Machine,
+        hash: &[u8],
+        client_ca: &str,
+        depth: u8,
+        now: i64,
+    ) -> Result<()> {
+        if let Some(old) = self.machine(&new.key) {
+            let is_same = *new
+                == Machine {
+                    state: new.state,
+                    grant: new.grant.clone(),
+                    ..old.clone()
+                };
+            ensure!(
+                is_same,
+                "this machine has joined as {} with other options. Repeat those, or run `meridian remove {0}` on a hub",
+                old.id()
+            );
+            return Ok(());
+        }
+        let allows = |token: &Invitation| {
+            token.hash == hash
+                && token.expires > now
+                && (&token.region, token.role) == (&new.region, new.role)
+        };
+        let token = self.invitations.iter().position(allows);
+        let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one")?;
+        new.check()?;
+        ensure!(
+            self.removed.iter().all(|old| old.key != new.key),
+            "this machine was removed. Join with an empty directory"
+        );
+        let Invitation {
+            is_reusable, grant, ..
+        } = self.invitations[token].clone();
+        let is_transient = is_reusable && new.role == Role::Gateway;
+        let is_returning = new.role == Role::Gateway && new.state.has_started;
+        // Autoscalers reuse names and addresses. A gateway that returns replaces none, or two would take turns for ever.
+        if is_transient && !is_returning {
+            self.machines.retain(|old| {
+                let has_same_rights =
+                    old.region == new.region && old.grant.prefixes == grant.prefixes;
+                let collides = old.name == new.name || old.shares_ports_with(new);
+                !(old.state.is_transient && has_same_rights && collides)
+            });
+        }
+        let limit = MACHINES_MAX - if is_transient { MACHINES_RESERVED } else { 0 };
+        ensure!(
+            self.machines.len() < limit,
+            "the installation has {limit} machines. Remove one first"
+        );
+        for old in &self.machines {
+            let id = old.id();
+            ensure!(
+                id != new.id(),
+                "{id} exists already. Choose another --name, or run `meridian remove {id}` on a hub if this machine replaces it"
+            );
+            ensure!(
+                !old.shares_ports_with(new),
+                "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub"
+            );
+            let is_sibling =
+                old.region == new.region && (old.role, new.role) == (Role::Site, Role::Site);
+            ensure!(
+                !is_sibling || old.is_external == new.is_external,
+                "the etcd of {id} is {}",
+                if old.is_external {
+                    "external. Pass its --endpoints"
+                } else {
+                    "managed. Omit --endpoints"
+                }
+            );
+        }
+        let mut state = MachineState {
+            has_started: is_returning,
+            is_transient,
+            ..MachineState::default()
+        };
+        if new.role == Role::Site {
+            ensure!(
+                depth < DEPTH_MAX,
+                "this hub's CA is {DEPTH_MAX} levels below the root and cannot certify another hub. Start an older hub"
+            );
+            ensure!(
+                self.client_cas.len() < CLIENT_CAS_MAX,
+                "the installation has {CLIENT_CAS_MAX} client CAs. Run `meridian remove --revoke-clients` for a former hub"
+            );
+            ensure!(
+                PublicKey::of_pem(client_ca).is_ok(),
+                "the client CA is not a certificate"
+            );
+            state.depth = depth + 1;
+            self.client_cas.push(ClientCa {
+                hub: Some(new.key.clone()),
+                pem: client_ca.to_owned(),
+            });
+        }
+        if !is_reusable {
+            self.invitations.remove(token);
+        }
+        self.machines.push(Machine {
+            grant,
+            state,
+            ..new.clone()
+        });
+        Ok(())
+    }
+
+    /// Drops transient gateways without revoking their keys.
+    pub(crate) fn drop_gateways(&mut self, keys: &[PublicKey]) {
+        self.machines
+            .retain(|one| !(one.state.is_transient && keys.contains(&one.key)));
+    }
+
+    /// Notes the first start of a machine.
+    pub(crate) fn start(&mut self, key: &PublicKey) {
+        let sites = BTreeSet::from_iter(self.hubs().into_iter().map(|hub| hub.region.clone()));
+        if let Some(new) = self
+            .machines
+            .iter_mut()
+            .find(|new| new.key == *key && !new.state.has_started)
+        {
+            new.state.has_started = true;
+            new.state.founds_site = new.role == Role::Site && !sites.contains(&new.region);
+            self.fill_arbiter(key, &[]);
+        }
+    }
+
+    /// Removes the machine named `id`. Does nothing if it has been removed.
+    pub(crate) fn remove(
+        &mut self,
+        id: &str,
+        home: Option<&str>,
+        revokes_clients: bool,
+    ) -> Result<()> {
+        let has_id = |machine: &Machine| machine.id().to_string() == id;
+        if let Some(index) = self.machines.iter().position(has_id) {
+            let old = self.machines.remove(index);
+            let sites = Vec::from_iter(self.hubs().into_iter().map(|hub| hub.region.clone()));
+            if old.role == Role::Site && old.state.has_started && !sites.contains(&old.region) {
+                ensure!(
+                    !sites.is_empty(),
+                    "{id} is the last hub. To end the installation, stop it and delete its directory"
+                );
+                ensure!(
+                    home.is_some_and(|home| home != old.region),
+                    "{id} is the last hub of the home. Run `meridian move switchover --to REGION` first"
+                );
+                if self.first == old.region {
+                    self.first.clone_from(&sites[0]);
+                }
+            }
+            // It may have created tokens with which it could return. Reusable ones end below, if it was stolen.
+            if old.role == Role::Site {
+                self.invitations.retain(|token| token.is_reusable);
+            }
+            // An arbiter ends with its last member. One that is not in use may never have been founded.
+            let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
+            match ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
+                true => self.replace_arbiter(&old.key, &[]),
+                false => self.fill_arbiter(&old.key, &[]),
+            }
+            if self.removed.len() >= REMOVED_MAX {
+                // Whoever has a reusable token must not be able to push a hub out of etcd's revocation list.
+                let gateway = self
+                    .removed
+                    .iter()
+                    .position(|one| one.role == Role::Gateway);
+                self.removed.remove(gateway.unwrap_or(0));
+            }
+            self.removed.push(Machine {
+                grant: Grant::default(),
+                ..old
+            });
+        }
+        let old = self.removed.iter().rfind(|old| has_id(old));
+        let old = old.with_context(|| {
+            format!("there is no machine {id}. `meridian status` lists them as REGION/NAME")
+        })?;
+        if revokes_clients && old.role == Role::Site {
+            self.invitations.clear();
+        }
+        self.client_cas
+            .retain(|ca| !revokes_clients || ca.hub.as_ref() != Some(&old.key));
+        Ok(())
+    }
+
+    /// Gives the arbiter one member in each of three regions. It is created once there are three regions and two
+    /// sites, by `founder` if possible. Machines that are known to be `running` come next.
+    fn fill_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
+        let mut regions = BTreeSet::from_iter(self.arbiter().map(|member| member.region.clone()));
+        let is_new = regions.is_empty();
+        let sites = BTreeSet::from_iter(self.hubs().into_iter().map(|hub| &hub.region)).len();
+        let mut chosen = Vec::new();
+        let mut eligible = Vec::from_iter(
+            self.started()
+                .filter(|machine| machine.role != Role::Gateway),
+        );
+        eligible.sort_by_key(|machine| {
+            let may_be_down = machine.role == Role::Site
+                && !running.is_empty()
+                && !running.contains(&machine.key);
+            (machine.key != *founder, may_be_down)
+        });
+        for machine in eligible {
+            if regions.len() < ARBITER_MEMBERS && regions.insert(machine.region.clone()) {
+                chosen.push(machine.key.clone());
+            }
+        }
+        if is_new && (regions.len() < ARBITER_MEMBERS || sites < 2) {
+            return;
+        }
+        for machine in self
+            .machines
+            .iter_mut()
+            .filter(|machine| chosen.contains(&machine.key))
+        {
+            machine.state.in_arbiter = true;
+            machine.state.has_lost_seat = false;
+            machine.state.founds_arbiter = is_new && machine.key == chosen[0];
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::keys::{Key, check_fresh};
+
+    pub(crate) fn machine(region: &str, name: &str, role: Role) -> Machine {
+        Machine {
+            region: region.into(),
+            name: name.into(),
+            role,
+            host: format!("{name}.{region}"),
+            listen: [0; 4].into(),
+            port: 7379,
+            client_port: 2379,
+            is_external: false,
+            key: Key::generate().unwrap().public(),
+            state: MachineState::default(),
+            grant: Grant::default(),
+        }
+    }
+
+    /// Admits `new` at time `now` with a token for `region` and `role` that expires at time 10.
+    fn admit(
+        record: &mut Record,
+        new: &Machine,
+        (region, role): (&str, Role),
+        now: i64,
+    ) -> Result<()> {
+        let token = Invitation {
+            hash: vec![1],
+            region: region.into(),
+            role,
+            expires: 10,
+            is_reusable: false,
+            grant: Grant::default(),
+        };
+        record.invite(&[token], 0).unwrap();
+        record.admit(
+            new,
+            &[1],
+            &Key::generate().unwrap().client_ca().unwrap(),
+            0,
+            now,
+        )
+    }
+
+    fn join(record: &mut Record, region: &str, name: &str, role: Role) -> Vec<String> {
+        let new = machine(region, name, role);
+        admit(record, &new, (region, role), 0).unwrap();
+        record.start(&new.key);
+        record
+            .arbiter()
+            .map(|member| member.id().to_string())
+            .collect()
+    }
+
+    #[test]
+    fn token_admits_one_machine_with_its_region_and_role_until_it_expires() {
+        let (mut record, new) = (Record::default(), machine("eu", "a", Role::Gateway));
+        let token = ("eu", Role::Gateway);
+        for (token, now) in [
+            (("us", Role::Gateway), 0),
+            (("eu", Role::Witness), 0),
+            (token, 10),
+        ] {
+            admit(&mut Record::default(), &new, token, now).unwrap_err();
+        }
+        for host in [
+            "hub.meridian.internal",
+            "HUB.Meridian.Internal",
+            "*.example.org",
+            "0.0.0.0",
+            "a\"b",
+        ] {
+            admit(
+                &mut record,
+                &Machine {
+                    host: host.into(),
+                    ..new.clone()
+                },
+                token,
+                0,
+            )
+            .unwrap_err();
+        }
+        admit(&mut record, &new, token, 0).unwrap();
+        let joined = record.clone();
+        record.admit(&new, &[1], "", 0, 20).unwrap();
+        record
+            .admit(
+                &Machine {
+                    role: Role::Site,
+                    ..new
+                },
+                &[1],
+                "",
+                0,
+                0,
+            )
+            .unwrap_err();
+        record
+            .admit(&machine("eu", "b", Role::Gateway), &[1], "", 0, 0)
+            .unwrap_err();
+        assert_eq!(record, joined);
+        admit(&mut record, &machine("eu", "a", Role::Gateway), token, 0).unwrap_err();
+    }
+
+    #[test]
+    fn arbiter_forms_in_three_regions_and_replaces_a_removed_member() {
+        let record = &mut Record::default();
+        assert!(join(record, "us", "a", Role::Site).is_empty());
+        assert!(join(record, "us", "b", Role::Site).is_empty());
+        assert!(join(record, "eu", "a", Role::Site).is_empty());
+        assert!(join(record, "sa", "a", Role::Gateway).is_empty());
+        assert_eq!(
+            join(record, "ap", "a", Role::Witness),
+            ["us/a", "eu/a", "ap/a"]
+        );
+        record.has_arbiter = true;
+        record.remove("us/a", Some("us"), false).unwrap();
+        assert_eq!(
+            join(record, "af", "a", Role::Site),
+            ["us/b", "eu/a", "ap/a"]
+        );
+        assert_eq!(
+            record
+                .machines
+                .iter()
+                .filter(|one| one.state.founds_arbiter)
+                .count(),
+            1
+        );
+        record.remove("us/b", Some("us"), false).unwrap_err();
+    }
+
+    #[test]
+    fn seat_moves_only_to_a_region_without_another_one_and_a_recovery_outranks_later_changes() {
+        let record = &mut Record::default();
+        for (region, name) in [
+            ("us", "a"),
+            ("us", "b"),
+            ("eu", "a"),
+            ("eu", "b"),
+            ("ap", "a"),
+        ] {
+            join(record, region, name, Role::Site);
+        }
+        let [us_a, us_b, _, eu_b, _] = &record.machines.clone()[..] else {
+            unreachable!()
+        };
+        record.has_arbiter = true;
+        record.move_seat(&us_a.key, &eu_b.key);
+        assert!(record.former_peers(Kind::Arbiter, "eu").is_empty());
+        record.move_seat(&us_a.key, &us_b.key);
+        assert_eq!(
+            record.former_peers(Kind::Arbiter, "eu"),
+            ["https://a.us:7384"]
+        );
+
+        let mut recovered = record.next_version(5);
+        let recovery = Recovery {
+            home: "eu".to_owned(),
+            epoch: Epoch::new(9),
+        };
+        recovered.recover(eu_b, recovery, &[]);
+        recovered.replace_cluster(eu_b, Epoch::new(1));
+        record.version = 1_000;
+        record.remove("us/a", Some("us"), true).unwrap();
+        record.remove("eu/b", Some("us"), false).unwrap();
+        assert_eq!(
+            Vec::from_iter(record.removals().filter(|it| recovered.has_missed(it))),
+            [Removal {
+                key: us_a.key.clone(),
+                revokes_clients: true
+            }]
+        );
+        assert!(recovered.supersedes(record) && !record.supersedes(&recovered));
+        let state = recovered.machine(&eu_b.key).unwrap().state;
+        assert!(state.founds_site && state.founds_arbiter && !recovered.has_arbiter);
+        assert_eq!(recovered.generation(Kind::Site, "us"), 0);
+        assert_eq!(recovered.generation(Kind::Site, "eu"), 5);
+    }
+
+    #[test]
+    fn token_outlives_neither_a_day_nor_a_removed_hub() {
+        let record = &mut Record::default();
+        join(record, "us", "a", Role::Site);
+        join(record, "eu", "a", Role::Site);
+        let token = Invitation {
+            hash: vec![2],
+            region: "eu".into(),
+            role: Role::Gateway,
+            expires: i64::MAX,
+            is_reusable: false,
+            grant: Grant::default(),
+        };
+        record.invite(&[token], 0).unwrap();
+        let new = machine("eu", "b", Role::Gateway);
+        record.clone().admit(&new, &[2], "", 0, 1).unwrap();
+        record
+            .admit(&new, &[2], "", 0, INVITATION_MS_MAX)
+            .unwrap_err();
+        record.remove("eu/a", Some("us"), false).unwrap();
+        record.admit(&new, &[2], "", 0, 1).unwrap_err();
+    }
+
+    /// Returns two sites, a reusable token `[3]` for gateways in `eu`, and a restricted one, `[4]`.
+    fn with_reusable_tokens() -> Record {
+        let mut record = Record::default();
+        join(&mut record, "us", "a", Role::Site);
+        join(&mut record, "eu", "a", Role::Site);
+        let tokens =
+            [(3, vec![]), (4, vec!["eu/".to_owned()])].map(|(hash, prefixes)| Invitation {
+                hash: vec![hash],
+                region: "eu".into(),
+                role: Role::Gateway,
+                expires: Invitation::NEVER,
+                is_reusable: true,
+                grant: Grant {
+                    prefixes,
+                    hosts: Vec::new(),
+                },
+            });
+        record.invite(&tokens, 0).unwrap_err();
+        record.format = Record::FORMAT;
+        record.invite(&tokens, 0).unwrap();
+        record
+    }
+
+    #[test]
+    fn reusable_token_outlives_a_removed_hub_unless_that_was_stolen() {
+        let mut record = with_reusable_tokens();
+        for (name, is_stolen) in [("b", false), ("c", false), ("d", true)] {
+            record.remove("eu/a", Some("us"), is_stolen).unwrap();
+            let new = machine("eu", name, Role::Gateway);
+            let joined = record.admit(&new, &[3], "", 0, 999 * INVITATION_MS_MAX);
+            assert_eq!(joined.is_err(), is_stolen);
+        }
+    }
+
+    #[test]
+    fn new_gateway_replaces_only_a_transient_one_with_the_same_rights() {
+        let mut record = with_reusable_tokens();
+        join(&mut record, "eu", "fixed", Role::Gateway);
+        let gateway = |name| machine("eu", name, Role::Gateway);
+        let mut first = gateway("b");
+        first.grant.hosts.push("a.us".into());
+        record.admit(&first, &[4], "", 0, 0).unwrap();
+        assert_eq!(
+            record.machine(&first.key).unwrap().grant,
+            record.invitations[1].grant
+        );
+        for name in ["a", "fixed", "b"] {
+            record.admit(&gateway(name), &[3], "", 0, 0).unwrap_err();
+        }
+        record.admit(&gateway("b"), &[4], "", 0, 0).unwrap();
+        assert!(record.machine(&first.key).is_none());
+        first.state.has_started = true;
+        record.admit(&first, &[4], "", 0, 0).unwrap_err();
+    }
+
+    #[test]
+    fn reusable_token_neither_fills_the_record_nor_ends_the_revocation_of_a_hub() {
+        let mut record = with_reusable_tokens();
+        record.remove("eu/a", Some("us"), false).unwrap();
+        let gateway = |name| machine("eu", name, Role::Gateway);
+        record.removed.resize(REMOVED_MAX, gateway("old"));
+        record.admit(&gateway("b"), &[3], "", 0, 0).unwrap();
+        record.remove("eu/b", Some("us"), false).unwrap();
+        assert_eq!(record.removed.len(), REMOVED_MAX);
+        assert_eq!(record.removed[0].role, Role::Site);
+
+        record
+            .machines
+            .resize(MACHINES_MAX - MACHINES_RESERVED, gateway("other"));
+        record.admit(&gateway("c"), &[3], "", 0, 0).unwrap_err();
+        join(&mut record, "eu", "d", Role::Site);
+    }
+
+    #[test]
+    fn token_grants_no_reserved_name() {
+        let mut record = with_reusable_tokens();
+        let mut token = record.invitations[0].clone();
+        token.grant.hosts.push(crate::keys::HUB_NAME.into());
+        record.invite(&[token], 0).unwrap_err();
+    }
+
+    #[test]
+    fn certificate_is_renewed_after_30_days() {
+        let key = Key::generate().unwrap();
+        let now = meridian_runtime::unix_ms();
+        let certificate = key
+            .certify_node(&key.public(), "eu/a", &["a"], now)
+            .unwrap();
+        check_fresh(&certificate, "b", now).unwrap_err();
+        // The clock was a year ahead when the certificate was made.
+        check_fresh(&certificate, "a", now - 365 * 86_400_000).unwrap();
+        check_fresh(&certificate, "a", now + 29 * 86_400_000).unwrap();
+        check_fresh(&certificate, "a", now + 31 * 86_400_000).unwrap_err();
+    }
+}

@@ -1,0 +1,425 @@
+//! The settings that all machines share (decision 0037). This module does no I/O.
+//!
+//! They are not in etcd, so they can be changed while it accepts no writes, and its backups have no secrets. Each hub
+//! has all of them, and copies are merged key by key: the later change wins.
+
+pub(crate) mod applied;
+pub(crate) mod progress;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Error, Result, ensure};
+use aws_lc_rs::digest::{Context, SHA256};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_conf::{HIDDEN, Kind, Scope, Setting, is_within};
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+use crate::record::{Machine, Record, Role};
+
+/// Secrets that the hubs create. No command shows or changes them.
+pub(crate) const HUB_PASSWORD: &str = "secret.hub";
+pub(crate) const FRONTEND_PASSWORD: &str = "secret.frontend";
+pub(crate) const ARCHIVE_KEY: &str = "secret.archive";
+const SECRETS: &str = "secret";
+
+const FRONTENDS: [&str; 2] = ["gateway.consul", "gateway.zookeeper"];
+
+/// The tables that other machines than hubs receive.
+const OF_GATEWAYS: [&str; 7] = [
+    "audit", "gateway", "link", "log", "node", "quotas", "tracing",
+];
+const OF_WITNESSES: [&str; 1] = ["log"];
+
+/// The tables that those machines may change. With any other, they could get at data or secrets, or restart the hubs.
+const OPEN_TO_ALL: [&str; 2] = ["local_reads", "quotas"];
+
+/// The tables that a running node can change.
+const RELOADED: [&str; 3] = ["local_reads", "quotas", SECRETS];
+
+const BYTES_MAX: usize = 1 << 20;
+const TOMBSTONES_MAX: usize = 2_048;
+
+/// A thousand years. The bound moves with the clock, so a later version always exists.
+const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
+
+/// The settings of one machine, by key. The value of a file is its contents in Base64.
+pub(crate) type Values = BTreeMap<String, Value>;
+
+/// Identifies a set of changes. It reveals no value.
+pub(crate) type Digest = u64;
+
+/// The settings of an installation, by their name: `KEY`, or `REGION/KEY`.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct SharedSettings(BTreeMap<String, Entry>);
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Entry {
+    /// The time of the change in Unix milliseconds, or more. Zero for an option of `meridian init`.
+    version: i64,
+    /// Orders changes with the same version.
+    nonce: u64,
+    /// `None` once the key has been unset.
+    value: Option<Value>,
+}
+
+/// An operator's change. Repeating it has no further effect.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Edit {
+    /// New values by name. That of a file is its contents in Base64.
+    pub set: BTreeMap<String, Value>,
+    /// The names of keys or tables to remove, unless `set` has them. `REGION/` stands for all of a region, and an empty
+    /// name for all but the options of `meridian init`.
+    pub unset: Vec<String>,
+}
+
+/// How one setting has changed. Secrets are hidden.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names describe the fields")]
+pub struct Difference {
+    pub name: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+/// Splits the name of a setting into its region and its key.
+pub fn split_name(name: &str) -> (Option<&str>, &str) {
+    name.split_once('/')
+        .map_or((None, name), |(region, key)| (Some(region), key))
+}
+
+fn is_within_any(key: &str, tables: &[&str]) -> bool {
+    tables.iter().any(|table| is_within(key, table))
+}
+
+fn display(name: &str, value: &Value) -> String {
+    match Setting::find(split_name(name).1) {
+        Ok(setting) if setting.kind != Kind::File => setting.display(value),
+        Ok(_) | Err(_) => HIDDEN.to_owned(),
+    }
+}
+
+/// The regions that have a machine or a token.
+fn regions_of(record: &Record) -> BTreeSet<&str> {
+    let invited = record.invitations.iter().map(|token| token.region.as_str());
+    record
+        .machines
+        .iter()
+        .map(|one| one.region.as_str())
+        .chain(invited)
+        .collect()
+}
+
+impl Edit {
+    /// Checks each name and value by itself.
+    fn check(&self, record: &Record) -> Result<()> {
+        let regions = regions_of(record);
+        for (name, value) in &self.set {
+            let (region, key) = split_name(name);
+            let setting = Setting::find(key).map_err(Error::msg)?;
+            if setting.kind != Kind::File {
+                setting.check(key, value).map_err(Error::msg)?;
+            }
+            let sites = BTreeSet::from_iter(record.hubs().into_iter().map(|hub| &hub.region));
+            ensure!(
+                (key, value.as_str()) != ("move.on_standby_loss", Some("wait")) || sites.len() > 1,
+                "{key}: \"wait\" would stop all writes, because there is no standby. Join a second site first"
+            );
+            if let Some(region) = region {
+                ensure!(
+                    setting.scope == Scope::Region,
+                    "{key}: must be the same in all regions; set it without a region"
+                );
+                ensure!(
+                    regions.contains(region),
+                    "the region {region:?} has no machine and no token. Use one of {regions:?}"
+                );
+            }
+        }
+        let paths = self.unset.iter().map(|name| split_name(name).1);
+        paths
+            .filter(|path| !path.is_empty())
+            .try_for_each(Setting::check_path)
+            .map_err(Error::msg)
+    }
+
+    fn removes(&self, name: &str, entry: &Entry) -> bool {
+        let matches = |pattern: &String| match split_name(pattern).1 {
+            "" => name.starts_with(pattern) && entry.version > 0,
+            _ => is_within(name, pattern),
+        };
+        !self.set.contains_key(name) && self.unset.iter().any(matches)
+    }
+}
+
+impl SharedSettings {
+    /// Returns the settings that the options of `meridian init` stand for.
+    pub(crate) fn of_init(record: &Record, password: Option<String>) -> Self {
+        let mut all = Self::default();
+        let file = record
+            .user
+            .as_ref()
+            .and(password)
+            .map(|text| BASE64_STANDARD.encode(text));
+        for (key, option) in [
+            ("home.password_file", &file),
+            ("archive.url", &record.archive),
+            ("home.user", &record.user),
+        ] {
+            if let Some(text) = option {
+                all.set_option(key, text);
+            }
+        }
+        all
+    }
+
+    /// Stores an option of `meridian init`.
+    pub(crate) fn set_option(&mut self, key: &str, text: &str) {
+        let entry = Entry {
+            version: 0,
+            nonce: 0,
+            value: Some(text.into()),
+        };
+        self.0.insert(key.to_owned(), entry);
+    }
+
+    /// Removes what ties a restored installation to the old machines and their archive. Returns a warning if the
+    /// operator has to set something again.
+    pub(crate) fn detach(&mut self, has_archive: bool) -> Option<String> {
+        self.0.retain(|name, _| match split_name(name).1 {
+            "archive.retention" => has_archive,
+            key => !is_within_any(key, &["archive", ARCHIVE_KEY, "link.neighbours"]),
+        });
+        let policy = self.0.remove("move.on_standby_loss")?.value?;
+        (policy.as_str() == Some("wait")).then(|| {
+            "writes cannot wait for a standby yet. When a second site has joined, run \
+             `meridian config set move.on_standby_loss=wait` again"
+                .to_owned()
+        })
+    }
+
+    /// Creates the secrets that are missing, unless they are `in_use`. Of two secrets with one name, the older one wins a merge.
+    pub(crate) fn create_secrets(&mut self, in_use: &Values, now: i64) -> Result<()> {
+        for name in [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY] {
+            let mut bytes = [0; 32];
+            aws_lc_rs::rand::fill(&mut bytes)?;
+            self.0.entry(name.to_owned()).or_insert(Entry {
+                version: -now,
+                nonce: fastrand::u64(..),
+                value: in_use.get(name).cloned().or(Some(
+                    String::from_iter(bytes.map(|byte| format!("{byte:02x}"))).into(),
+                )),
+            });
+        }
+        Ok(())
+    }
+
+    /// Adds the changes that only `other` has.
+    pub(crate) fn merge(&mut self, other: &Self, now: i64) {
+        for (name, new) in &other.0 {
+            let is_later = |old: &Entry| (new.version, new.nonce) > (old.version, old.nonce);
+            if new.version < now + FUTURE_MS_MAX && self.0.get(name).is_none_or(is_later) {
+                self.0.insert(name.clone(), new.clone());
+            }
+        }
+        // Only quotas have names without a bound.
+        let unset = self.0.iter().filter(|(name, entry)| {
+            entry.value.is_none() && is_within(split_name(name).1, "quotas")
+        });
+        let tombstones =
+            BTreeSet::from_iter(unset.map(|(name, entry)| (entry.version, name.clone())));
+        for (_, name) in tombstones.iter().rev().skip(TOMBSTONES_MAX) {
+            self.0.remove(name);
+        }
+    }
+
+    /// Makes a change for `caller`. In a retry, values that stay the same get a new version too, so that a machine on
+    /// which they have failed tries them again.
+    pub(crate) fn edit(
+        &mut self,
+        edit: &Edit,
+        caller: &Machine,
+        record: &Record,
+        is_retry: bool,
+        now: i64,
+    ) -> Result<Vec<Difference>> {
+        edit.check(record)?;
+        for region in edit.unset.iter().filter_map(|name| split_name(name).0) {
+            ensure!(
+                regions_of(record).contains(region)
+                    || self.0.keys().any(|name| split_name(name).0 == Some(region)),
+                "the region {region:?} has no machine and no settings. `meridian status` lists the machines"
+            );
+        }
+        let removed = self
+            .0
+            .iter()
+            .filter(|(name, entry)| edit.removes(name, entry));
+        let mut changes = BTreeMap::from_iter(removed.map(|(name, _)| (name, None)));
+        changes.extend(edit.set.iter().map(|(name, value)| (name, Some(value))));
+        let version = now.max(self.version() + 1);
+        let mut later = Self::default();
+        let mut differences = Vec::new();
+        for (name, new) in changes {
+            let old = self.0.get(name).and_then(|entry| entry.value.as_ref());
+            let key = split_name(name).1;
+            ensure!(
+                old.or(new).is_none() || may_change(caller, key),
+                "{key}: only a machine with the role site may change it. Run the command there"
+            );
+            if old != new {
+                differences.push(Difference {
+                    name: name.clone(),
+                    old: old.map(|value| display(name, value)),
+                    new: new.map(|value| display(name, value)),
+                });
+            }
+            if old != new || is_retry && new.is_some() {
+                let entry = Entry {
+                    version,
+                    nonce: fastrand::u64(..),
+                    value: new.cloned(),
+                };
+                later.0.insert(name.clone(), entry);
+            }
+        }
+        ensure!(
+            edit.set.is_empty() || serde_json::to_vec(&[&*self, &later])?.len() <= BYTES_MAX,
+            "the settings would take more than 1 MiB. Unset some first"
+        );
+        self.merge(&later, now);
+        Ok(differences)
+    }
+
+    /// The version of the last change.
+    pub(crate) fn version(&self) -> i64 {
+        self.0.values().map(|entry| entry.version).fold(0, i64::max)
+    }
+
+    pub(crate) fn digest(&self) -> Digest {
+        digest_of(self.0.iter())
+    }
+
+    /// The regions that have settings of their own.
+    pub(crate) fn regions(&self) -> BTreeSet<&str> {
+        self.present()
+            .filter_map(|(name, _)| split_name(name).0)
+            .collect()
+    }
+
+    /// Returns the operator's settings by name, with secrets hidden.
+    pub(crate) fn displayed(&self) -> BTreeMap<String, String> {
+        let shown = self.present().filter(|(name, _)| !is_within(name, SECRETS));
+        shown
+            .map(|(name, value)| (name.clone(), display(name, value)))
+            .collect()
+    }
+
+    /// Returns what `machine` may receive. A hub gets everything, because it passes it on.
+    pub(crate) fn visible_to(&self, machine: &Machine) -> Self {
+        match machine.role {
+            Role::Site => self.clone(),
+            Role::Gateway | Role::Witness => Self(
+                self.used_by(machine)
+                    .map(|(name, entry)| (name.clone(), entry.clone()))
+                    .collect(),
+            ),
+        }
+    }
+
+    /// Returns what applies on `machine`.
+    pub(crate) fn values_for(&self, machine: &Machine) -> Values {
+        let mut used = Vec::from_iter(self.used_by(machine));
+        used.sort_by_key(|(name, _)| split_name(name).0.is_some());
+        let mut values = Values::new();
+        for (name, entry) in used {
+            values.extend(
+                entry
+                    .value
+                    .clone()
+                    .map(|value| (split_name(name).1.to_owned(), value)),
+            );
+        }
+        values
+    }
+
+    /// Identifies [`Self::values_for`].
+    pub(crate) fn digest_for(&self, machine: &Machine) -> Digest {
+        digest_of(
+            self.used_by(machine)
+                .filter(|(_, entry)| entry.value.is_some()),
+        )
+    }
+
+    /// Like [`Self::digest_for`], without the keys that never need a restart.
+    pub(crate) fn restart_digest_for(&self, machine: &Machine) -> Digest {
+        digest_of(self.used_by(machine).filter(|(name, entry)| {
+            entry.value.is_some() && !is_within_any(split_name(name).1, &RELOADED)
+        }))
+    }
+
+    fn present(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.0
+            .iter()
+            .filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
+    }
+
+    fn used_by(&self, machine: &Machine) -> impl Iterator<Item = (&String, &Entry)> {
+        // Every hub must be able to create the frontends' user, whichever region runs them.
+        let names = self
+            .present()
+            .filter(|(name, _)| machine.role == Role::Site || uses(machine, name));
+        let present = BTreeSet::from_iter(names.map(|(name, _)| split_name(name)));
+        let needs_login = FRONTENDS.iter().any(|table| {
+            let user = format!("{table}.user");
+            let has_user = |region| {
+                present
+                    .iter()
+                    .any(|(of, key)| *key == user && (of.is_none() || *of == region))
+            };
+            present
+                .iter()
+                .any(|(region, key)| is_within(key, table) && !has_user(*region))
+        });
+        self.0.iter().filter(move |(name, _)| match name.as_str() {
+            FRONTEND_PASSWORD => needs_login,
+            _ => uses(machine, name),
+        })
+    }
+}
+
+fn uses(machine: &Machine, name: &str) -> bool {
+    let (region, key) = split_name(name);
+    let is_for_role = match machine.role {
+        Role::Site => key != "link.neighbours",
+        Role::Gateway if is_restricted(machine) && is_within_any(key, &FRONTENDS) => false,
+        Role::Gateway => is_within_any(key, &OF_GATEWAYS),
+        Role::Witness => is_within_any(key, &OF_WITNESSES),
+    };
+    is_for_role && region.is_none_or(|region| region == machine.region)
+}
+
+fn may_change(machine: &Machine, key: &str) -> bool {
+    machine.role == Role::Site || !is_restricted(machine) && is_within_any(key, &OPEN_TO_ALL)
+}
+
+pub(crate) fn is_restricted(machine: &Machine) -> bool {
+    !machine.grant.prefixes.is_empty()
+}
+
+fn digest_of<'a>(entries: impl Iterator<Item = (&'a String, &'a Entry)>) -> Digest {
+    let mut context = Context::new(&SHA256);
+    for (name, Entry { version, nonce, .. }) in entries {
+        context.update(format!("{name} {version} {nonce}\n").as_bytes());
+    }
+    Digest::from_le_bytes(
+        *context
+            .finish()
+            .as_ref()
+            .first_chunk()
+            .expect("SHA-256 has 32 bytes"),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,116 @@
+//! The settings with which a machine runs, and the way back from those that do not work there.
+
+use meridian_conf::{Kind, Setting, is_within};
+use serde::{Deserialize, Serialize};
+
+use super::{Digest, RELOADED, Values, is_within_any};
+
+/// A node that ends this often during a trial goes back.
+const TRIAL_STARTS_MAX: u32 = 3;
+
+/// What a machine stores about its settings.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Applied {
+    pub(crate) values: Values,
+    /// Set until the node has been seen to work with `values`.
+    pub(crate) trial: Option<Trial>,
+    /// Set from a restart in a rollout until the node is back.
+    pub(crate) restart: Option<Restart>,
+    /// The settings that have last failed here, and why.
+    failure: Option<(Digest, String)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Trial {
+    pub(crate) previous: Values,
+    digest: Digest,
+    starts: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Restart {
+    /// If the node did not serve before, it proves nothing that it does not serve afterwards.
+    pub(crate) was_serving: bool,
+    /// Whether the home was moved away from this site for the restart.
+    pub(crate) returns_home: bool,
+}
+
+impl Applied {
+    pub(crate) fn new(values: Values) -> Self {
+        Self {
+            values,
+            ..Self::default()
+        }
+    }
+
+    /// Returns why the settings with this digest have failed here.
+    pub(crate) fn failure_of(&self, digest: Digest) -> Option<&str> {
+        let (_, reason) = self.failure.as_ref().filter(|(of, _)| *of == digest)?;
+        Some(reason)
+    }
+
+    /// Chooses the settings for a start of the node.
+    pub(crate) fn start(&mut self, wanted: Values, digest: Digest) {
+        if self
+            .trial
+            .as_ref()
+            .is_some_and(|trial| trial.starts >= TRIAL_STARTS_MAX)
+        {
+            self.revert(format!(
+                "the node ended {TRIAL_STARTS_MAX} times. See its log"
+            ));
+        }
+        if wanted != self.values && self.failure_of(digest).is_none() {
+            let last = std::mem::replace(&mut self.values, wanted);
+            let previous = self.trial.take().map_or(last, |trial| trial.previous);
+            self.trial = (previous != self.values).then_some(Trial {
+                previous,
+                digest,
+                starts: 0,
+            });
+        }
+        if let Some(trial) = &mut self.trial {
+            trial.starts += 1;
+        }
+    }
+
+    /// Ends a trial with a failure. Returns whether there was one.
+    pub(crate) fn revert(&mut self, reason: String) -> bool {
+        let Some(Trial {
+            previous, digest, ..
+        }) = self.trial.take()
+        else {
+            return false;
+        };
+        self.values = previous;
+        self.failure = Some((digest, reason));
+        true
+    }
+
+    /// Returns as much of `wanted` as the node can use without a restart.
+    pub(crate) fn reloadable(&self, wanted: &Values) -> Values {
+        let mut values = self.values.clone();
+        values.retain(|key, _| !is_within_any(key, &RELOADED));
+        values.extend(
+            wanted
+                .clone()
+                .into_iter()
+                .filter(|(key, _)| is_within_any(key, &RELOADED)),
+        );
+        // New contents of a file may belong to other new values, such as a password to a user.
+        let differs_only_in_files = values.keys().eq(wanted.keys())
+            && wanted
+                .iter()
+                .all(|(key, value)| values[key] == *value || is_watched_file(key));
+        if differs_only_in_files {
+            wanted.clone()
+        } else {
+            values
+        }
+    }
+}
+
+/// Whether a node reads this file again when it changes.
+fn is_watched_file(key: &str) -> bool {
+    !is_within(key, "archive") && Setting::find(key).is_ok_and(|setting| setting.kind == Kind::File)
+}

@@ -1,0 +1,64 @@
+//! What machines report about their settings, and what `meridian config` gets from a hub.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Difference, Digest};
+
+/// How far a machine is with the current settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", content = "reason", rename_all = "snake_case")]
+pub enum Progress {
+    /// The hub has no contact with it.
+    Unreachable,
+    /// It has not reported on them yet.
+    #[default]
+    Checking,
+    /// They need a restart, which it delays for this reason.
+    Waiting(String),
+    /// It is restarting.
+    Restarting,
+    /// They do not work there, for this reason. It runs with the previous ones.
+    Failed(String),
+    /// It runs with them.
+    Applied,
+}
+
+/// What a machine reports to every hub.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    /// The settings that `progress` refers to.
+    pub(crate) digest: Digest,
+    pub(crate) progress: Progress,
+    /// Whether other machines can rely on this one during their restart.
+    pub(crate) is_healthy: bool,
+    pub(crate) overrides: BTreeMap<String, String>,
+}
+
+/// The settings and their rollout, as one hub sees them. Secrets are hidden.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Summary {
+    /// Increases with each change.
+    pub version: i64,
+    /// The values by `KEY` or `REGION/KEY`.
+    pub values: BTreeMap<String, String>,
+    /// What the request has changed, or would change.
+    pub changes: Vec<Difference>,
+    /// The machines that have ever started.
+    pub machines: Vec<MachineSummary>,
+}
+
+/// One machine in a [`Summary`].
+#[derive(Serialize, Deserialize)]
+pub struct MachineSummary {
+    /// `REGION/NAME`.
+    pub id: String,
+    /// Whether it is a gateway that is restricted to prefixes. Its failure stops no rollout.
+    pub is_restricted: bool,
+    /// How far it is.
+    #[serde(flatten)]
+    pub progress: Progress,
+    /// The settings that its own file or its environment overrides.
+    pub overrides: BTreeMap<String, String>,
+}

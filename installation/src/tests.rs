@@ -1,0 +1,108 @@
+//! Runs whole installations on virtual time: the real planner, driver, record, directories and requests.
+//!
+//! The disks, clocks, network and etcd processes are fakes. The hubs are a model that follows the rules for the home,
+//! its lease and its standbys; `site` has the simulation of the real ones.
+//!
+//! - `crashes` ends a machine after each step of each operation.
+//! - `losses` loses or removes every subset of the machines.
+//! - `liveness` injects random faults, and keeps some of them for ever.
+//! - `gateways` lets gateways with a reusable token come and go.
+//! - `planted` proves that these find bugs.
+//!
+//! By default they run a sample. `cargo xtask installation-sim` runs everything.
+
+mod crashes;
+mod disk;
+mod etcd;
+mod gateways;
+mod hubs;
+mod liveness;
+mod losses;
+mod node;
+mod planted;
+mod state;
+mod world;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use meridian_runtime::simulation::{RunLog, setting};
+
+pub(crate) use self::planted::Bug;
+use self::world::World;
+
+/// The number of machines at the sites `us`, `eu` and `ap`, and whether there is a witness. `us` is the first home.
+#[derive(Clone, Copy, Debug)]
+struct Shape(&'static [usize], bool);
+
+const SHAPES: [Shape; 6] = [
+    Shape(&[1], false),
+    Shape(&[3], false),
+    Shape(&[1, 1], true),
+    Shape(&[3, 1], true),
+    Shape(&[3, 3], true),
+    Shape(&[1, 1, 1], false),
+];
+
+impl Shape {
+    fn machines(self) -> usize {
+        self.0.iter().sum::<usize>() + usize::from(self.1)
+    }
+}
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Runs `script` on a new installation that has settled, and checks the invariants. Prints the log if that fails.
+fn simulate<T>(
+    shape: Shape,
+    seed: u64,
+    script: impl AsyncFnOnce(&World) -> Result<T>,
+) -> Result<T> {
+    fastrand::seed(seed);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()?;
+    runtime.block_on(async {
+        let log = RunLog::start();
+        let _logging = tracing::subscriber::set_default(log.clone());
+        let _on_panic = log.print_on_panic();
+        let world = World::default();
+        let run = async {
+            world.set_up(shape).await.context("in the set-up")?;
+            let result = script(&world).await?;
+            world.lock().check_nothing_is_discarded()?;
+            Ok(result)
+        };
+        let result = tokio::select! {
+            biased;
+            violation = world.run() => Err(violation),
+            result = run => result,
+        };
+        if let Err(error) = &result {
+            println!(
+                "{}{}{shape:?}, seed {seed}: {error:#}\n",
+                log.text(),
+                world.describe()
+            );
+        }
+        result
+    })
+}
+
+/// Returns `step` for a test that runs every `step`th of its cases, or 1 if it is to run all.
+fn sample(step: usize) -> usize {
+    setting::<String>("EVERY_CASE").map_or(step, |_| 1)
+}
+
+/// Runs all cases, and fails with a list of those that have failed.
+fn check_all(results: impl IntoIterator<Item = Result<()>>) {
+    let results = Vec::from_iter(results);
+    println!("{} cases", results.len());
+    assert!(!results.is_empty(), "no case has run");
+    let errors = results.into_iter().filter_map(Result::err);
+    let errors = Vec::from_iter(errors.map(|error| format!("FAILED {error:#}")));
+    assert!(errors.is_empty(), "\n{}", errors.join("\n"));
+}

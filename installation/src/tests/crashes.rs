@@ -1,0 +1,203 @@
+//! Crashes a machine after each step of each operation: every change of a file, a process, a cluster or the record.
+//!
+//! If the machine restarts, the operation must end without further help. If it is lost for good, an operator may
+//! follow the advice.
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::sleep;
+
+use super::{
+    Shape, check_all, hubs::RESTORE_GAP, sample, secs, simulate, state::State, world::World,
+};
+use crate::{Order, Role};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Operation {
+    Init,
+    JoinSite,
+    AddSite,
+    FoundArbiter,
+    Leave,
+    MoveSeat,
+    RepairFormerHome,
+    ReplaceLostDisk,
+    ReplaceDamagedData,
+    RenewCertificates,
+    RecoverLastSite,
+    RecoverLastMachine,
+    RecoverStandby,
+    RecoverArbiter,
+    Restore,
+}
+
+/// The step after which a machine crashes, and whether it is lost for good.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Crash(pub(super) usize, pub(super) bool);
+
+impl Operation {
+    fn shape(self) -> Shape {
+        match self {
+            Self::Init => Shape(&[], false),
+            Self::AddSite => Shape(&[1], false),
+            Self::JoinSite => Shape(&[2], false),
+            Self::FoundArbiter => Shape(&[2, 1], false),
+            Self::RecoverLastMachine => Shape(&[3], false),
+            Self::RecoverStandby => Shape(&[1, 3], false),
+            Self::ReplaceDamagedData | Self::RenewCertificates | Self::RecoverLastSite => {
+                Shape(&[1, 1], true)
+            }
+            Self::Leave
+            | Self::MoveSeat
+            | Self::RepairFormerHome
+            | Self::ReplaceLostDisk
+            | Self::RecoverArbiter
+            | Self::Restore => Shape(&[3, 1], true),
+        }
+    }
+
+    /// Calls `arm` where the steps begin to count.
+    async fn start(self, world: &World, arm: impl Fn()) -> Result<()> {
+        let recover = async |lost: &[usize], survivor| {
+            world.lose(lost);
+            sleep(secs(5)).await;
+            arm();
+            repeat(world, async || world.recover(survivor).await.map(drop)).await?;
+            world.start(lost);
+            anyhow::Ok(())
+        };
+        match self {
+            Self::Init | Self::JoinSite => _ = world.add("us", Role::Site).await?,
+            Self::AddSite => _ = world.add("eu", Role::Site).await?,
+            Self::FoundArbiter => _ = world.add("sa", Role::Witness).await?,
+            Self::MoveSeat => world.lose(&[0]),
+            Self::RepairFormerHome => {
+                world.lose(&[0, 1, 2]);
+                world.settle().await?;
+                world.start(&[0, 1, 2]);
+            }
+            Self::ReplaceLostDisk => world.destroy_data(0, true),
+            Self::ReplaceDamagedData => world.destroy_data(0, false),
+            Self::RenewCertificates => world
+                .lock()
+                .hosts
+                .iter_mut()
+                .for_each(|host| host.clock_error_ms = 100 * 86_400_000),
+            Self::Leave => {
+                arm();
+                return repeat(world, async || world.remove(0, 0).await).await;
+            }
+            Self::RecoverLastSite => return recover(&[0, 2], 1).await,
+            Self::RecoverLastMachine => return recover(&[0, 1], 2).await,
+            Self::RecoverStandby => return recover(&[1, 2], 3).await,
+            Self::RecoverArbiter => return recover(&[0, 4], 1).await,
+            Self::Restore => {
+                arm();
+                return repeat(world, async || restore(world).await).await;
+            }
+        }
+        arm();
+        Ok(())
+    }
+}
+
+/// Repeats a command that the crash has interrupted.
+async fn repeat(world: &World, command: impl AsyncFn() -> Result<()>) -> Result<()> {
+    let result = command().await;
+    if result.is_ok() || world.lock().fuse.is_some() {
+        return result;
+    }
+    sleep(secs(10)).await;
+    match command().await {
+        // The node has finished by itself.
+        Err(error) if error.to_string().contains("is the home, and works") => Ok(()),
+        Err(_) if world.lock().is_fuse_fatal => Ok(()),
+        result => result,
+    }
+}
+
+async fn restore(world: &World) -> Result<()> {
+    let backup = {
+        let mut state = world.lock();
+        let old = state
+            .history(*state.acknowledged.values().next().unwrap())
+            .nth(10);
+        let backup = state.append(old, |write| write.revision += RESTORE_GAP);
+        state.hosts[1].files.insert(
+            "/node/etcd/site/offered.db".to_owned(),
+            backup.to_string().into(),
+        );
+        backup
+    };
+    world.order(1, Order::Restore).await?;
+    let home = world.until(secs(20), State::writing_home).await?;
+    ensure!(
+        world.lock().contains(home.head, backup),
+        "the home does not have the restored data"
+    );
+    Ok(())
+}
+
+/// Returns the number of steps that were performed, up to the crash.
+pub(super) fn run(operation: Operation, crash: Crash) -> Result<usize> {
+    let Crash(step, is_fatal) = crash;
+    let script = async |world: &World| {
+        world.lock().is_fuse_fatal = is_fatal;
+        operation
+            .start(world, || world.lock().fuse = Some(step))
+            .await?;
+        let settled = match is_fatal {
+            false => world.settle().await,
+            true => world.settle_with_operator().await,
+        };
+        let state = world.lock();
+        if !is_fatal || state.has_copy() {
+            settled?;
+        }
+        Ok(step - state.fuse.unwrap_or(0))
+    };
+    simulate(operation.shape(), 1, script).with_context(|| format!("{operation:?}, {crash:?}"))
+}
+
+fn crash_at_every_step(operations: &[Operation]) {
+    let cases = operations.iter().flat_map(|operation| {
+        let steps = run(*operation, Crash(usize::MAX, false)).unwrap();
+        assert!(steps > 0, "{operation:?} does nothing");
+        (0..steps)
+            .flat_map(|step| [false, true].map(|is_fatal| (*operation, Crash(step, is_fatal))))
+    });
+    check_all(
+        cases
+            .step_by(sample(23))
+            .map(|(operation, crash)| run(operation, crash).map(drop)),
+    );
+}
+
+#[test]
+fn changes_of_the_machines_survive_a_crash_at_every_step() {
+    use Operation::*;
+    crash_at_every_step(&[Init, JoinSite, AddSite, FoundArbiter, Leave]);
+}
+
+#[test]
+fn repairs_survive_a_crash_at_every_step() {
+    use Operation::*;
+    crash_at_every_step(&[
+        MoveSeat,
+        RepairFormerHome,
+        ReplaceLostDisk,
+        ReplaceDamagedData,
+        RenewCertificates,
+    ]);
+}
+
+#[test]
+fn recoveries_survive_a_crash_at_every_step() {
+    use Operation::*;
+    crash_at_every_step(&[
+        RecoverLastSite,
+        RecoverLastMachine,
+        RecoverStandby,
+        RecoverArbiter,
+        Restore,
+    ]);
+}

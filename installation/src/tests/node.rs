@@ -1,0 +1,238 @@
+//! A machine's `init` or `join` and its node, connected as the binary connects them.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use meridian_conf::GENERATED_FILE;
+use meridian_runtime::TaskGroup;
+use serde::Deserialize;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+
+use super::{
+    secs,
+    state::{Env, Run, State},
+};
+use crate::{
+    ClientCa, Directory, Driver, Key, LocalRecord, Machine, Record, Refusal, Reply, Request, Role,
+    Settings,
+    etcd::{Kind, Launch, MemberConfig, Members},
+    hub::Hub,
+    protocol::{CONNECT_TIMEOUT, Caller, HubAddress, Network},
+    server::Server,
+};
+
+impl Run {
+    /// Runs `work` in the node's process. The result is an error if that crashes first.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        let (sender, result) = oneshot::channel();
+        self.process.enter(|| {
+            self.tasks
+                .spawn("work", async { _ = sender.send(work.await) })
+        });
+        result
+    }
+}
+
+impl Env {
+    /// Sets the machine up unless it is, and runs its node until it is removed. `boot` is one moment on both clocks.
+    pub(super) async fn run_node(self, boot: (Instant, i64), tasks: TaskGroup) -> Result<()> {
+        let dir = self.directory();
+        if !dir.has(Directory::CONFIG) {
+            self.set_up(&dir).await?;
+        }
+        let env = Arc::new(self.clone());
+        let machine = env.clone();
+        let clock = move || {
+            boot.1
+                + boot.0.elapsed().as_millis() as i64
+                + machine.state.lock().hosts[machine.host].clock_error_ms
+        };
+        let local = LocalRecord::open_with(dir, env.clone(), Box::new(clock)).await?;
+        let record = local.get();
+        let mut settings = Box::new(self.clone());
+        let members = settings.load(&record)?;
+        let driver = Driver::start_with(
+            Some(local.clone()),
+            members,
+            env.clone(),
+            env.clone(),
+            tasks.child("etcd"),
+        );
+        if local.me.role == Role::Site {
+            env.observe_epoch(record.recovery_epoch());
+            driver.attach_hub(env);
+            self.lock()?.run(self.host).hub = Some(record);
+        }
+        self.lock()?.run(self.host).driver = Some(driver.clone());
+        driver.run(settings, &tasks).await?;
+        self.lock()?.run(self.host).hub = None;
+        driver.stop().await;
+        Ok(())
+    }
+
+    fn directory(&self) -> Directory {
+        Directory::on(Arc::new(self.clone()), "/node".into())
+    }
+
+    fn machine(&self) -> Machine {
+        self.state.lock().hosts[self.host].machine.clone()
+    }
+
+    async fn set_up(&self, dir: &Directory) -> Result<()> {
+        if !dir.has(Directory::CA_KEY) {
+            dir.write(Directory::CA_KEY, Key::generate()?.to_pem())?;
+        }
+        let client_ca = dir.key(Directory::CA_KEY)?.client_ca()?;
+        let mut machine = self.machine();
+        let secret = self.lock()?.hosts[self.host].secret.clone();
+        if let Some(secret) = secret {
+            let caller = Caller {
+                key: &dir.key(Directory::NODE_KEY)?,
+                // This network does not check it.
+                root: &machine.key.clone(),
+            };
+            let hubs = self.lock()?.hub_addresses();
+            let request = Request::Join {
+                secret: secret.clone(),
+                format: Record::FORMAT,
+                machine,
+                client_ca,
+            };
+            dir.install(self.call_any(caller, &hubs, &request, secs(3_600)).await?)?;
+            dir.keep_token(&secret)?;
+        } else {
+            machine.state.has_started = true;
+            machine.state.founds_site = true;
+            dir.create(Record {
+                first: machine.region.clone(),
+                client_cas: vec![ClientCa {
+                    hub: None,
+                    pem: client_ca,
+                }],
+                machines: vec![machine],
+                ..Record::default()
+            })?;
+        }
+        dir.write(Directory::CONFIG, "")
+    }
+}
+
+impl State {
+    fn hub_addresses(&self) -> Vec<HubAddress> {
+        let hubs = self
+            .hosts
+            .iter()
+            .map(|host| &host.machine)
+            .filter(|one| one.role == Role::Site);
+        hubs.map(|hub| (hub.address(hub.port), None)).collect()
+    }
+}
+
+#[async_trait]
+impl Network for Env {
+    async fn call(
+        &self,
+        caller: Caller<'_>,
+        (address, _): &HubAddress,
+        request: &Request,
+    ) -> Result<Reply, Refusal> {
+        let response = self.lock().ok().and_then(|state| {
+            let run = state.hosts[state.resolve(self.host, address)?]
+                .run
+                .as_ref()?;
+            let server = Server {
+                machine: run
+                    .driver
+                    .as_ref()
+                    .filter(|_| run.hub.is_some())?
+                    .as_hub()
+                    .ok()?,
+                password_file: None,
+            };
+            let key = caller.key.public();
+            let request = request.clone();
+            Some(run.spawn(async move { server.respond(&key, request).await }))
+        });
+        if let Some(response) = response
+            && let Ok(reply) = response.await
+        {
+            sleep(secs(1).mul_f64(fastrand::f64() / 5.0)).await;
+            if self.state.lock().resolve(self.host, address).is_some() {
+                return reply;
+            }
+        }
+        sleep(CONNECT_TIMEOUT).await;
+        Err(Refusal::Unavailable(format!("{address} does not respond")))
+    }
+}
+
+/// `[etcd.site]` or `[etcd.arbiter]`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MemberTable {
+    client: String,
+    peer: String,
+    others: Vec<String>,
+    removed: Vec<String>,
+}
+
+#[async_trait]
+impl Settings for Env {
+    fn load(&mut self, record: &Record) -> Result<Members> {
+        let dir = self.directory();
+        let me = self.machine();
+        let conf: toml::Table = toml::from_str(&dir.read(GENERATED_FILE)?)?;
+        assert!(
+            !record.has_arbiter || record.arbiter().count() > 0,
+            "move.arbiter.endpoints is empty"
+        );
+        if me.role == Role::Gateway {
+            return Ok(Members::default());
+        }
+        let etcd = conf.get("etcd").context("there is no [etcd]")?;
+        let member = |kind: Kind| {
+            let table: MemberTable = etcd.get(kind.name())?.clone().try_into().unwrap();
+            let access = dir.access();
+            Some(MemberConfig {
+                launch: Launch {
+                    kind,
+                    name: me.member_name(),
+                    generation: record.generation(kind, &me.region),
+                    dir: dir.path("etcd"),
+                    binary: None,
+                    flags: Vec::new(),
+                    ca: access.ca,
+                    identity: access.identity,
+                    crl: None,
+                    client: table.client.parse().unwrap(),
+                    peer: table.peer.parse().unwrap(),
+                },
+                others: table
+                    .others
+                    .iter()
+                    .map(|other| other.parse().unwrap())
+                    .collect(),
+                removed: [table.removed, record.former_peers(kind, &me.region)].concat(),
+                login: None,
+            })
+        };
+        Ok(Members {
+            site: member(Kind::Site),
+            arbiter: member(Kind::Arbiter),
+        })
+    }
+
+    async fn apply(&mut self, record: &Record) -> Result<()> {
+        if let Some(config) = &mut self.lock()?.run(self.host).hub {
+            *config = Arc::new(record.clone());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,120 @@
+//! Plants bugs in the real code, and requires the simulation to find each of them.
+
+use std::cell::Cell;
+
+use anyhow::{Result, ensure};
+use tokio::time::sleep;
+
+use super::{
+    Shape,
+    crashes::{self, Crash, Operation},
+    losses::lose,
+    secs, simulate,
+};
+
+thread_local! {
+    static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    /// A dead machine keeps its seat at the arbiter.
+    SeatStaysEmpty,
+    /// The last site cannot become the home, because it still needs the lost arbiter.
+    RecoversWithTheOldArbiter,
+    /// The last machine cannot become the home, because it still needs its lost peers.
+    RecoversWithoutANewCluster,
+    /// A repair lets the site's other members continue with the old data.
+    LeavesTheOldCluster,
+    RepairsWithoutSaving,
+    DiscardsDataThatWasLeftOut,
+    /// A long copy that a recovery has left out counts as newer than the writes after that recovery.
+    OverratesDataThatWasLeftOut,
+}
+
+impl Bug {
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+}
+
+/// The last machine misses some writes, and is recovered from all the same. Then the others return.
+fn recover_from_an_old_copy(shape: Shape) -> Result<()> {
+    let last = shape.machines() - 1;
+    let others = Vec::from_iter(0..last);
+    simulate(shape, 1, async |world| {
+        world.lose(&[last]);
+        sleep(secs(5)).await;
+        world.lose(&others);
+        world.start(&[last]);
+        sleep(secs(5)).await;
+        world.recover(last).await?;
+        world.start(&others);
+        world.settle().await
+    })
+}
+
+#[track_caller]
+fn assert_found(bug: Bug, symptom: &str, run: impl Fn() -> Result<()>) {
+    run().unwrap();
+    PLANTED.set(Some(bug));
+    let result = run().map_err(|error| format!("{error:#}"));
+    PLANTED.set(None);
+    assert!(
+        result.as_ref().is_err_and(|error| error.contains(symptom)),
+        "{bug:?}: {result:?}"
+    );
+}
+
+#[test]
+fn dead_ends_are_found() {
+    assert_found(Bug::SeatStaysEmpty, "the arbiter lacks a member", || {
+        lose(Shape(&[3, 1], true), &[0])
+    });
+    assert_found(
+        Bug::RecoversWithTheOldArbiter,
+        "still starting the new epoch",
+        || lose(Shape(&[1, 1], true), &[0, 2]),
+    );
+    assert_found(
+        Bug::RecoversWithoutANewCluster,
+        "still starting etcd",
+        || lose(Shape(&[3], false), &[0, 1]),
+    );
+}
+
+#[test]
+fn unsafe_repairs_are_found() {
+    assert_found(Bug::LeavesTheOldCluster, "has two clusters", || {
+        crashes::run(Operation::RepairFormerHome, Crash(usize::MAX, false)).map(drop)
+    });
+    assert_found(Bug::RepairsWithoutSaving, "was discarded", || {
+        recover_from_an_old_copy(Shape(&[1, 1], false))
+    });
+    assert_found(Bug::DiscardsDataThatWasLeftOut, "was discarded", || {
+        recover_from_an_old_copy(Shape(&[3], false))
+    });
+}
+
+#[test]
+fn recovery_from_the_wrong_copy_is_found() {
+    assert_found(Bug::OverratesDataThatWasLeftOut, "was left out", || {
+        simulate(Shape(&[3, 1], false), 1, async |world| {
+            world.lose(&[2, 3]);
+            sleep(secs(100)).await;
+            world.lose(&[0, 1]);
+            world.start(&[2, 3]);
+            sleep(secs(5)).await;
+            world.recover(2).await?;
+            world.settle().await?;
+            world.lose(&[2]);
+            world.start(&[0]);
+            sleep(secs(10)).await;
+            ensure!(
+                world.recover(0).await? == 3,
+                "the copy that was left out has won"
+            );
+            Ok(())
+        })
+    });
+}

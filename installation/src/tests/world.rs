@@ -1,0 +1,488 @@
+//! A whole installation, and its operator.
+
+use std::{collections::BTreeSet, fmt::Write, sync::Arc, time::Duration};
+
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use meridian_revlog::Epoch;
+use meridian_runtime::{TaskGroup, simulation::Process, unix_ms};
+use meridian_site::Progress;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Shape,
+    etcd::DATABASES,
+    hubs::Elected,
+    secs,
+    state::{Env, Host, Run, State},
+};
+use crate::{
+    Driver, Key, Machine, Order, Record, Refusal, Request, Role, Token, directory::CERTIFICATE,
+    etcd::Kind, keys::check_fresh, record::tests::machine,
+};
+
+/// The last one is the witness's.
+pub(super) const REGIONS: [&str; 4] = ["us", "eu", "ap", "sa"];
+
+const ACKNOWLEDGE: &str = "wait for `meridian lost-writes --acknowledge`";
+
+const TICK: Duration = Duration::from_millis(500);
+
+/// Longer than anything that needs no operator, with a few retries.
+const SETTLE_TIMEOUT: Duration = secs(200);
+
+/// How long the operator waits before following the advice.
+const OPERATOR_DELAY: Duration = secs(40);
+
+#[derive(Default)]
+pub(super) struct World(Arc<Mutex<State>>);
+
+impl Drop for World {
+    fn drop(&mut self) {
+        // The drivers refer to the state.
+        self.lock()
+            .hosts
+            .iter_mut()
+            .for_each(|host| host.run = None);
+    }
+}
+
+impl World {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    /// Runs the machines until an invariant is violated.
+    pub(super) async fn run(&self) -> Error {
+        let boot = (Instant::now(), unix_ms());
+        loop {
+            if let Err(violation) = self.tick(boot) {
+                return violation;
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    pub(super) async fn set_up(&self, Shape(sites, has_witness): Shape) -> Result<()> {
+        let machines = sites
+            .iter()
+            .zip(REGIONS)
+            .flat_map(|(count, region)| vec![(region, Role::Site); *count]);
+        for (region, role) in machines.chain(has_witness.then_some(("sa", Role::Witness))) {
+            let host = self.add(region, role).await?;
+            let has_started = |state: &State| {
+                ensure!(state.driver(host).is_some(), "the machine has not started");
+                state.writing_home().map(drop)
+            };
+            self.until(SETTLE_TIMEOUT, has_started).await?;
+        }
+        match sites.is_empty() {
+            true => Ok(()),
+            false => self.settle().await,
+        }
+    }
+
+    /// Adds a machine that runs `init` or `join` until that succeeds. Returns its index.
+    pub(super) async fn add(&self, region: &'static str, role: Role) -> Result<usize> {
+        let key = Key::generate()?;
+        let index = self.lock().hosts.len();
+        let mut secret = None;
+        if index > 0 {
+            let (token, mut invitation) = Token::new(
+                &Record::default(),
+                &key.public(),
+                key.public(),
+                (role, region),
+                Duration::ZERO,
+            )?;
+            invitation.expires = i64::MAX;
+            let inviter = self.lock().writing_home()?.host;
+            self.request(inviter, Request::Invite(vec![invitation]))
+                .await?;
+            secret = Some(token.secret);
+        }
+        self.add_with(secret, region, role)
+    }
+
+    /// Like [`Self::add`], with the secret of an existing token.
+    pub(super) fn add_with(
+        &self,
+        secret: Option<Vec<u8>>,
+        region: &'static str,
+        role: Role,
+    ) -> Result<usize> {
+        let key = Key::generate()?;
+        let index = self.lock().hosts.len();
+        self.lock().hosts.push(Host {
+            machine: Machine {
+                key: key.public(),
+                ..machine(region, &format!("{region}-{index}"), role)
+            },
+            region,
+            secret,
+            files: [("/node/node.key".to_owned(), key.to_pem().into())].into(),
+            run: None,
+            starts_at: Some(Instant::now()),
+            side: 0,
+            clock_error_ms: 0,
+            topology: None,
+        });
+        Ok(index)
+    }
+
+    pub(super) fn lose(&self, hosts: &[usize]) {
+        hosts.iter().for_each(|host| self.lock().kill(*host, None));
+    }
+
+    pub(super) fn start(&self, hosts: &[usize]) {
+        hosts
+            .iter()
+            .for_each(|host| self.lock().kill(*host, Some(Duration::ZERO)));
+    }
+
+    /// Deletes the data of a machine's members, or only damages it. The machine restarts.
+    pub(super) fn destroy_data(&self, host: usize, deletes: bool) {
+        let state = &mut *self.lock();
+        state.kill(host, Some(secs(6)));
+        let host = &mut state.hosts[host];
+        tracing::info!(deletes, "{} loses its data", host.machine.name);
+        state.excused.extend(host.copies(&["etcd/site/"]));
+        host.files.retain(|path, contents| {
+            if DATABASES.contains(&path.as_str()) {
+                contents.clear();
+            }
+            !(deletes && path.starts_with("/node/etcd/"))
+        });
+    }
+
+    pub(super) async fn until<T>(
+        &self,
+        limit: Duration,
+        check: impl Fn(&State) -> Result<T>,
+    ) -> Result<T> {
+        let deadline = Instant::now() + limit;
+        loop {
+            sleep(secs(1)).await;
+            let result = check(&self.lock());
+            if result.is_ok() || Instant::now() >= deadline {
+                return result.with_context(|| format!("after {limit:?}"));
+            }
+        }
+    }
+
+    /// Waits until all remaining machines work, and protect each other as far as they can.
+    pub(super) async fn settle(&self) -> Result<()> {
+        self.until(SETTLE_TIMEOUT, State::check_settled).await
+    }
+
+    /// Like [`Self::settle`], with an operator who removes lost machines and runs `meridian recover` on advice.
+    pub(super) async fn settle_with_operator(&self) -> Result<()> {
+        for _ in 0..8 {
+            if self
+                .until(OPERATOR_DELAY, State::check_settled)
+                .await
+                .is_ok()
+            {
+                return Ok(());
+            }
+            self.follow_advice().await;
+        }
+        self.settle().await.context("with an operator")
+    }
+
+    /// Runs `meridian recover` on one machine, and again where that says to. Returns the machine on which it succeeded.
+    pub(super) async fn recover(&self, first: usize) -> Result<usize> {
+        let Err(refusal) = self.order(first, Order::Recover).await else {
+            return Ok(first);
+        };
+        let is_named = |host: &Host| {
+            refusal
+                .to_string()
+                .contains(&format!("{} has the better", host.machine.id()))
+        };
+        let better = self.lock().hosts.iter().position(is_named).ok_or(refusal)?;
+        self.order(better, Order::Recover).await.map(|()| better)
+    }
+
+    pub(super) async fn order(&self, host: usize, order: Order) -> Result<()> {
+        let (output, mut lines) = mpsc::channel(1);
+        let driver = self.lock().driver(host).context("the node does not run")?;
+        drop(
+            self.lock()
+                .run(host)
+                .spawn(async move { driver.execute(order, output).await }),
+        );
+        while let Some(line) = lines.recv().await {
+            match line {
+                Progress::Step(step) => tracing::info!("order on {host}: {}", step.text),
+                Progress::Done { .. } => return Ok(()),
+                Progress::Failed { why, .. } => bail!(why),
+            }
+        }
+        bail!("the node has crashed")
+    }
+
+    /// Runs `meridian remove` on `via`, or `meridian leave` if that is `host`.
+    pub(super) async fn remove(&self, via: usize, host: usize) -> Result<()> {
+        let id = self.lock().hosts[host].machine.id().to_string();
+        tracing::info!("removing {id}");
+        let result = self
+            .request(
+                via,
+                Request::Remove {
+                    id,
+                    revokes_clients: false,
+                },
+            )
+            .await;
+        let has_left = self.lock().hosts[host].files.contains_key("/node/removed");
+        result.or_else(|error| if has_left { Ok(()) } else { Err(error) })
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let state = self.lock();
+        let mut text = String::new();
+        for (index, host) in state.hosts.iter().enumerate() {
+            let clusters = [Kind::Site, Kind::Arbiter].map(|kind| state.voting(index, kind));
+            let problems = state.driver(index).map(|driver| driver.problems());
+            let name = &host.machine.name;
+            writeln!(
+                text,
+                "{name}: {:?}, votes in {clusters:?}, {problems:?}",
+                host.topology
+            )
+            .unwrap();
+        }
+        text
+    }
+
+    pub(super) async fn request(&self, host: usize, request: Request) -> Result<()> {
+        let driver = self.lock().driver(host).context("the node does not run")?;
+        let local = driver.local.clone().unwrap();
+        let reply = self
+            .lock()
+            .run(host)
+            .spawn(async move { local.call_any(&request, secs(30)).await });
+        reply.await??;
+        Ok(())
+    }
+
+    /// The verdict advises a recovery if the home or the arbiter is lost. All other advice is the nodes' own.
+    async fn follow_advice(&self) {
+        let present = self.lock().present();
+        let home = self.lock().writing_home();
+        let advised = |text: &str| {
+            let state = self.lock();
+            let has_advice = |driver: Arc<Driver>| {
+                driver
+                    .problems()
+                    .iter()
+                    .any(|problem| problem.contains(text))
+            };
+            Vec::from_iter(
+                present
+                    .iter()
+                    .copied()
+                    .filter(|host| state.driver(*host).is_some_and(has_advice)),
+            )
+        };
+        for host in advised(ACKNOWLEDGE) {
+            self.acknowledge(host);
+        }
+        if let Ok(home) = &home
+            && !advised("`meridian remove`").is_empty()
+        {
+            let count = self.lock().hosts.len();
+            for lost in (0..count).filter(|host| !present.contains(host)) {
+                let _ = self.remove(home.host, lost).await;
+            }
+        }
+        let targets = match home {
+            Err(_) => present.clone(),
+            Ok(home) if self.lock().lacks_arbiter(home) => vec![home.host],
+            Ok(_) => advised("`meridian recover` here"),
+        };
+        for host in targets {
+            match self.recover(host).await {
+                Ok(_) => return,
+                Err(error) if error.to_string().contains(ACKNOWLEDGE) => {
+                    present.iter().for_each(|host| self.acknowledge(*host))
+                }
+                Err(error) => tracing::info!("order on {host}: {error}"),
+            }
+        }
+    }
+
+    fn acknowledge(&self, host: usize) {
+        let reviewed = self.lock().hosts[host].copies(&["kept-", "lost-writes"]);
+        self.lock().excused.extend(reviewed);
+        let driver = self.lock().driver(host);
+        let _ = driver.map(|driver| driver.acknowledge());
+    }
+
+    fn tick(&self, boot: (Instant, i64)) -> Result<()> {
+        let state = &mut *self.lock();
+        for host in 0..state.hosts.len() {
+            if let Some(failure) = state.hosts[host]
+                .run
+                .as_ref()
+                .and_then(|run| run.tasks.failure())
+            {
+                bail!("{failure}");
+            }
+            if state.hosts[host]
+                .starts_at
+                .take_if(|at| *at <= Instant::now())
+                .is_some()
+            {
+                self.boot(state, host, boot);
+            }
+        }
+        state.update_clusters();
+        state.check_one_cluster()?;
+        state.update_hubs()
+    }
+
+    fn boot(&self, state: &mut State, host: usize, boot: (Instant, i64)) {
+        let run = Run {
+            id: state.new_id(),
+            process: Process::new(state.hosts[host].machine.name.clone(), [0; 4].into()),
+            tasks: TaskGroup::root("node"),
+            driver: None,
+            members: [None, None],
+            hub: None,
+            epoch_min: Epoch::ZERO,
+            promised: Instant::now(),
+        };
+        let env = Env {
+            state: self.0.clone(),
+            host,
+            run: run.id,
+        };
+        let node = env.clone().run_node(boot, run.tasks.clone());
+        drop(run.spawn(async move {
+            let result = node.await;
+            if let Ok(mut state) = env.lock() {
+                assert!(
+                    result.as_ref().err().is_none_or(Error::is::<Refusal>),
+                    "{result:?}"
+                );
+                tracing::info!("the node exits: {result:?}");
+                state.kill(host, None);
+            }
+        }));
+        state.hosts[host].run = Some(run);
+    }
+}
+
+impl State {
+    pub(super) fn driver(&self, host: usize) -> Option<Arc<Driver>> {
+        self.hosts[host].run.as_ref()?.driver.clone()
+    }
+
+    /// The machines that are neither gone nor cut off.
+    pub(super) fn present(&self) -> Vec<usize> {
+        let all = 0..self.hosts.len();
+        all.filter(|host| !self.hosts[*host].is_gone() && self.hosts[*host].side == 0)
+            .collect()
+    }
+
+    /// The home of the present machines, if it has acknowledged a write.
+    pub(super) fn writing_home(&self) -> Result<Elected> {
+        let home = self.present().first().and_then(|host| self.home(*host));
+        let has_written = |home: &Elected| {
+            let last = &self.writes[home.head];
+            self.acknowledged
+                .get(&last.recovery)
+                .is_some_and(|write| self.writes[*write].epoch == last.epoch)
+        };
+        home.filter(has_written).context("no write succeeds")
+    }
+
+    /// Whether a present machine has any of the data.
+    pub(super) fn has_copy(&self) -> bool {
+        let places = [
+            "site/data/",
+            "site/kept-",
+            "site/previous/",
+            "site/before-recovery/",
+        ];
+        let mut copies = self
+            .present()
+            .into_iter()
+            .flat_map(|host| self.hosts[host].copies(&places));
+        copies.any(|head| self.writes[head].revision > 1)
+    }
+
+    fn lacks_arbiter(&self, home: Elected) -> bool {
+        self.config(home.host).unwrap().has_arbiter && self.arbiter(home.host).is_none()
+    }
+
+    fn check_settled(&self) -> Result<()> {
+        let home = self.writing_home()?;
+        let record = self.config(home.host).unwrap();
+        let standbys = self.standbys(home);
+        let present = self.present();
+        for index in present.iter().copied() {
+            let Host {
+                machine, region, ..
+            } = &self.hosts[index];
+            let name = &machine.name;
+            let own = self.driver(index).and_then(|driver| driver.record());
+            ensure!(
+                own.is_some_and(|own| own.version == record.version),
+                "{name} lacks the record"
+            );
+            ensure!(record.machine(&machine.key).is_some(), "{name} still runs");
+            if machine.role == Role::Site {
+                let site = standbys
+                    .iter()
+                    .chain([&home])
+                    .find(|site| site.region == *region);
+                let site = site.ok_or_else(|| anyhow!("{region} is no standby"))?;
+                let generation = self
+                    .member(index, Kind::Site)
+                    .map(|member| member.launch.generation);
+                ensure!(
+                    self.voting(index, Kind::Site) == Some(site.cluster)
+                        && generation == Some(record.generation(Kind::Site, region)),
+                    "{name} is not in its site's cluster"
+                );
+                let members = self.clusters[site.cluster].members.len();
+                ensure!(
+                    members <= record.site(region).count(),
+                    "{region} has a removed member"
+                );
+            }
+        }
+        ensure!(!self.lacks_arbiter(home), "the arbiter has no quorum");
+        let regions = BTreeSet::from_iter(present.iter().map(|host| self.hosts[*host].region));
+        if regions.len() >= 3 {
+            let arbiter = &self.clusters[self.arbiter(home.host).context("failover is manual")?];
+            let seats =
+                BTreeSet::from_iter(arbiter.quorum.iter().map(|host| self.hosts[*host].region));
+            ensure!(
+                seats.len() == 3 && arbiter.members.len() == 3,
+                "the arbiter lacks a member"
+            );
+            ensure!(
+                arbiter.lease.is_some_and(|lease| lease.in_sync.is_some()),
+                "no standby is in sync"
+            );
+        }
+        present
+            .iter()
+            .map(|host| &self.hosts[*host])
+            .try_for_each(|host| {
+                let certificate = str::from_utf8(&host.files[&format!("/node/{CERTIFICATE}")])?;
+                check_fresh(
+                    certificate,
+                    &host.machine.host,
+                    unix_ms() + host.clock_error_ms,
+                )
+            })
+    }
+}

@@ -1,0 +1,12 @@
+//! Moves of the home: the checks before one, its progress, and what a failover has lost.
+
+pub(crate) mod accepted_loss;
+pub(crate) mod adopt;
+pub(crate) mod checks;
+pub(crate) mod comparison;
+pub(crate) mod drain;
+pub(crate) mod leases;
+pub(crate) mod lost;
+pub(crate) mod progress;
+pub(crate) mod recovery;
+pub(crate) mod takeover;

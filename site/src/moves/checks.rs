@@ -1,0 +1,344 @@
+//! The checks before a switchover or failover. They change nothing, and a dry run consists only of them.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use meridian_home::{
+    audit::{DIRECT_WRITE_WINDOW, DirectWrite},
+    cluster::{Cluster, DIRECT_ROLE, RangeRead},
+};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_revlog::topology::{Phase, Topology};
+use tokio::time::timeout;
+
+use crate::{
+    moves::{
+        accepted_loss::{AcceptedLoss, PossibleLoss},
+        progress::{Move, RETRY_LATER, Refusal, refuse},
+        takeover,
+    },
+    role::{
+        context::Context,
+        machine::{Role, Stage},
+        monitor, peers,
+        record::{self, with_timeout},
+    },
+    serve::lockout,
+};
+
+/// How long a failover waits for the home to confirm that it has a quorum.
+const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The mirror polls the home every second. After this long without a response, a failover treats the home
+/// as down and does not probe it again.
+const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
+
+/// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
+const CATCH_UP_PER_SECOND: u64 = 500;
+
+const DIRECT_WRITES_INTERVAL: Duration = Duration::from_secs(1);
+
+const KEYS_SHOWN: usize = 5;
+const CONCURRENCY: usize = 32;
+
+/// Checks a switchover from this site.
+pub(crate) async fn switchover(
+    cx: &Context,
+    report: &mut Move,
+    max_pause: Duration,
+    allow_direct_writes: bool,
+) -> Result<(), Refusal> {
+    let (region, to) = (&cx.parts.config.region, &report.status.to.clone());
+    let record = leading_record(cx)?;
+    report.add_check(format!("{region} is the home (epoch {})", record.epoch));
+    if to == region {
+        return refuse(format!("{to} is already the home"), "Choose another site");
+    }
+    if !record.sites.contains_key(to) {
+        let sites = Vec::from_iter(record.sites.into_keys()).join(", ");
+        return refuse(
+            format!("{to} is not a configured site"),
+            format!("The sites are {sites}"),
+        );
+    }
+    wait_for_position(cx, to).await;
+    if cx.parts.config.lockout {
+        if let Err(reason) = lockout::check(&cx.local.cluster).await {
+            return refuse(
+                reason,
+                "Enable etcd's authentication, or run `meridian config set move.lockout=false`",
+            );
+        }
+        report.add_check(format!("the role {DIRECT_ROLE} will lose write access"));
+    }
+    let mut home = monitor::refresh(cx).await;
+    home.check_writable(region)?;
+    report.add_check(format!(
+        "{region}'s etcd has no alarm and is within its quota"
+    ));
+    report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+
+    let (target, auth) = tokio::join!(peers::health(&cx.parts.hub, to), monitor::check_auth(cx));
+    home.auth = auth;
+    if let Some(target) = target.filter(|target| !target.members.is_empty()) {
+        for line in target.describe(to, home.oldest_member()) {
+            report.add_check(line);
+        }
+        if let Some(warning) = target
+            .limits
+            .and_then(|limits| home.limits_warning(to, limits))
+        {
+            report.add_check(format!("warning: {warning}"));
+        }
+        report.add_check(target.describe_verification(to));
+        target.check_target(to, &home)?;
+    } else {
+        report.add_check(format!("warning: {to} has not reported its etcd's health"));
+    }
+    check_lag(cx, report, to, max_pause).await?;
+
+    report.add_check(format!("writes will pause for at most {max_pause:?}"));
+    Ok(())
+}
+
+fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
+    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
+    match (driver_state.stage, cx.role()) {
+        (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
+        (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
+            refuse("a move or topology update is in progress", RETRY_LATER)
+        }
+        (_, Role::Standby(record) | Role::Paused(record)) => refuse(
+            format!("{region} is not the home"),
+            format!("Run the command on a machine of {}", record.home),
+        ),
+        _ => refuse(format!("{region} is not the home yet"), RETRY_LATER),
+    }
+}
+
+/// A hub that has just started to lead has not heard from its standbys yet.
+async fn wait_for_position(cx: &Context, region: &str) {
+    let standbys = &cx.parts.standbys;
+    let mut changes = standbys.changes();
+    let reported = async {
+        while standbys.position(region) <= Some(Revision::ZERO) && changes.changed().await.is_ok() {
+        }
+    };
+    let _ = timeout(cx.parts.config.timeouts.peer_wait, reported).await;
+}
+
+async fn check_lag(
+    cx: &Context,
+    report: &mut Move,
+    to: &str,
+    max_pause: Duration,
+) -> Result<(), Refusal> {
+    let standby = cx.parts.standbys.position(to);
+    let Some(standby) = standby.filter(|at| *at > Revision::ZERO) else {
+        return refuse(
+            format!("{to} has not reported its position"),
+            "Check that its hub is running, connected and mirroring",
+        );
+    };
+    let home = record::revision(&cx.local.cluster).await?;
+    let lag = u64::try_from(home.get() - standby.get()).unwrap_or(0);
+    report.add_check(format!("{to} is at revision {standby}, {lag} behind"));
+    if lag > CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1)) {
+        return refuse(
+            format!("{to} cannot catch up {lag} revisions within the pause"),
+            "Wait for it, or raise --max-pause",
+        );
+    }
+    Ok(())
+}
+
+/// Counts the direct writes for the site's status while it is the home. Never returns.
+pub(crate) async fn count_direct_writes(cx: std::sync::Arc<Context>) {
+    loop {
+        let count = match cx.role() {
+            Role::Leading(record) => find_direct_writes(&cx, record.base).await.len(),
+            _ => 0,
+        };
+        cx.observed.lock().direct_writes = count;
+        cx.parts.standbys.set_bypassed(count > 0);
+        tokio::time::sleep(DIRECT_WRITES_INTERVAL).await;
+    }
+}
+
+/// Looks for clients that bypass the hub, which a move can neither pause nor redirect. Revisions
+/// before the epoch's `base` are ignored, because they may have been mirrored from another home.
+async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
+    let mut writes = cx.parts.audit.report().await;
+    writes.retain(|write| write.revision.get() >= base);
+    let known = &cx.observed.lock().deletes.clone();
+    let deletes = Vec::from_iter(writes.iter().filter(|write| write.is_delete).cloned());
+    let deletes: std::collections::BTreeMap<Revision, bool> = stream::iter(deletes)
+        .map(|write| async move {
+            let is_by_client = match known.get(&write.revision) {
+                Some(is_by_client) => *is_by_client,
+                None => had_no_lease(&cx.copy.cluster, &write).await,
+            };
+            (write.revision, is_by_client)
+        })
+        .buffered(CONCURRENCY)
+        .collect()
+        .await;
+    writes.retain(|write| deletes.get(&write.revision) != Some(&false));
+    cx.observed.lock().deletes = deletes;
+    writes
+}
+
+async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refusal> {
+    let writes = find_direct_writes(cx, base).await;
+    let (region, minutes) = (&cx.parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
+    let Some(last) = writes.last() else {
+        return Ok(format!(
+            "all writes came through the hub (the check covers at most the last {minutes} minutes)"
+        ));
+    };
+    let mut keys = Vec::new();
+    for write in writes.iter().rev() {
+        let key = format!("\"{}\"", write.key.escape_ascii());
+        if keys.len() < KEYS_SHOWN && !keys.contains(&key) {
+            keys.push(key);
+        }
+    }
+    let found = format!(
+        "clients write directly to {region}'s etcd: at least {} revisions in the last {minutes} minutes, the \
+         latest {} s ago, with keys such as {}",
+        writes.len(),
+        last.time.elapsed().as_secs(),
+        keys.join(", ")
+    );
+    if cx.parts.config.lockout {
+        Ok(format!(
+            "warning: {found}. Lockout stops them only if {DIRECT_ROLE} is their only role that can write"
+        ))
+    } else if is_allowed {
+        Ok(format!(
+            "warning: {found}; continuing because of --allow-direct-writes"
+        ))
+    } else {
+        refuse(
+            found,
+            "Their writes after a switchover would be lost. Point them at a gateway (docs/moving.md). If they \
+             have stopped, retry with --allow-direct-writes",
+        )
+    }
+}
+
+/// Whether etcd confirms that a deleted key had no lease, so that the delete was not an expiry.
+async fn had_no_lease(cluster: &Cluster, write: &DirectWrite) -> bool {
+    let before = RangeRead {
+        at: Some(write.revision.previous()),
+        ..RangeRead::of(KeyRange::from_wire(&write.key, &[]))
+    };
+    let page = with_timeout(cluster.range(before)).await;
+    page.is_ok_and(|page| {
+        page.records
+            .first()
+            .is_some_and(|record| record.fields().lease.is_none())
+    })
+}
+
+/// Checks a failover to this site.
+pub(crate) async fn failover(
+    cx: &Context,
+    report: &mut Move,
+    accept_loss: Option<AcceptedLoss>,
+    dry_run: bool,
+) -> Result<(), Refusal> {
+    let region = &cx.parts.config.region;
+    let (local, _) = takeover::check(cx).await?;
+    let role = cx.role();
+    let newest = role.record().unwrap_or(&local);
+    let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
+    report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
+    let health = cx.health();
+    if let Some(error) = cx.arbiter.error() {
+        return refuse(
+            format!("the arbiter is unavailable ({error})"),
+            "Restore it. If it is lost, run `meridian recover` on this machine",
+        );
+    }
+    let is_reachable = home_responds(cx).await;
+    if !is_reachable {
+        report.add_check(match possible_loss(cx).no_contact_for {
+            Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
+            None => format!("{home} does not respond"),
+        });
+        if cx.arbiter.status().home_renews {
+            report.add_check(format!(
+                "warning: {home} has renewed its lease at the arbiter in the last {:.0?}, so it may still accept writes",
+                cx.arbiter.lease()
+            ));
+        }
+    }
+    // Only a dry run queries the members' health. A real failover has no time to wait for members that are down.
+    if dry_run {
+        let home = match is_reachable {
+            true => monitor::member_health(&cx.parts.source().home).await.ok(),
+            false => None,
+        };
+        for line in monitor::refresh(cx).await.describe(region, home.as_ref()) {
+            report.add_check(line);
+        }
+    }
+    let users = &cx.parts.users;
+    let is_open = || {
+        health
+            .auth_warning(region, None)
+            .filter(|_| !users.is_current())
+    };
+    if let Some(warning) = users.lacking(region).or_else(is_open) {
+        report.add_check(format!("warning: {warning}"));
+    }
+    if epoch > local.epoch {
+        let reason =
+            format!("{region} has no revision of epoch {epoch}, whose writes would all be lost");
+        if is_reachable || accept_loss != Some(AcceptedLoss::Any) {
+            return refuse(
+                reason,
+                "Use a site that has that epoch. If all of those are down, add `--accept-loss any`",
+            );
+        }
+        report.add_check(reason);
+        return Ok(());
+    }
+    if matches!(&local.phase, Phase::HandedOver { to, .. } if to == region) {
+        report.add_check("the home has already handed over to this site, so nothing is lost");
+        return Ok(());
+    }
+    if is_reachable {
+        if let Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } = &newest.phase {
+            return refuse(format!("a switchover to {to} is in progress"), RETRY_LATER);
+        }
+        let fix = format!(
+            "Run `meridian move switchover --to {region}` against its hub, which loses no write. If that \
+             is impossible, stop the home's nodes first"
+        );
+        return refuse(format!("the home, {home}, responds and has a quorum"), fix);
+    }
+    let loss = possible_loss(cx);
+    loss.check(accept_loss)?;
+    report.add_check(loss.describe());
+    Ok(())
+}
+
+fn possible_loss(cx: &Context) -> PossibleLoss {
+    let status = cx.mirror_status().filter(|status| status.home_revision > 0);
+    PossibleLoss {
+        revisions: status.map(|status| status.lag_revisions.unsigned_abs()),
+        no_contact_for: cx.tracker().and_then(|mirror| mirror.since_last_contact()),
+        staleness: cx.tracker().and_then(|mirror| mirror.incomplete_for()),
+    }
+}
+
+/// Whether the home completes a linearizable read now.
+async fn home_responds(cx: &Context) -> bool {
+    if possible_loss(cx).no_contact_for > Some(HOME_DOWN_AFTER) {
+        return false;
+    }
+    let response = timeout(HOME_PROBE_TIMEOUT, cx.parts.source().home.read_index()).await;
+    response.is_ok_and(|response| response.err().is_none_or(|error| error.is_auth_required()))
+}

@@ -1,0 +1,81 @@
+//! Compares a site's cluster with the home, for whoever repairs it.
+
+use meridian_home::CallError;
+use meridian_keyspace::Revision;
+use meridian_revlog::Epoch;
+use meridian_standby::status::State;
+
+use crate::role::context::{Context, Divergence};
+
+/// How a site's data relates to the home's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// The site is the home, has not been checked yet, or another of its hubs is elected.
+    Unknown,
+    /// It is a working standby.
+    Following,
+    /// It has revisions that a move has dropped.
+    Diverged(LostWrites),
+    /// It is a copy that ends at this revision, and the home has compacted the next one.
+    Outdated(Revision),
+    /// It differs for an unknown reason.
+    Different,
+}
+
+/// The revisions that a repair has to save.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LostWrites {
+    /// Their range.
+    pub divergence: Divergence,
+    /// The epoch of the cluster's own record.
+    pub epoch: Epoch,
+    /// Whether no client has seen them, unless the new home's disk has lost revisions too.
+    pub is_unseen: bool,
+}
+
+pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
+    let state = cx.mirror_status().map(|mirror| mirror.state);
+    let is_stuck = matches!(state, Some(State::Diverged | State::NeedsBootstrap));
+    if !is_stuck && cx.divergence().is_none() {
+        return Ok(of_mirror(state));
+    }
+    let Some(newest) = cx.parts.host.topology().clone() else {
+        return Ok(Comparison::Unknown);
+    };
+    let (local, divergence) = cx.find_divergence(Some(&newest)).await?;
+    let epoch = local.record.as_ref().map(|(record, _)| record.epoch);
+    if let Some(divergence) = divergence {
+        let epoch = epoch.unwrap_or_default();
+        let later = newest
+            .succession
+            .iter()
+            .filter(|entry| entry.epoch > epoch && entry.base <= divergence.last);
+        let later = Vec::from_iter(later.map(|entry| entry.synchronous));
+        return Ok(Comparison::Diverged(LostWrites {
+            divergence,
+            epoch,
+            // Clients can write to an external cluster directly.
+            is_unseen: cx.parts.config.is_managed && !later.is_empty() && !later.contains(&false),
+        }));
+    }
+    if !is_stuck {
+        return Ok(Comparison::Unknown);
+    }
+    let compacted = cx.parts.source().home.compacted_revision().await?;
+    let is_copy = state == Some(State::NeedsBootstrap)
+        && epoch.is_some()
+        && local.direct_writes_after().is_none();
+    Ok(match cx.mismatch() {
+        _ if is_copy && compacted > local.revision => Comparison::Outdated(local.revision),
+        None => Comparison::Unknown,
+        Some(_) => Comparison::Different,
+    })
+}
+
+/// What the state of the mirror alone shows.
+pub(crate) fn of_mirror(state: Option<State>) -> Comparison {
+    match state == Some(State::Following) {
+        true => Comparison::Following,
+        false => Comparison::Unknown,
+    }
+}

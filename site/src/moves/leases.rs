@@ -1,0 +1,115 @@
+//! Gives the target of a switchover exactly the home's leases. The log shows only those that have keys.
+//!
+//! The target compares all leases while clients still write. The home notes which ones change from then on, and sends
+//! only those during the pause. The pause therefore does not depend on the number of leases, and nothing is left to
+//! copy after the hand-over, when a rollback is no longer possible.
+
+use std::{collections::HashSet, time::Duration};
+
+use futures_util::{StreamExt, future::join_all, stream};
+use meridian_home::durability::LeaseChange;
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::Position;
+use meridian_standby::leases::extension;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    moves::progress::{Move, Refusal, refuse},
+    role::{
+        context::Context,
+        peers::{self, Request},
+        record::{self, backoff, with_timeout},
+    },
+    serve::changed_leases::ChangedLeases,
+};
+
+/// For all work before the pause. The target keeps what it has copied, so a repeated command gets further.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A member that takes longer to catch up gets no calls either.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Each round before the pause sends the leases that have changed during the previous one.
+const ROUNDS_MAX: usize = 3;
+
+const CONCURRENT_CHANGES: usize = 256;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Makes the target copy all leases, and starts to note later changes in [`Move::changed_leases`].
+pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refusal> {
+    let Some(leases) = &cx.parts.gate.leases else {
+        return Ok(());
+    };
+    let to = &report.status.to.clone();
+    let changed = leases.track_changes();
+    let preparing = async {
+        let health = peers::health(&cx.parts.hub, to).await;
+        if health.is_some_and(|health| !health.copies_leases_early) {
+            return Ok::<_, Refusal>(false);
+        }
+        copy_all(cx, to, &report.status.id).await;
+        for _ in 0..ROUNDS_MAX {
+            if changed.len() <= CONCURRENT_CHANGES {
+                break;
+            }
+            let ids = changed.take();
+            let revision = record::revision(&cx.copy.cluster).await?;
+            send(cx, to, ids, revision).await;
+        }
+        Ok(true)
+    };
+    let Ok(is_copied) = timeout(PREPARE_TIMEOUT, preparing).await else {
+        return refuse(
+            format!("{to} did not copy the home's leases within {PREPARE_TIMEOUT:?}"),
+            format!("Check `meridian status` in {to}, then retry"),
+        );
+    };
+    if is_copied? {
+        report.add_check(format!("{to} has the home's leases"));
+        report.changed_leases = Some(changed);
+    }
+    Ok(())
+}
+
+/// Sends the last changes, once the home is drained at `revision`. The caller sets the timeout.
+pub(crate) async fn finish(cx: &Context, to: &str, changed: ChangedLeases, revision: Revision) {
+    send(cx, to, changed.take(), revision).await;
+}
+
+async fn copy_all(cx: &Context, to: &str, id: &str) {
+    // A member lists its leases without asking the leader. After this, it has those whose grant was not noted.
+    let members = cx.parts.members(&cx.copy);
+    let reads = members.iter().map(|member| member.read_index());
+    let _ = timeout(MEMBER_TIMEOUT, join_all(reads)).await;
+
+    let request = Request::CopyLeases(id.to_owned());
+    let mut backoff = backoff();
+    while peers::send::<()>(&cx.parts.hub, to, &request)
+        .await
+        .is_none()
+    {
+        backoff.pause().await;
+    }
+}
+
+/// Makes the target store the current state of each lease. All of them have changed at or before `revision`.
+async fn send(cx: &Context, to: &str, ids: HashSet<LeaseId>, revision: Revision) {
+    let epoch = cx.driver_state.lock().epoch;
+    let at = Position { epoch, revision };
+    let store = |id| async move {
+        while !try_send(cx, to, id, at).await {
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    let ids = stream::iter(ids);
+    ids.for_each_concurrent(CONCURRENT_CHANGES, store).await;
+}
+
+async fn try_send(cx: &Context, to: &str, id: LeaseId, at: Position) -> bool {
+    let Ok(lease) = with_timeout(cx.copy.cluster.lease_time_to_live(id, false)).await else {
+        return false;
+    };
+    let granted = lease.map(|lease| lease.granted_ttl);
+    let ttl = granted.map(|ttl| extension::original(ttl).unwrap_or(ttl));
+    peers::store_lease(&cx.parts.hub, to, LeaseChange { id, ttl }, at).await
+}

@@ -1,0 +1,426 @@
+//! The two sources of lost revisions: etcd's history, and a file that preserves them past a compaction.
+//!
+//! There is one file per divergence, named after the first lost revision, with one revision per line. It is
+//! appended to for as long as clients write to the former home. Revisions can be missing from it, so a
+//! reader must compare the number that it has read with the number that was lost.
+
+use std::{
+    collections::VecDeque,
+    io,
+    path::{Path, PathBuf},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use futures_util::StreamExt;
+use meridian_home::{RangeChanges, WatchError, cluster::Cluster};
+use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    fs::File,
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter},
+};
+
+use crate::role::record::with_timeout;
+
+const PAGE_REVISIONS: usize = 256;
+
+/// A million lost revisions of a kilobyte each.
+pub(super) const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// A revision that the new home does not have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostRevision {
+    /// Its number, which the new home uses for a different change.
+    pub revision: i64,
+    /// Always `None`, because etcd stores no times. Part of the export format.
+    pub time_unix: Option<u64>,
+    /// The changed keys, in order.
+    pub keys: Vec<LostKey>,
+}
+
+/// One change in a lost revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostKey {
+    /// The key.
+    pub key: Blob,
+    /// The previous value. `None` if the key did not exist or its history is compacted.
+    pub old: Option<Blob>,
+    /// The new value. `None` for a delete.
+    pub new: Option<Blob>,
+    /// Whether the key has changed at the new home since. `None` if the lookup failed.
+    pub overwritten: Option<bool>,
+}
+
+/// A key or value. In JSON it is a string if it is UTF-8, and `{"base64": "…"}` otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "JsonBlob", try_from = "JsonBlob")]
+pub struct Blob(pub Vec<u8>);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum JsonBlob {
+    Text(String),
+    Base64 { base64: String },
+}
+
+impl From<Blob> for JsonBlob {
+    fn from(blob: Blob) -> Self {
+        match String::from_utf8(blob.0) {
+            Ok(text) => Self::Text(text),
+            Err(error) => Self::Base64 {
+                base64: BASE64_STANDARD.encode(error.as_bytes()),
+            },
+        }
+    }
+}
+
+impl TryFrom<JsonBlob> for Blob {
+    type Error = base64::DecodeError;
+
+    fn try_from(json: JsonBlob) -> Result<Self, Self::Error> {
+        match json {
+            JsonBlob::Text(text) => Ok(Self(text.into_bytes())),
+            JsonBlob::Base64 { base64 } => BASE64_STANDARD.decode(base64).map(Self),
+        }
+    }
+}
+
+/// Why the lost tail cannot be listed or saved.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum LostTailError {
+    #[error("this site's etcd has not diverged from the home")]
+    NotDiverged,
+    #[error("this site's etcd has revisions that did not come from a home: {0}")]
+    Foreign(String),
+    #[error("this site's etcd compacted the lost revisions up to {0} before they were saved")]
+    Compacted(Revision),
+    #[error("cannot read this site's etcd: {0}")]
+    Cluster(String),
+    #[error("what only this site has is not known, because its etcd cannot be read: {0}")]
+    Unknown(String),
+    #[error("cannot access {0}: {1}")]
+    Disk(PathBuf, io::Error),
+    #[error("{0} has reached its size limit; further lost writes are not saved")]
+    TooLarge(PathBuf),
+    #[error("{0} revisions are lost, but etcd compacted {1} of them before they were saved")]
+    Incomplete(i64, i64),
+    #[error("lost revision {0} is not saved")]
+    NotSaved(i64),
+    #[error("this site has not determined yet which region is the home")]
+    NoTopology,
+    #[error("the home has compacted this cluster's revision, so the two cannot be compared")]
+    NotComparable,
+}
+
+impl LostTailError {
+    /// Returns advice for the operator.
+    pub fn fix(&self) -> &'static str {
+        match self {
+            Self::NotDiverged => "Run this against the hub of the former home",
+            Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) | Self::NotSaved(_) => {
+                "Read the current values with etcdctl, or take a snapshot, before you rebuild this site"
+            }
+            Self::TooLarge(_) => "Run `meridian lost-writes --export` before etcd compacts",
+            Self::NotComparable => {
+                "If the home was restored from a backup, this cluster may have newer writes: keep its data directory"
+            }
+            Self::NoTopology => "Check the links to the other sites, then retry",
+            Self::Cluster(_) | Self::Unknown(_) => {
+                "Start this site's etcd with its old data directory, then retry"
+            }
+            Self::Disk(..) => "Free space in the node's directory or fix its permissions",
+        }
+    }
+}
+
+impl From<WatchError> for LostTailError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Compacted { compacted } => Self::Compacted(compacted),
+            WatchError::Call(error) => Self::Cluster(error.to_string()),
+        }
+    }
+}
+
+/// Reads etcd's history.
+pub(super) struct History {
+    changes: RangeChanges,
+    buffer: VecDeque<Change>,
+    complete_to: Revision,
+    last: Revision,
+}
+
+impl History {
+    /// Opens the revisions from `base` to `last`. Reads the first batch, because etcd reports a compaction
+    /// only then.
+    pub(super) async fn open(
+        cluster: &Cluster,
+        (base, last): (Revision, Revision),
+    ) -> Result<Self, LostTailError> {
+        let everything = KeyRange::from_wire(&[0], &[0]);
+        let changes = with_timeout(cluster.home().watch_range(everything, base)).await?;
+        let mut history = Self {
+            changes,
+            buffer: VecDeque::new(),
+            complete_to: base.previous(),
+            last,
+        };
+        history.fill().await?;
+        Ok(history)
+    }
+
+    /// Like [`History::open`], but skips revisions that have been compacted.
+    pub(super) async fn open_remaining(
+        cluster: &Cluster,
+        (base, last): (Revision, Revision),
+    ) -> Result<Self, LostTailError> {
+        match Self::open(cluster, (base, last)).await {
+            Err(LostTailError::Compacted(compacted)) => {
+                Self::open(cluster, (compacted.next(), last)).await
+            }
+            opened => opened,
+        }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        self.fill().await?;
+        if self.buffer.is_empty() {
+            return Ok(None);
+        }
+        let page = self.buffer.len().min(PAGE_REVISIONS);
+        Ok(Some(self.buffer.drain(..page).map(lost_revision).collect()))
+    }
+
+    async fn fill(&mut self) -> Result<(), LostTailError> {
+        let ended = || LostTailError::Cluster("the watch ended early".to_owned());
+        while self.buffer.is_empty() && self.complete_to < self.last {
+            let next = with_timeout(async { self.changes.next().await.transpose() });
+            let progress = next.await?.ok_or_else(ended)?;
+            self.complete_to = progress.complete_to;
+            let changes = progress.changes.into_iter();
+            self.buffer
+                .extend(changes.filter(|change| change.revision <= self.last));
+        }
+        Ok(())
+    }
+}
+
+fn lost_revision(change: Change) -> LostRevision {
+    LostRevision {
+        revision: change.revision.get(),
+        time_unix: None,
+        keys: change.events.iter().map(lost_key).collect(),
+    }
+}
+
+fn lost_key(event: &Event) -> LostKey {
+    let value = |record: &Record| Blob(record.fields().value.to_vec());
+    let is_delete = event.record.is_tombstone();
+    LostKey {
+        key: Blob(event.record.key().to_vec()),
+        old: event.previous.as_ref().map(value),
+        new: (!is_delete).then(|| value(&event.record)),
+        overwritten: None,
+    }
+}
+
+/// A position in the file.
+#[derive(Clone, Debug)]
+pub(crate) struct Cursor {
+    pub(super) path: PathBuf,
+    bytes: u64,
+    /// The next revision to read or append.
+    pub(super) next: Revision,
+}
+
+impl Cursor {
+    /// The start of the file for the tail from `base` on.
+    pub(super) fn start(dir: &Path, base: Revision) -> Self {
+        Self::start_of(dir.join(format!("lost-tail-{base}.jsonl")), base)
+    }
+
+    pub(super) fn start_of(path: PathBuf, base: Revision) -> Self {
+        Self {
+            path,
+            bytes: 0,
+            next: base,
+        }
+    }
+
+    /// Moves from the start of the file to the end of its last complete line.
+    pub(super) async fn seek_end(self) -> Result<Self, LostTailError> {
+        let Some(mut reader) = FileReader::open(self.clone()).await? else {
+            return Ok(self);
+        };
+        while reader.next().await?.is_some() {}
+        Ok(reader.cursor)
+    }
+
+    /// Appends the revisions up to `last`. The cursor moves only once they are on disk.
+    pub(super) async fn append(
+        &mut self,
+        cluster: &Cluster,
+        last: Revision,
+        bytes_max: u64,
+    ) -> Result<(), LostTailError> {
+        if self.next > last {
+            return Ok(());
+        }
+        if self.bytes >= bytes_max {
+            return Err(LostTailError::TooLarge(self.path.clone()));
+        }
+        let mut history = History::open_remaining(cluster, (self.next, last)).await?;
+        let failed = |error| self.disk_error(error);
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.path)
+            .await
+            .map_err(failed)?;
+        // Removes what an interrupted append has left.
+        file.set_len(self.bytes).await.map_err(failed)?;
+        let (mut file, mut end) = (BufWriter::new(file), self.clone());
+        'pages: while let Some(page) = history.next().await? {
+            for lost in page {
+                let mut line =
+                    serde_json::to_vec(&lost).expect("serializing plain data cannot fail");
+                line.push(b'\n');
+                file.write_all(&line).await.map_err(failed)?;
+                end.advance(&line, &lost);
+                if end.bytes >= bytes_max {
+                    break 'pages;
+                }
+            }
+        }
+        file.flush().await.map_err(failed)?;
+        file.get_ref().sync_all().await.map_err(failed)?;
+        *self = end;
+        Ok(())
+    }
+
+    fn advance(&mut self, line: &[u8], lost: &LostRevision) {
+        self.bytes += line.len() as u64;
+        self.next = Revision::new(lost.revision).next();
+    }
+
+    fn disk_error(&self, error: io::Error) -> LostTailError {
+        LostTailError::Disk(self.path.clone(), error)
+    }
+}
+
+/// Reads the file.
+pub(super) struct FileReader {
+    pub(super) cursor: Cursor,
+    file: BufReader<File>,
+}
+
+impl FileReader {
+    /// Opens the file, if it exists. `cursor` must be at its start.
+    pub(super) async fn open(cursor: Cursor) -> Result<Option<Self>, LostTailError> {
+        match File::open(&cursor.path).await {
+            Ok(file) => Ok(Some(Self {
+                cursor,
+                file: BufReader::new(file),
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(cursor.disk_error(error)),
+        }
+    }
+
+    /// Returns the next page, or none at the end. Damaged lines are skipped.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        let mut page = Vec::new();
+        while page.len() < PAGE_REVISIONS {
+            let mut line = Vec::new();
+            let read = self.file.read_until(b'\n', &mut line).await;
+            read.map_err(|error| self.cursor.disk_error(error))?;
+            if !line.ends_with(b"\n") {
+                break;
+            }
+            match serde_json::from_slice(&line) {
+                Ok(lost) => {
+                    self.cursor.advance(&line, &lost);
+                    page.push(lost);
+                }
+                Err(_) => self.cursor.bytes += line.len() as u64,
+            }
+        }
+        Ok((!page.is_empty()).then_some(page))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+    use meridian_home::cluster::{Cluster, WriteOp};
+    use meridian_keyspace::LeaseId;
+    use meridian_runtime::TaskGroup;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// The number of lost revisions: more than a page.
+    const WRITES: usize = PAGE_REVISIONS + 20;
+
+    async fn cluster(dir: &Path, tasks: &TaskGroup) -> (Cluster, Revision, Revision) {
+        let config = EmbeddedConfig {
+            dir: dir.join("home"),
+            name: "m".to_owned(),
+            client_urls: Vec::new(),
+        };
+        let home: Arc<_> = EmbeddedHome::open(config, tasks).unwrap();
+        let cluster = Cluster::new(home, None);
+        let mut revisions = Vec::new();
+        for n in 0..WRITES {
+            let put = WriteOp::Put {
+                key: Bytes::from_static(b"key\xff"),
+                value: format!("{n}").into(),
+                lease: LeaseId::NONE,
+            };
+            let header = cluster.transact(&[], &[put]).await.unwrap().header;
+            revisions.push(header.revision);
+        }
+        (cluster, revisions[0], revisions[WRITES - 1])
+    }
+
+    async fn read(start: &Cursor) -> Vec<LostRevision> {
+        let mut reader = FileReader::open(start.clone()).await.unwrap().unwrap();
+        let mut all = Vec::new();
+        while let Some(page) = reader.next().await.unwrap() {
+            all.extend(page);
+        }
+        all
+    }
+
+    #[tokio::test]
+    async fn the_file_is_bounded_and_is_continued_after_a_torn_write() {
+        let dir = TempDir::new().unwrap();
+        let tasks = TaskGroup::root("reader");
+        let (cluster, base, last) = cluster(dir.path(), &tasks).await;
+        let start = Cursor::start(dir.path(), base);
+        let mut end = start.clone().seek_end().await.unwrap();
+        end.append(&cluster, last, 1).await.unwrap();
+        let full = end.append(&cluster, last, 1).await;
+        assert!(matches!(full, Err(LostTailError::TooLarge(_))), "{full:?}");
+        let torn = std::fs::read_to_string(&start.path).unwrap() + "{\"revis";
+        std::fs::write(&start.path, torn).unwrap();
+        assert_eq!(read(&start).await.len(), 1);
+
+        let mut end = start.clone().seek_end().await.unwrap();
+        end.append(&cluster, last, FILE_BYTES_MAX).await.unwrap();
+        let all = read(&start).await;
+        assert_eq!(all.len(), WRITES);
+        assert_eq!(all[WRITES - 1].revision, last.get());
+        let second = &all[1].keys[0];
+        assert_eq!(second.key.0, b"key\xff");
+        assert_eq!(second.old, Some(Blob("0".into())));
+        assert_eq!(second.new, Some(Blob("1".into())));
+        drop(cluster);
+        tasks.stop(std::time::Duration::from_secs(10)).await;
+    }
+}

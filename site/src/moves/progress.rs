@@ -1,0 +1,375 @@
+//! Reports the progress of a move to the operator's command and in the site's status.
+//!
+//! Every move reports exactly one outcome. A slow reader never delays it.
+
+use std::time::Duration;
+
+use meridian_keyspace::Revision;
+use meridian_revlog::{
+    Epoch,
+    topology::{Phase, Topology},
+};
+use meridian_runtime::unix_secs;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::mpsc, time::Instant};
+
+use crate::role::machine::{Machine, Role, Stage};
+use crate::serve::changed_leases::ChangedLeases;
+
+/// How long a command waits for the new home to take over. The move itself continues afterwards.
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a command waits for a rollback to be stored after writes have resumed.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A move has about twenty steps.
+const STEPS_MAX: usize = 64;
+
+/// The kind of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveKind {
+    /// Planned: nothing is lost.
+    Switchover,
+    /// Unplanned: writes may be lost.
+    Failover,
+}
+
+/// A phase of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveStep {
+    /// Checking the preconditions.
+    Check,
+    /// Pausing writes.
+    Fence,
+    /// Finishing writes in flight and renewing leases.
+    Drain,
+    /// Waiting for the target to catch up.
+    Mirror,
+    /// Handing over to the target.
+    HandOver,
+    /// Claiming the next epoch at the arbiter.
+    Claim,
+    /// Stopping the mirror.
+    Stop,
+    /// Writing the record of the new epoch.
+    TakeOver,
+    /// Removing the standby's marker lease, and saving the new epoch.
+    Promote,
+    /// Rolling back.
+    Rollback,
+}
+
+/// One line of a move's output.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "line", rename_all = "kebab-case")]
+pub enum Progress {
+    /// An intermediate step.
+    Step(StepRecord),
+    /// The move, or its dry run, succeeded.
+    Done {
+        /// A summary.
+        text: String,
+        /// The new epoch.
+        epoch: Option<Epoch>,
+        /// Its first revision.
+        base: Option<i64>,
+        /// How long writes were paused.
+        pause_ms: Option<u64>,
+        /// Time since the request.
+        elapsed_ms: u64,
+    },
+    /// The move was refused, was rolled back or is overdue.
+    Failed {
+        /// The reason.
+        why: String,
+        /// Advice for the operator.
+        what_to_do: String,
+        /// Time since the request.
+        elapsed_ms: u64,
+    },
+}
+
+/// One step of a move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct StepRecord {
+    /// The phase that it belongs to.
+    pub step: MoveStep,
+    /// What happened.
+    pub text: String,
+    /// Time since the request.
+    pub elapsed_ms: u64,
+}
+
+/// The current or last move of a site.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct MoveStatus {
+    /// Switchover or failover.
+    pub kind: MoveKind,
+    /// The target region.
+    pub to: String,
+    /// A random id.
+    pub id: String,
+    /// The start, in Unix seconds.
+    pub begun_unix: u64,
+    /// The steps after the checks.
+    pub steps: Vec<StepRecord>,
+    /// The outcome, or `None` while the move is in progress.
+    pub ended: Option<Progress>,
+}
+
+/// A failed check.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) reason: String,
+    pub(crate) fix: String,
+}
+
+pub(crate) const RETRY_LATER: &str = "Check `meridian status`, then retry";
+
+/// The commands that replace a site's data with the home's, for messages.
+pub const REBUILD_COMMANDS: &str = "`meridian recover` if `init` or `join` has set up the site's etcd, and otherwise `meridian mirror bootstrap`";
+
+impl From<meridian_home::CallError> for Refusal {
+    fn from(error: meridian_home::CallError) -> Self {
+        Self {
+            reason: crate::role::record::etcd_problem(error),
+            fix: RETRY_LATER.to_owned(),
+        }
+    }
+}
+
+pub(crate) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Result<T, Refusal> {
+    let (reason, fix) = (reason.into(), fix.into());
+    Err(Refusal { reason, fix })
+}
+
+/// A move, from its request to its outcome.
+pub(crate) struct Move {
+    pub(crate) status: MoveStatus,
+    /// The deadline of the write pause. A switchover that has not handed over by then is rolled back.
+    pub(crate) pause_ends: Instant,
+    /// When the command stops waiting.
+    pub(crate) deadline: Instant,
+    /// The last error, to report if the move fails.
+    pub(crate) failure: Option<String>,
+    /// The epoch that the arbiter has granted to a failover.
+    pub(crate) claimed_epoch: Option<Epoch>,
+    /// If a restored cluster is being adopted, the revision up to which it has the original history.
+    pub(crate) shared_revision: Option<Revision>,
+    /// The leases that the target of a switchover lacks. `None` if it runs release 0.3, which copies them by itself.
+    pub(crate) changed_leases: Option<ChangedLeases>,
+    requested: Instant,
+    paused_since: Option<Instant>,
+    output: mpsc::Sender<Progress>,
+}
+
+impl Move {
+    pub(crate) fn new(kind: MoveKind, to: &str) -> (Self, mpsc::Receiver<Progress>) {
+        let (output, receiver) = mpsc::channel(STEPS_MAX);
+        let now = Instant::now();
+        let status = MoveStatus {
+            kind,
+            to: to.to_owned(),
+            id: format!("{:016x}", fastrand::u64(..)),
+            begun_unix: unix_secs(),
+            steps: Vec::new(),
+            ended: None,
+        };
+        let this = Self {
+            status,
+            pause_ends: now,
+            deadline: now,
+            failure: None,
+            claimed_epoch: None,
+            shared_revision: None,
+            changed_leases: None,
+            requested: now,
+            paused_since: None,
+            output,
+        };
+        (this, receiver)
+    }
+
+    /// Sets the deadlines, once the checks have passed.
+    pub(crate) fn start_timers(&mut self, max_pause: Duration) {
+        self.pause_ends = Instant::now() + max_pause;
+        self.deadline = self.pause_ends + TAKEOVER_TIMEOUT;
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.status.ended.is_none()
+    }
+
+    /// Reports the result of a check.
+    pub(crate) fn add_check(&mut self, text: impl Into<String>) {
+        self.step(MoveStep::Check, text);
+    }
+
+    fn step(&mut self, step: MoveStep, text: impl Into<String>) {
+        let record = StepRecord {
+            step,
+            text: text.into(),
+            elapsed_ms: millis_since(self.requested),
+        };
+        tracing::info!(id = %self.status.id, "move: {}", record.text);
+        if step != MoveStep::Check && self.status.steps.len() < STEPS_MAX {
+            self.status.steps.push(record.clone());
+        }
+        // The last slot is reserved for the outcome.
+        if self.output.capacity() > 1 {
+            let _ = self.output.try_send(Progress::Step(record));
+        }
+    }
+
+    pub(crate) fn fail(&mut self, reason: impl Into<String>, fix: impl Into<String>) {
+        self.end(Progress::Failed {
+            why: reason.into(),
+            what_to_do: fix.into(),
+            elapsed_ms: millis_since(self.requested),
+        });
+    }
+
+    /// Reports success with the new epoch's record, or without one for a dry run.
+    pub(crate) fn succeed(&mut self, new: Option<&Topology>) {
+        let text = match new {
+            Some(new) => format!(
+                "{} is now the home (epoch {}, from revision {})",
+                new.home, new.epoch, new.base
+            ),
+            None => "all checks passed; nothing was changed".to_owned(),
+        };
+        self.end(Progress::Done {
+            text,
+            epoch: new.map(|new| new.epoch),
+            base: new.map(|new| new.base),
+            pause_ms: self.paused_since.map(millis_since),
+            elapsed_ms: millis_since(self.requested),
+        });
+    }
+
+    fn end(&mut self, outcome: Progress) {
+        // The command may have exited.
+        let _ = self.output.try_send(outcome.clone());
+        self.status.ended = Some(outcome);
+        self.changed_leases = None;
+    }
+
+    pub(crate) fn report_claim(&mut self, text: impl Into<String>) {
+        self.step(MoveStep::Claim, text);
+    }
+
+    pub(crate) fn report_drained(&mut self, at: Revision, waiting: usize) {
+        let text = format!("drained at revision {at}: {waiting} requests waiting");
+        self.step(MoveStep::Drain, text);
+    }
+
+    /// Reports a transition of the machine, given its previous stage and record.
+    pub(crate) fn observe(
+        &mut self,
+        before: Stage,
+        old_record: Option<&Topology>,
+        machine: &Machine,
+        role: &Role,
+    ) {
+        let written = machine.record().filter(|new| Some(*new) != old_record);
+        match self.status.kind {
+            MoveKind::Switchover => self.observe_switchover(before, written, machine, role),
+            MoveKind::Failover => self.observe_failover(before, written, machine),
+        }
+    }
+
+    fn observe_switchover(
+        &mut self,
+        before: Stage,
+        written: Option<&Topology>,
+        machine: &Machine,
+        role: &Role,
+    ) {
+        let (stage, to) = (machine.stage(), self.status.to.clone());
+        match (before, stage, role) {
+            (Stage::Leading, Stage::Writing, _) => {
+                self.paused_since = Some(Instant::now());
+                self.step(MoveStep::Fence, "writes paused");
+            }
+            (Stage::Draining, Stage::Writing, Role::Paused(_)) => {
+                self.step(MoveStep::Mirror, format!("{to} has caught up"))
+            }
+            _ => {}
+        }
+        match written.map(|record| &record.phase) {
+            Some(Phase::Fenced { .. }) => self.step(MoveStep::Drain, "pause recorded in etcd"),
+            Some(Phase::HandedOver { .. }) => {
+                self.step(MoveStep::HandOver, format!("handed over to {to}"));
+                self.deadline = Instant::now() + TAKEOVER_TIMEOUT;
+            }
+            Some(Phase::Open) | None => {}
+        }
+        let reason = self.failure.as_deref().unwrap_or("the pause timed out");
+        let rollback = format!("rolled back: {reason}");
+        if matches!(role, Role::Leading(_)) && self.paused_since.take().is_some() {
+            self.step(MoveStep::Rollback, format!("{rollback}; writes resumed"));
+            self.deadline = Instant::now() + ROLLBACK_TIMEOUT;
+        }
+        match (stage, role) {
+            (Stage::Following | Stage::SteppingDown | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => match new.home == to {
+                true => self.succeed(Some(new)),
+                false => self.fail(format!("{} became the home instead (epoch {})", new.home, new.epoch), "Repeat the command against its hub"),
+            },
+            (Stage::Leading, _) if before != Stage::Leading => self.fail(rollback, "The home has not moved and nothing was lost. Fix the cause or raise --max-pause, then retry"),
+            _ => {}
+        }
+    }
+
+    fn observe_failover(&mut self, before: Stage, written: Option<&Topology>, machine: &Machine) {
+        match (before, machine.stage()) {
+            (Stage::Following, Stage::TakingOver) => {
+                self.step(MoveStep::Stop, "stopping the mirror")
+            }
+            (Stage::TakingOver, Stage::Writing) => {
+                self.step(MoveStep::TakeOver, "starting a new epoch")
+            }
+            (_, Stage::Promoting) if written.is_some() => {
+                self.step(MoveStep::Promote, "saving the new epoch")
+            }
+            (_, Stage::Leading) => self.succeed(machine.record()),
+            (_, Stage::Following) if before != Stage::Following => {
+                let reason = self.failure.take();
+                self.fail(reason.as_deref().unwrap_or("a newer epoch exists"), "Another site may be the home. Check `meridian status` at every site before you retry");
+            }
+            _ => {}
+        }
+    }
+
+    /// Reports an overdue move as failed, so that the operator's command exits. The site itself keeps trying.
+    pub(crate) fn report_overdue(
+        &mut self,
+        machine: &Machine,
+        role: &Role,
+        problem: Option<String>,
+    ) {
+        let phase = machine.record().map(|record| &record.phase);
+        if let (MoveKind::Switchover, Some(Phase::HandedOver { to, .. })) =
+            (self.status.kind, phase)
+        {
+            return self.fail(
+                format!("{to} has not confirmed the hand-over"),
+                "Check that its hub is running and connected; it then takes over by itself. Fail over to \
+                 another site only if it is lost",
+            );
+        }
+        let state = match role {
+            Role::Leading(_) => "The switchover was rolled back and nothing was lost",
+            _ => "The move continues in the background",
+        };
+        self.fail(
+            problem.unwrap_or("this site's etcd is slow or does not respond".to_owned()),
+            format!("{state}. Repair this site's etcd and check `meridian status`"),
+        );
+    }
+}
+
+fn millis_since(start: Instant) -> u64 {
+    u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,270 @@
+//! Decides whether a standby can take over.
+//!
+//! A failover runs these checks before it starts, and [`monitor`] runs the same ones every second for the site's
+//! status. So the status promises a takeover only if the checks would allow it.
+
+use std::{sync::Arc, time::Duration};
+
+use meridian_keyspace::Revision;
+use meridian_revlog::topology::Topology;
+use meridian_standby::status::{MirrorStatus, Mode, State};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    moves::progress::{RETRY_LATER, Refusal, refuse},
+    role::{
+        context::{Context, Inspection},
+        machine::Stage,
+        monitor, record,
+    },
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the checks must fail before the home prefers another standby. Longer than a leader election in etcd.
+const UNABLE_DELAY: Duration = Duration::from_secs(3);
+
+/// A mirror that waits counts as stopped after this time. By then a node has detected an outage of the home.
+const WAITING_MAX: Duration = Duration::from_secs(5);
+
+const USE_OTHER_SITE: &str = "Fail over to another site or recover the home. Save a snapshot of this \
+    cluster before you rebuild it";
+
+/// Whether a standby can take over, and what that would lose.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Takeover {
+    /// The revision at which it would continue.
+    pub revision: i64,
+    /// It has every write that is older than this. `None` if that is unknown.
+    pub loss_seconds: Option<f64>,
+    /// Why every failover to it would be refused.
+    pub obstacle: Option<String>,
+    /// Why an automatic failover to it would be refused, even if the arbiter records it as in sync.
+    pub needs_operator: Option<String>,
+    /// Why it receives no new writes. It can still take over with those that it has.
+    pub stopped: Option<String>,
+}
+
+impl Takeover {
+    /// Judges a standby by its mirror alone. `None` for a logical copy, which has its own revisions.
+    pub fn of_mirror(mirror: &MirrorStatus, incomplete_for: Option<Duration>) -> Option<Self> {
+        let is_different = mirror
+            .last_verify
+            .as_ref()
+            .is_some_and(|last| last.is_different());
+        let obstacle = match mirror.state {
+            State::Diverged => Some("it has diverged from the home"),
+            State::NeedsBootstrap => Some("it is not a usable copy of the home"),
+            _ => is_different.then_some("its last verification found differences"),
+        };
+        let has_waited =
+            mirror.state == State::Waiting && incomplete_for.is_none_or(|time| time > WAITING_MAX);
+        let stopped = if mirror.state.needs_operator() || has_waited {
+            Some("its mirror has stopped")
+        } else {
+            (mirror.mirrored_revision <= 0).then_some("its copy is not confirmed yet")
+        };
+        (mirror.mode == Mode::Parity).then(|| Self {
+            revision: mirror.mirrored_revision,
+            loss_seconds: incomplete_for.map(|time| time.as_secs_f64()),
+            obstacle: obstacle.map(str::to_owned),
+            needs_operator: None,
+            stopped: stopped.map(str::to_owned),
+        })
+    }
+}
+
+/// Returns the result of the checks, without I/O. `None` while the site is the home or is becoming it.
+pub(crate) fn status(cx: &Context, mirror: &MirrorStatus) -> Option<Takeover> {
+    let stage = cx.driver_state.lock().stage;
+    if is_home_or_taking_over(stage) {
+        return None;
+    }
+    let incomplete_for = cx.tracker().and_then(|mirror| mirror.incomplete_for());
+    let mut takeover = Takeover::of_mirror(mirror, incomplete_for)?;
+    let known = check_state(cx).and_then(|()| cx.health().check_leader(&cx.parts.config.region));
+    let inspection = cx.observed.lock().takeover.clone();
+    takeover.obstacle = match (known, inspection) {
+        (Err(refusal), _) => Some(refusal.reason),
+        (Ok(()), None) => Some("its copy is not checked yet".to_owned()),
+        (Ok(()), Some(found)) => {
+            if let (0, Ok(revision)) = (takeover.revision, &found.revision) {
+                takeover.revision = revision.get();
+            }
+            takeover.needs_operator = found.needs_operator;
+            found.revision.err()
+        }
+    };
+    Some(takeover)
+}
+
+/// Repeats the checks that need I/O while the site is a standby. At the home, passes the standbys' results to the
+/// arbiter client. Never returns.
+pub(crate) async fn monitor(cx: Arc<Context>) {
+    let mut last_able = Instant::now();
+    loop {
+        let mut inspection = None;
+        if cx.driver_state.lock().stage == Stage::Following && !cx.parts.config.is_alone() {
+            let (required, _) = cx.arbiter.successor_requirements();
+            let revision = check_copy(&cx).await.map(|(_, revision)| revision);
+            let automatic = revision
+                .as_ref()
+                .ok()
+                .filter(|_| cx.parts.config.failover.has_arbiter);
+            let refusal = automatic.and_then(|at| check_unattended(&cx, *at, required).err());
+            inspection = Some(Inspection {
+                revision: revision.map_err(|refusal| refusal.reason),
+                needs_operator: refusal.map(|refusal| refusal.reason),
+            });
+        }
+        let has_passed = inspection
+            .as_ref()
+            .is_some_and(|found| found.revision.is_ok() && found.needs_operator.is_none());
+        if inspection.is_none() || (has_passed && check_state(&cx).is_ok()) {
+            last_able = Instant::now();
+        }
+        cx.observed.lock().takeover = inspection;
+        cx.observed.lock().cannot_take_over = last_able.elapsed() > UNABLE_DELAY;
+        cx.arbiter
+            .set_unable(cx.parts.standbys.unable_to_take_over());
+        sleep(if has_passed {
+            CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL / 4
+        })
+        .await;
+    }
+}
+
+/// Checks what every failover to this site needs. Returns the record and the revision of its cluster.
+pub(crate) async fn check(cx: &Context) -> Result<(Topology, Revision), Refusal> {
+    monitor::check_certificate(cx);
+    check_state(cx)?;
+    check_copy(cx).await
+}
+
+/// Checks a failover that no operator has requested. Returns the revision of this site's cluster.
+pub(crate) async fn check_automatic(cx: &Context) -> Result<Revision, Refusal> {
+    let (required, needs_auth) = cx.arbiter.successor_requirements();
+    let (_, revision) = check(cx).await?;
+    if needs_auth {
+        monitor::check_auth(cx).await;
+    }
+    check_unattended(cx, revision, required).map(|()| revision)
+}
+
+fn is_home_or_taking_over(stage: Stage) -> bool {
+    match stage {
+        Stage::Leading
+        | Stage::Draining
+        | Stage::TakingOver
+        | Stage::Writing
+        | Stage::Promoting => true,
+        Stage::Reading | Stage::QueryingPeers | Stage::SteppingDown | Stage::Following => false,
+    }
+}
+
+/// The checks without I/O.
+fn check_state(cx: &Context) -> Result<(), Refusal> {
+    let (stage, region) = (cx.driver_state.lock().stage, &cx.parts.config.region);
+    if let Some(divergence) = cx.divergence() {
+        let reason = format!("{region}'s etcd diverged at revision {}", divergence.base);
+        return refuse(reason, USE_OTHER_SITE);
+    }
+    if is_home_or_taking_over(stage) {
+        return refuse(
+            format!("{region} is already the home, or is becoming it"),
+            "Check `meridian status`",
+        );
+    }
+    if stage != Stage::Following {
+        return refuse(
+            format!("the role of {region} is not determined yet"),
+            RETRY_LATER,
+        );
+    }
+    if let Some(reason) = cx.mismatch() {
+        return not_a_copy(cx, &reason);
+    }
+    let health = cx.health();
+    health.check_writable(region)?;
+    match health.is_different() {
+        true => refuse(
+            health.describe_verification(region),
+            "Fail over to another site, or run `meridian recover` to continue with this data",
+        ),
+        false => Ok(()),
+    }
+}
+
+/// Checks that the cluster responds, and that its history is a prefix of the home's. Otherwise the loss cannot
+/// be determined.
+async fn check_copy(cx: &Context) -> Result<(Topology, Revision), Refusal> {
+    let (cluster, stored) = (&cx.local.cluster, cx.driver_state.lock().record.clone());
+    let revision = record::revision(cluster).await?;
+    // A zero position means that the mirror has not checked this cluster since the process started.
+    let is_checked = cx.position() > Revision::ZERO;
+    if !is_checked && let Some(mirrored) = cx.read_local().await?.direct_writes_after() {
+        return not_a_copy(
+            cx,
+            &format!("a client wrote to it after revision {mirrored}"),
+        );
+    }
+    match (stored, cx.role().record()) {
+        (Some(record), _) => Ok((record, revision)),
+        // The record may be deleted, forged, or signed with a certificate that has been revoked. The
+        // cluster is still a copy if a mirror has brought it into the newest epoch.
+        (None, Some(newest))
+            if is_checked
+                || (revision.get() >= newest.base && record::is_standby(cluster).await?) =>
+        {
+            Ok((newest.clone(), revision))
+        }
+        (None, _) => not_a_copy(cx, "it has no topology record"),
+    }
+}
+
+/// The checks that an operator's command may skip. `required` must have been read before `revision`.
+fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Result<(), Refusal> {
+    let region = &cx.parts.config.region;
+    let last_contact = cx.tracker().and_then(|mirror| mirror.since_last_contact());
+    if last_contact.is_some_and(|age| age < cx.arbiter.lease() / 2)
+        && !cx.arbiter.receives_heartbeats()
+    {
+        return refuse(
+            "the home responds, but does not use the arbiter",
+            "Run `meridian doctor` on the home's machines",
+        );
+    }
+    if let Some(reason) = cx.parts.users.lacking(region) {
+        return refuse(
+            reason,
+            "`meridian move failover` continues with the users that it has",
+        );
+    }
+    // The arbiter's record can be older than what the home has sent.
+    let (_, needs_auth) = cx.arbiter.successor_requirements();
+    if needs_auth && !cx.parts.users.is_current() && cx.health.lock().auth != Some(true) {
+        return refuse(
+            format!("the home's etcd has authentication enabled, but {region}'s does not"),
+            "Recover the home, or enable authentication there",
+        );
+    }
+    match revision < required {
+        true => not_a_copy(
+            cx,
+            &format!("it went back from revision {required} to {revision}"),
+        ),
+        false => Ok(()),
+    }
+}
+
+fn not_a_copy<T>(cx: &Context, reason: &str) -> Result<T, Refusal> {
+    let region = &cx.parts.config.region;
+    refuse(
+        format!("{region}'s etcd is not a copy of the home: {reason}"),
+        USE_OTHER_SITE,
+    )
+}

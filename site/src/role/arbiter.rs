@@ -1,0 +1,640 @@
+//! Runs the arbiter protocol of `machine`: requests to the arbiter, heartbeats, and probes of the local etcd.
+
+mod machine;
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    future::{join_all, select_ok},
+    stream::FuturesUnordered,
+};
+use meridian_revlog::Epoch;
+
+pub(crate) use self::machine::{Claim, Heartbeat};
+use self::machine::{Machine, Record, Request, Response};
+use crate::{
+    config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
+    role::peers::encode,
+    serve::{
+        authority::{Policy, TenureHandle},
+        gate::load::ClusterLoad,
+    },
+};
+use meridian_home::{
+    Durability,
+    authority::RequiredStandbys,
+    cluster::{Cluster, ExpectedKey, Step, WriteOp},
+};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::topology::{EPOCH_MAX, Topology};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
+
+/// How long one member of a cluster may take before the others get the same request. It may be frozen.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// The maximum of `move.home_lease`.
+const LEASE_MS_MAX: u32 = 60_000;
+const RECORD_BYTES_MAX: usize = 1024;
+
+/// The state of automatic failover and synchronous mode at one site.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct FailoverStatus {
+    /// Whether an arbiter is configured.
+    pub automatic: bool,
+    /// The configured durability.
+    pub durability: Durability,
+    /// Whether the arbiter answered the last request.
+    pub arbiter_reachable: bool,
+    /// Whether an installation's arbiter has fewer than three working members. It would then fail with a region.
+    #[serde(default)]
+    pub arbiter_lacks_member: bool,
+    /// The standby that may take over automatically, as last read from the arbiter.
+    pub in_sync: Option<String>,
+    /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
+    /// even if this site cannot reach it.
+    pub home_renews: bool,
+    /// The configured length of the home's lease.
+    pub home_lease_seconds: f64,
+    /// The longest time until a standby takes over. It depends on how many hubs of the home's site are running.
+    pub takeover_seconds: f64,
+    /// Time left on this site's lease. `None` on a standby, and without an arbiter.
+    pub lease_seconds: Option<f64>,
+    /// Whether this site is the home and acknowledges synchronous writes without a standby.
+    pub without_standby: bool,
+    /// Whether synchronous writes wait while no standby is in sync.
+    pub waits_for_standby: bool,
+}
+
+struct State {
+    machine: Machine,
+    /// The installation's cluster id, once the site has a topology record.
+    cluster_id: Option<u64>,
+    error: Option<String>,
+    last_heartbeat: Option<Instant>,
+}
+
+/// A site's side of the arbiter protocol. Without an arbiter it only detects the loss of all standbys.
+pub(crate) struct ArbiterClient {
+    config: FailoverConfig,
+    has_standbys: bool,
+    members: Vec<Cluster>,
+    lacks_member: AtomicBool,
+    state: Mutex<State>,
+    timeouts: Timeouts,
+    tenure: TenureHandle,
+    /// Wakes the request and heartbeat loops when the site's role changes or it starts a takeover.
+    wake: watch::Sender<()>,
+}
+
+impl ArbiterClient {
+    pub(crate) fn new(site: &SiteConfig, members: Vec<Cluster>, tenure: TenureHandle) -> Self {
+        let (config, timeouts, others) = (
+            site.failover,
+            site.timeouts,
+            site.others().cloned().collect(),
+        );
+        let machine = Machine::new(
+            (config, timeouts),
+            site.region.clone(),
+            others,
+            fastrand::u64(..),
+            Instant::now(),
+        );
+        Self {
+            config,
+            has_standbys: site.others().next().is_some(),
+            members,
+            lacks_member: AtomicBool::new(false),
+            timeouts,
+            tenure,
+            state: Mutex::new(State {
+                machine,
+                cluster_id: None,
+                error: None,
+                last_heartbeat: None,
+            }),
+
+            wake: watch::Sender::new(()),
+        }
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        self.timeouts.home_lease
+    }
+
+    fn request_timeout(&self) -> Duration {
+        self.timeouts.arbiter_timeout.max(self.lease() / 4)
+    }
+
+    /// Changes the machine, and publishes its policy under the same lock.
+    fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
+        let machine = &mut self.state.lock().machine;
+        let policy_of = |machine: &Machine| Some((machine.home_epoch()?, machine.policy()));
+        let before = policy_of(machine);
+        let result = change(machine, Instant::now());
+        let policy = policy_of(machine);
+        if policy != before {
+            let [was_suspended, is_suspended] = [&before, &policy].map(|policy| {
+                policy
+                    .as_ref()
+                    .is_some_and(|(_, policy)| needs_no_standby(policy))
+            });
+            if self.config.is_synchronous() && self.has_standbys && is_suspended && !was_suspended {
+                tracing::warn!("synchronous mode suspended: no standby is in sync");
+            }
+            self.tenure.update(|tenure| tenure.policy = policy);
+        }
+        result
+    }
+
+    /// Applies the site's role.
+    pub(crate) fn set_role(&self, site: &crate::role::machine::Machine) {
+        let (cluster_id, home) = (site.installation_id(), site.own_epoch_record());
+        if cluster_id.is_some() {
+            self.state.lock().cluster_id = cluster_id;
+        }
+        let before = self.state.lock().machine.home_epoch();
+        self.update(|machine, now| machine.set_role(now, site));
+        if before != home.map(|home| home.epoch) {
+            self.wake.send_replace(());
+        }
+    }
+
+    pub(crate) fn set_auth(&self, auth: Option<bool>) {
+        self.state.lock().machine.auth = auth;
+    }
+
+    /// Notes the standbys that cannot take over. They are recorded as in sync only if no other one can be.
+    pub(crate) fn set_unable(&self, regions: std::collections::BTreeSet<String>) {
+        self.state.lock().machine.unable = regions;
+    }
+
+    /// Whether this site's claim of `epoch` keeps every revision that a client has seen.
+    pub(crate) fn is_synchronous_claim(&self, epoch: Epoch) -> bool {
+        let state = self.state.lock();
+        state
+            .machine
+            .record()
+            .is_some_and(|record| record.epoch == epoch && record.synchronous)
+    }
+
+    /// Whether the arbiter can record no site as in sync that this hub's configuration lacks.
+    pub(crate) fn names_only_own_sites(&self) -> bool {
+        !self.config.has_arbiter || self.state.lock().machine.has_written()
+    }
+
+    /// Reads and writes the arbiter's record. Never returns.
+    pub(crate) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
+        let (mut wake, mut member) = (self.wake.subscribe(), None);
+        loop {
+            let sent = Instant::now();
+            let request = self.state.lock().machine.request(sent);
+            let cluster_id = self.state.lock().cluster_id;
+            let Some(cluster_id) = cluster_id.filter(|_| is_elected()) else {
+                let _ = timeout(self.timeouts.arbiter_retry, wake.changed()).await;
+                continue;
+            };
+            let was_read = matches!(request, Request::Read);
+            let key = format!("{ARBITER_PREFIX}{cluster_id:x}");
+            let result = timeout(self.request_timeout(), self.send(&key, &request, member)).await;
+            let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+            member = result.as_ref().ok().map(|(member, _)| *member);
+            self.log_changes(result.as_ref().map(|(_, response)| response));
+            let response = result.map_or(Response::Failed, |(_, response)| response);
+            let pause = if matches!(response, Response::Failed) {
+                self.timeouts.arbiter_retry
+            } else {
+                self.timeouts.arbiter_interval
+            };
+            let next = self.update(|machine, now| {
+                machine.handle_response(now, sent, response);
+                machine.request(now)
+            });
+            if !(was_read && matches!(next, Request::Write(..))) {
+                let _ = timeout(pause, wake.changed()).await;
+            }
+        }
+    }
+
+    /// Counts the working members of an installation's arbiter, each of which is in a region of its own. Never returns.
+    pub(crate) async fn watch_members(&self) {
+        if !self.config.sites_can_change {
+            return std::future::pending().await;
+        }
+        let mut was_complete = false;
+        loop {
+            let checks = self
+                .members
+                .iter()
+                .map(|member| timeout(self.lease(), member.status()));
+            let statuses = join_all(checks).await.into_iter().flatten().flatten();
+            let is_complete = statuses
+                .filter(|status| status.leader.is_some() && !status.is_learner)
+                .count()
+                >= 3;
+            // One failed check may be an election.
+            self.lacks_member
+                .store(!is_complete && !was_complete, Ordering::Relaxed);
+            was_complete = is_complete;
+            sleep(self.lease() / 2).await;
+        }
+    }
+
+    /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.
+    async fn send(
+        &self,
+        key: &str,
+        request: &Request,
+        member: Option<usize>,
+    ) -> Result<(usize, Response), String> {
+        let call = |index: usize| async move {
+            match call(&self.members[index], key, request).await? {
+                // The conflict may be with the first copy, whose response is still to come.
+                Response::Failed if member.is_some_and(|first| first != index) => {
+                    Err("the record has changed".to_owned())
+                }
+                response => Ok(response),
+            }
+        };
+        first_response(self.members.len(), member, call).await
+    }
+
+    fn log_changes(&self, result: Result<&Response, &String>) {
+        let mut state = self.state.lock();
+        match (
+            std::mem::replace(&mut state.error, result.err().cloned()),
+            result,
+        ) {
+            (None, Err(error)) => tracing::warn!(error, "arbiter unavailable"),
+            (Some(_), Ok(_)) => tracing::info!("arbiter available"),
+            _ => {}
+        }
+        if let Ok(Response::Read(Some(new), _) | Response::Written(new, _)) = result
+            && state
+                .machine
+                .record()
+                .is_none_or(|old| (old.epoch, &old.in_sync) != (new.epoch, &new.in_sync))
+        {
+            let in_sync = new.in_sync.as_deref().unwrap_or("none");
+            tracing::info!(
+                home = new.home,
+                epoch = %new.epoch,
+                in_sync,
+                "arbiter record changed"
+            );
+        }
+    }
+
+    /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
+    ///
+    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over.
+    pub(crate) async fn run_heartbeats<F: Future<Output = Option<Duration>>>(
+        &self,
+        region: &str,
+        send: impl Fn(Heartbeat) -> F,
+    ) {
+        let mut wake = self.wake.subscribe();
+        loop {
+            let (sent, mut pause) = (Instant::now(), self.timeouts.arbiter_interval);
+            let heartbeat = self.state.lock().machine.heartbeat(sent);
+            if let Some(heartbeat) = heartbeat {
+                let answer = timeout(self.request_timeout(), send(heartbeat))
+                    .await
+                    .ok()
+                    .flatten();
+                match answer {
+                    Some(length) => self.update(|machine, _| {
+                        machine.handle_promise(region, heartbeat.epoch, sent, length)
+                    }),
+                    None => pause = self.timeouts.arbiter_retry,
+                }
+            }
+            let _ = timeout(pause, wake.changed()).await;
+        }
+    }
+
+    /// While the home sends no heartbeats, finds out which of its hubs in `sites` are running. Never returns.
+    pub(crate) async fn watch_home<'a, F: Future<Output = bool>>(
+        &self,
+        sites: &'a BTreeMap<String, Vec<String>>,
+        is_running: impl Fn(&'a str, &'a str) -> F,
+    ) {
+        let (mut attempts, mut ticks) = (
+            FuturesUnordered::new(),
+            interval(self.timeouts.arbiter_interval),
+        );
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {
+                    let home = self.state.lock().machine.quiet_home(Instant::now()).map(str::to_owned);
+                    if let Some((home, hubs)) = home.and_then(|home| sites.get_key_value(&home)) {
+                        attempts.push(self.call_hubs(hubs.iter().map(|hub| is_running(home, hub))));
+                    }
+                }
+                Some(()) = attempts.next() => {}
+            }
+        }
+    }
+
+    /// Makes one call to each hub of the home's site, and notes each answer as it arrives.
+    async fn call_hubs(&self, calls: impl Iterator<Item = impl Future<Output = bool>>) {
+        let limit = self.timeouts.silent_after;
+        let mut answers = FuturesUnordered::from_iter(calls.map(|call| timeout(limit, call)));
+        let hubs = answers.len();
+        let mut running = 0;
+        while let Some(answer) = answers.next().await {
+            if answer == Ok(true) {
+                running += 1;
+                self.update(|machine, now| machine.handle_hubs_running(now, running, hubs));
+            }
+        }
+    }
+
+    /// Gives the home's site as much time as for an election, although it may be silent meanwhile.
+    pub(crate) fn expect_restart(&self) {
+        let longest = self.lease() + self.timeouts.election_wait;
+        self.update(|machine, now| machine.handle_home_running(now + longest));
+    }
+
+    pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.last_heartbeat = Some(now);
+        state.machine.promise(now, heartbeat)
+    }
+
+    /// Whether the standby in `region` can have revisions that clients were promised to keep.
+    pub(crate) fn may_have_confirmed(&self, region: &str) -> bool {
+        let machine = &self.state.lock().machine;
+        match machine.policy().standbys {
+            RequiredStandbys::Any => self.config.is_synchronous(),
+            // A new hub requires all standbys. While none is in sync, its predecessor may have accepted any.
+            RequiredStandbys::All(required) => {
+                required.contains(region)
+                    && machine.record().is_none_or(|record| match &record.in_sync {
+                        Some(in_sync) => in_sync == region,
+                        None => machine.waits_for_standby(),
+                    })
+            }
+        }
+    }
+
+    /// Returns the standby that the arbiter records as in sync in `epoch`, and a revision that it has stored.
+    pub(crate) fn recorded_standby(&self, epoch: Epoch) -> Option<(String, Revision)> {
+        let state = self.state.lock();
+        let record = state
+            .machine
+            .record()
+            .filter(|record| record.epoch == epoch)?;
+        Some((record.in_sync.clone()?, Revision::new(record.revision)))
+    }
+
+    /// Probes the site's etcd and measures the standbys' lag while this site is the home and `is_intact`. Never
+    /// returns.
+    ///
+    /// A probe is a write whose condition is false. It creates no revision but, unlike a read, it needs
+    /// a working disk.
+    pub(crate) async fn run_probes(
+        &self,
+        members: &[Cluster],
+        load: &ClusterLoad,
+        position: impl Fn(&str) -> Revision,
+        is_intact: impl Fn() -> bool,
+    ) {
+        let key = Bytes::from_static(ARBITER_PREFIX.as_bytes());
+        let probe = guarded_step(
+            key.clone(),
+            Revision::new(i64::MAX),
+            WriteOp::Delete { key },
+        );
+        let (probe, mut member, mut shedding) = (&probe, None::<usize>, None);
+        let is_busy = || self.note_busy();
+        loop {
+            sleep(self.timeouts.arbiter_interval).await;
+            if self.state.lock().machine.home_epoch().is_none() || !is_intact() {
+                shedding = None;
+                continue;
+            }
+            let call = |index: usize| async move { members[index].commit_step(&[probe]).await };
+            let probing = first_response(members.len(), member.take(), call);
+            let result = tokio::select! {
+                result = timeout(self.timeouts.probe_timeout, probing) => result,
+                never = shedding.get_or_insert_with(|| Box::pin(load.shed_until_dropped(is_busy))) => match never {},
+            };
+            if result.is_ok() {
+                shedding = None;
+            }
+            if let Ok(Ok((index, result))) = result {
+                member = Some(index);
+                self.update(|machine, now| {
+                    machine.handle_probe(now, result.header.revision, &position)
+                });
+            }
+        }
+    }
+
+    /// Counts the site's etcd as healthy, although work that is expected to end blocks it.
+    pub(crate) fn note_busy(&self) {
+        self.update(Machine::handle_busy);
+    }
+
+    pub(crate) fn should_take_over(&self) -> bool {
+        self.state.lock().machine.should_take_over(Instant::now())
+    }
+
+    pub(crate) fn is_claiming(&self) -> bool {
+        self.state.lock().machine.is_claiming()
+    }
+
+    /// Returns the highest epoch that the site or the arbiter has recorded.
+    pub(crate) fn highest_epoch(&self) -> Epoch {
+        self.state.lock().machine.highest_epoch()
+    }
+
+    pub(crate) fn superseded_by(&self) -> Option<Epoch> {
+        self.state.lock().machine.superseded_by()
+    }
+
+    /// Whether a home has sent a heartbeat within one lease.
+    pub(crate) fn receives_heartbeats(&self) -> bool {
+        self.state
+            .lock()
+            .last_heartbeat
+            .is_some_and(|at| at.elapsed() < self.lease())
+    }
+
+    /// Returns the revision that a successor must have, and whether it must have authentication enabled.
+    pub(crate) fn successor_requirements(&self) -> (Revision, bool) {
+        let state = self.state.lock();
+        state
+            .machine
+            .record()
+            .map_or((Revision::ZERO, false), |record| {
+                (Revision::new(record.revision), record.auth)
+            })
+    }
+
+    /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
+    /// the claim was not granted in time.
+    pub(crate) async fn claim(&self, claim: Claim, topology: Topology) -> Option<Epoch> {
+        self.update(|machine, _| machine.set_claim(Some((claim, topology))));
+        self.wake.send_replace(());
+        let granted = async {
+            loop {
+                let epoch = self.state.lock().machine.granted_epoch(Instant::now());
+                if epoch.is_some()
+                    || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over())
+                {
+                    return epoch;
+                }
+                sleep(self.timeouts.arbiter_retry).await;
+            }
+        };
+        let epoch = timeout(self.lease() * 3, granted).await.ok().flatten();
+        self.update(|machine, _| machine.set_claim(None));
+        epoch
+    }
+
+    /// Returns why the last request to the arbiter failed.
+    pub(crate) fn error(&self) -> Option<String> {
+        self.state.lock().error.clone()
+    }
+
+    pub(crate) fn status(&self) -> FailoverStatus {
+        let State { machine, error, .. } = &*self.state.lock();
+        let automatic = self.config.has_arbiter;
+        let rest = machine
+            .lease_end()
+            .map_or(Duration::ZERO, |end| end - Instant::now());
+        FailoverStatus {
+            automatic,
+            durability: self.config.durability,
+            arbiter_reachable: automatic && error.is_none(),
+            arbiter_lacks_member: self.lacks_member.load(Ordering::Relaxed),
+            in_sync: machine.record().and_then(|record| record.in_sync.clone()),
+            home_renews: automatic && machine.home_renews(Instant::now()),
+            lease_seconds: (automatic && machine.home_epoch().is_some())
+                .then_some(rest.as_secs_f64()),
+            home_lease_seconds: self.lease().as_secs_f64(),
+            takeover_seconds: (with_drift(self.lease()) + machine.wait_for_home(Instant::now()))
+                .as_secs_f64(),
+            waits_for_standby: !self.config.continue_without_standby,
+            without_standby: needs_no_standby(&machine.policy()),
+        }
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let status = self.status();
+        let unavailable = self.error().map(|error| {
+let fix = "Start its machines. If they are lost for good, `meridian status` shows where to run `meridian recover`";
+            format!("the arbiter is unavailable ({error}), so writes stop if a site fails. {fix}")
+        });
+        let unavailable = unavailable.or(status.arbiter_lacks_member.then(|| {
+            "the arbiter has fewer than three working members, so it would fail with a region. Start the machines that `meridian status --details` lists for it, or replace them".to_owned()
+        }));
+        let has_record = self.state.lock().machine.record().is_some();
+        let home = match status.lease_seconds {
+            Some(0.0) => Some(
+                "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
+            ),
+            _ if !self.has_standbys => None,
+            _ if status.without_standby && status.durability == Durability::Standby => Some(
+                "no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub",
+            ),
+            Some(_) if status.in_sync.is_none() => Some(
+                "no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub",
+            ),
+            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(
+                "the arbiter has no record of the home, so this site cannot take over. Run `meridian doctor` on the home's machines",
+            ),
+            Some(_) | None => None,
+        };
+        unavailable
+            .into_iter()
+            .chain(home.map(str::to_owned))
+            .collect()
+    }
+}
+
+/// Calls the member `first`, and all others if it has not succeeded within [`HEDGE_DELAY`]. Without `first`, calls all
+/// at once. Returns the first success and its member.
+async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
+    members: usize,
+    first: Option<usize>,
+    call: impl Fn(usize) -> F,
+) -> Result<(usize, T), E> {
+    let call = &call;
+    let calls = (0..members).map(|index| {
+        Box::pin(async move {
+            if first.is_some_and(|first| first != index) {
+                sleep(HEDGE_DELAY).await;
+            }
+            Ok::<_, E>((index, call(index).await?))
+        })
+    });
+    Ok(select_ok(calls).await?.0)
+}
+
+fn needs_no_standby(policy: &Policy) -> bool {
+    matches!(&policy.standbys, RequiredStandbys::All(regions) if regions.is_empty())
+}
+
+fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
+    Step {
+        expect: vec![ExpectedKey {
+            key,
+            mod_revision,
+            version: None,
+            value: None,
+        }],
+        ops: vec![op],
+    }
+}
+
+async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response, String> {
+    let Request::Write(record, expect) = request else {
+        let (_, stored) = member
+            .get(key.as_bytes())
+            .await
+            .map_err(|error| error.to_string())?;
+        let Some(stored) = stored else {
+            return Ok(Response::Read(None, Revision::ZERO));
+        };
+        let record = parse(stored.fields().value)
+            .ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
+        return Ok(Response::Read(Some(record), stored.mod_revision()));
+    };
+    let key = Bytes::from(key.to_owned());
+    let put = WriteOp::Put {
+        key: key.clone(),
+        value: encode(record),
+        lease: LeaseId::NONE,
+    };
+    let result = member
+        .commit_step(&[&guarded_step(key, *expect, put)])
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(match result.committed_step {
+        Some(_) => Response::Written(record.clone(), result.header.revision),
+        None => Response::Failed,
+    })
+}
+
+fn parse(value: &[u8]) -> Option<Record> {
+    let record: Record = serde_json::from_slice(value).ok()?;
+    (value.len() <= RECORD_BYTES_MAX
+        && record.epoch.get() < EPOCH_MAX
+        && record.lease_ms <= LEASE_MS_MAX)
+        .then_some(record)
+}

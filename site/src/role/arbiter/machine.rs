@@ -1,0 +1,703 @@
+//! The arbiter protocol as a state machine without I/O or a clock. Decision 0015 has the safety argument.
+//!
+//! The home holds a lease. It renews the lease by writing the arbiter's record, or by collecting a promise
+//! from every other site: a time for which that site will not take over. A standby claims the record, and
+//! takes over when both the last renewal that it saw and its own last promise have expired.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use meridian_home::authority::{Deadline, RequiredStandbys};
+use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, topology::Topology};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    config::{FailoverConfig, Timeouts, with_drift},
+    role::machine::{Machine as SiteMachine, Stage},
+    serve::authority::Policy,
+};
+
+/// The value of the arbiter's key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) home: String,
+    pub(super) epoch: Epoch,
+    pub(super) lease_ms: u32,
+    /// The only site that may take over without an operator.
+    pub(super) in_sync: Option<String>,
+    /// A revision that `in_sync` has stored. Used to detect that it was later restored from a backup.
+    pub(super) revision: i64,
+    /// `home` is taking over, and the previous home's lease may still be valid.
+    pub(super) claimed: bool,
+    /// Whether `in_sync`, or the site that is taking over, has every revision that a client has seen.
+    #[serde(default)]
+    pub(super) synchronous: bool,
+    /// Whether the home's etcd has authentication enabled.
+    pub(super) auth: bool,
+    /// Identifies the process that wrote the record.
+    writer: u64,
+}
+
+/// A request to the arbiter. A site has at most one in flight.
+#[derive(Clone, Debug)]
+pub(super) enum Request {
+    Read,
+    /// Replaces the record if it still has this mod revision.
+    Write(Record, Revision),
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Response {
+    /// The record and its mod revision, which is zero if there is none.
+    Read(Option<Record>, Revision),
+    Written(Record, Revision),
+    /// The request failed or conflicted. A write may still be applied later.
+    Failed,
+}
+
+/// The home's request for a promise not to take over.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Heartbeat {
+    pub(super) epoch: Epoch,
+    /// The home cannot serve, so a standby that is able to take over should do so.
+    stalled: bool,
+}
+
+/// The reason for a takeover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The home's lease has expired. The standby's cluster is at this revision.
+    Automatic(Revision),
+    /// An operator has requested a failover. The value is the highest epoch at that time. The claim is
+    /// not written if a later epoch has appeared since.
+    Operator(Epoch),
+}
+
+/// The home's view of one standby.
+#[derive(Default)]
+struct StandbyProgress {
+    position: Revision,
+    /// The revision that the standby must reach next: the home's revision when `lag` was last zero.
+    target: Option<Revision>,
+    /// How long the standby has been behind `target`.
+    lag: Duration,
+    /// Whether it reached the previous target within half of `standby_timeout`.
+    is_current: bool,
+    /// When its last promise expires.
+    promise: Option<Instant>,
+}
+
+/// A standby that is about to be recorded as in sync. The hub already waits for it.
+struct Candidate {
+    region: String,
+    /// The revision that the standby must reach, set by the next probe. The hub releases later revisions
+    /// only after this standby has stored them.
+    barrier: Option<Revision>,
+}
+
+/// The state of a site while it is the home of one epoch.
+struct Leadership {
+    epoch: Epoch,
+    /// The last epoch that began with a failover.
+    last_failover: Epoch,
+    started: Instant,
+    last_probe: Instant,
+    /// When the last successful write of the record was sent.
+    renewed: Option<Instant>,
+    /// Whether `standbys` has every site that the topology record allows to take over.
+    knows_all_sites: bool,
+    standbys: BTreeMap<String, StandbyProgress>,
+    /// The standbys that the hub waits for: every one that is recorded as in sync, or that a pending
+    /// write could still record as in sync.
+    required: BTreeSet<String>,
+    candidate: Option<Candidate>,
+    /// The highest revision that the release policy has allowed at a probe.
+    released: Revision,
+}
+
+pub(super) struct Machine {
+    config: FailoverConfig,
+    timeouts: Timeouts,
+    region: String,
+    others: BTreeSet<String>,
+    writer: u64,
+    /// The highest epoch that the site has seen in a topology record.
+    epoch: Epoch,
+    /// Whether the site is a standby. False until the hub has read its own cluster, because that cluster
+    /// may be the home of a later epoch.
+    is_standby: bool,
+    leadership: Option<Leadership>,
+    record: Option<Record>,
+    mod_revision: Revision,
+    /// Whether the last request succeeded.
+    is_connected: bool,
+    /// The latest expiry of any lease that another process obtained by writing the record.
+    renewals_expire: Instant,
+    /// When this site's last promise to the home expires.
+    promises_expire: Instant,
+    /// When a hub of the home's site was last known to be running.
+    home_seen: Option<Instant>,
+    /// When a majority of the hubs of the home's site last answered, if that site can lose a machine.
+    majority_seen: Option<Instant>,
+    /// The takeover in progress, and the topology record that its epoch is derived from.
+    claim: Option<(Claim, Topology)>,
+    /// Whether this site's etcd has authentication enabled, if known.
+    pub(super) auth: Option<bool>,
+    /// The standbys that have reported that they cannot take over.
+    pub(super) unable: BTreeSet<String>,
+}
+
+impl Machine {
+    /// `writer` is a random number. The site's previous hub must have lost the election before `now`.
+    pub(super) fn new(
+        (config, timeouts): (FailoverConfig, Timeouts),
+        region: String,
+        others: BTreeSet<String>,
+        writer: u64,
+        now: Instant,
+    ) -> Self {
+        Self {
+            config,
+            timeouts,
+            region,
+            others,
+            writer,
+            epoch: Epoch::ZERO,
+            is_standby: false,
+            leadership: None,
+            record: None,
+            mod_revision: Revision::ZERO,
+            is_connected: false,
+            renewals_expire: now,
+            // The previous hub may just have given a promise.
+            promises_expire: now + with_drift(timeouts.home_lease),
+            home_seen: None,
+            majority_seen: None,
+            claim: None,
+            auth: None,
+            unable: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn lease(&self) -> Duration {
+        self.timeouts.home_lease
+    }
+
+    pub(super) fn record(&self) -> Option<&Record> {
+        self.record.as_ref()
+    }
+
+    /// Returns the epoch in which this site's cluster is the home.
+    pub(super) fn home_epoch(&self) -> Option<Epoch> {
+        self.leadership.as_ref().map(|leadership| leadership.epoch)
+    }
+
+    /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
+    pub(super) fn superseded_by(&self) -> Option<Epoch> {
+        let (own, record) = (self.home_epoch()?, self.record()?);
+        let is_foreign = record.epoch == own && record.home != self.region;
+        (record.epoch > own || is_foreign).then_some(record.epoch)
+    }
+
+    /// Copies the role from the site's state machine. Apply the new policy before the hub gets that role.
+    pub(super) fn set_role(&mut self, now: Instant, site: &SiteMachine) {
+        (self.epoch, self.is_standby) = (site.epoch(), site.stage() == Stage::Following);
+        let home = site.own_epoch_record();
+        let knows_all_sites = home.is_some_and(|home| {
+            home.possible_homes()
+                .all(|site| *site == self.region || self.others.contains(site))
+        });
+        if self.home_epoch() == home.map(|home| home.epoch) {
+            if let Some(leadership) = &mut self.leadership {
+                leadership.knows_all_sites = knows_all_sites;
+            }
+            return;
+        }
+        self.claim = None;
+        self.leadership = home.map(|home| Leadership {
+            epoch: home.epoch,
+            last_failover: home
+                .succession
+                .iter()
+                .rfind(|entry| entry.lossy)
+                .map_or(Epoch::ZERO, |entry| entry.epoch),
+            started: now,
+            last_probe: now,
+            renewed: None,
+            knows_all_sites,
+            standbys: self
+                .others
+                .iter()
+                .map(|region| (region.clone(), StandbyProgress::default()))
+                .collect(),
+            required: self.others.clone(),
+            candidate: None,
+            released: Revision::ZERO,
+        });
+    }
+
+    /// Returns what the hub may release.
+    pub(super) fn policy(&self) -> Policy {
+        let continues = self.config.continue_without_standby;
+        if !self.config.has_arbiter {
+            let all_are_lagging = self.others.iter().all(|region| self.is_lagging(region));
+            let standbys = match continues && all_are_lagging {
+                true => RequiredStandbys::All(BTreeSet::new()),
+                false => RequiredStandbys::Any,
+            };
+            return Policy {
+                lease: Deadline::Never,
+                standbys,
+            };
+        }
+        let required = self
+            .leadership
+            .as_ref()
+            .map_or(&self.others, |leadership| &leadership.required);
+        Policy {
+            lease: self.lease_end().map_or(Deadline::Expired, Deadline::At),
+            standbys: match required.is_empty() && !continues {
+                true => RequiredStandbys::Any,
+                false => RequiredStandbys::All(required.clone()),
+            },
+        }
+    }
+
+    pub(super) fn lease_end(&self) -> Option<Instant> {
+        let leadership = self
+            .leadership
+            .as_ref()
+            .filter(|_| self.superseded_by().is_none())?;
+        let promises = leadership.standbys.values().map(|standby| standby.promise);
+        // Without another site, nobody has to promise anything.
+        let promised = promises
+            .min()
+            .unwrap_or(Some(leadership.last_probe + self.lease()))
+            .filter(|_| leadership.may_count_promises());
+        promised.max(leadership.renewed.map(|sent| sent + self.lease()))
+    }
+
+    /// Whether this hub has written the record in its epoch as the home.
+    pub(super) fn has_written(&self) -> bool {
+        self.leadership
+            .as_ref()
+            .is_some_and(|leadership| leadership.renewed.is_some())
+    }
+
+    fn is_lagging(&self, region: &str) -> bool {
+        let standby = self
+            .leadership
+            .as_ref()
+            .and_then(|leadership| leadership.standbys.get(region));
+        standby.is_some_and(|standby| standby.lag >= self.timeouts.standby_timeout)
+    }
+
+    /// Whether all writes stop while the standby is down. If so, the standby cannot fall out of sync.
+    pub(super) fn waits_for_standby(&self) -> bool {
+        self.config.is_synchronous() && !self.config.continue_without_standby
+    }
+
+    /// Handles a probe of the home's etcd. Send the next probe only after applying the new policy.
+    pub(super) fn handle_probe(
+        &mut self,
+        now: Instant,
+        revision: Revision,
+        position: impl Fn(&str) -> Revision,
+    ) {
+        let (required, waits) = (self.policy().standbys, self.waits_for_standby());
+        let timeout = self.timeouts.standby_timeout;
+        let Some(leadership) = &mut self.leadership else {
+            return;
+        };
+        // Limited, so that a stall of the home does not count as lag.
+        let elapsed = (now - std::mem::replace(&mut leadership.last_probe, now))
+            .min(self.timeouts.arbiter_interval * 2);
+        let stored = required.releasable_revision(
+            self.others
+                .iter()
+                .map(|region| (region.as_str(), position(region))),
+        );
+        leadership.released = leadership.released.max(stored.min(revision));
+        for (region, standby) in &mut leadership.standbys {
+            standby.position = position(region);
+            let mut target = *standby.target.get_or_insert(revision);
+            // A standby that is not required receives only released revisions.
+            if !required.includes(region) && (waits || standby.lag < timeout) {
+                target = target.min(leadership.released);
+            }
+            let has_reached = standby.position > Revision::ZERO && standby.position >= target;
+            standby.is_current = has_reached && standby.lag <= timeout / 2;
+            match has_reached {
+                true => (standby.target, standby.lag) = (Some(revision), Duration::ZERO),
+                false => standby.lag += elapsed,
+            }
+        }
+        leadership
+            .candidate
+            .take_if(|candidate| leadership.standbys[&candidate.region].lag >= timeout);
+        if let Some(candidate) = &mut leadership.candidate {
+            candidate.barrier.get_or_insert(revision);
+        } else if self.is_connected {
+            leadership.choose_candidate(
+                self.record
+                    .as_ref()
+                    .and_then(|record| record.in_sync.as_ref()),
+                timeout / 4,
+                &self.unable,
+            );
+        }
+    }
+
+    /// Counts the home's etcd as healthy although a probe is late, because it works on a large call of a client.
+    /// That call would block the standby's etcd just the same.
+    pub(super) fn handle_busy(&mut self, now: Instant) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.last_probe = now;
+        }
+    }
+
+    /// Returns the heartbeat to send to the other sites, if this site is the home.
+    pub(super) fn heartbeat(&self, now: Instant) -> Option<Heartbeat> {
+        let leadership = self.leadership.as_ref()?;
+        let without_lease = now - self.lease_end().unwrap_or(leadership.started);
+        let stalled = !leadership.is_healthy(now, &self.timeouts)
+            || without_lease > self.timeouts.election_wait / 2;
+        Some(Heartbeat {
+            epoch: leadership.epoch,
+            stalled,
+        })
+    }
+
+    /// Answers a heartbeat with the time for which this site will not take over.
+    pub(super) fn promise(&mut self, now: Instant, heartbeat: Heartbeat) -> Option<Duration> {
+        let lease = self.config.has_arbiter.then(|| self.lease())?;
+        let is_outdated = heartbeat.epoch < self.highest_epoch();
+        if !is_outdated {
+            self.handle_home_running(now);
+        }
+        let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
+        if is_outdated || can_replace || !self.is_standby || self.is_claiming() {
+            return None;
+        }
+        self.promises_expire = now + with_drift(lease);
+        Some(lease)
+    }
+
+    /// Notes that a hub of the home's site, whatever its role, counts as running at `at`.
+    pub(super) fn handle_home_running(&mut self, at: Instant) {
+        self.home_seen = self.home_seen.max(Some(at));
+    }
+
+    /// Notes that `running` of the home's `hubs` have answered.
+    pub(super) fn handle_hubs_running(&mut self, now: Instant, running: usize, hubs: usize) {
+        self.handle_home_running(now);
+        if hubs >= 3 && running > hubs / 2 {
+            self.majority_seen = Some(now);
+        }
+    }
+
+    /// Returns the home, if this site may have to replace it and has given it no promise for two intervals.
+    pub(super) fn quiet_home(&self, now: Instant) -> Option<&str> {
+        let is_quiet = now + with_drift(self.lease())
+            > self.promises_expire + self.timeouts.arbiter_interval * 2;
+        let record = self
+            .record()
+            .filter(|_| self.is_standby && self.is_in_sync() && is_quiet)?;
+        Some(&record.home)
+    }
+
+    /// Whether the home's site is running, and has not yet used up its time for elections. Safety does not depend
+    /// on this.
+    fn may_home_recover(&self, now: Instant) -> bool {
+        planted!(ReplacesElectingHome, return false);
+        self.home_seen
+            .is_some_and(|seen| now - seen < self.timeouts.silent_after)
+            && now < self.renewals_expire.max(self.promises_expire) + self.wait_for_home(now)
+    }
+
+    /// How long a home whose site is running may be without a lease.
+    pub(super) fn wait_for_home(&self, now: Instant) -> Duration {
+        planted!(ReplacesHomeWithMajority, return self.timeouts.election_wait);
+        let has_majority = self
+            .majority_seen
+            .is_some_and(|seen| now - seen < self.timeouts.silent_after);
+        match has_majority {
+            true => self.timeouts.majority_wait,
+            false => self.timeouts.election_wait,
+        }
+    }
+
+    /// Handles the answer to a heartbeat of `epoch` that was sent at `sent`.
+    pub(super) fn handle_promise(
+        &mut self,
+        region: &str,
+        epoch: Epoch,
+        sent: Instant,
+        length: Duration,
+    ) {
+        let (is_lagging, end) = (self.is_lagging(region), sent + length.min(self.lease()));
+        if let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.epoch == epoch)
+            // A lagging standby that may still take over must not extend the lease. This limits the
+            // asynchronous writes that a failover to it would lose.
+            && !(is_lagging && leadership.required.contains(region))
+            && let Some(standby) = leadership.standbys.get_mut(region)
+        {
+            standby.promise = standby.promise.max(Some(end));
+        }
+    }
+
+    pub(super) fn highest_epoch(&self) -> Epoch {
+        self.epoch
+            .max(self.record().map_or(Epoch::ZERO, |record| record.epoch))
+    }
+
+    fn is_in_sync(&self) -> bool {
+        planted!(AnyStandbyTakesOver, return self.is_standby);
+        self.record()
+            .is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
+    }
+
+    fn have_leases_expired(&self, now: Instant) -> bool {
+        planted!(IgnoresPromises, return now >= self.renewals_expire);
+        now >= self.renewals_expire.max(self.promises_expire)
+    }
+
+    /// Whether another site has recently written the record.
+    pub(super) fn home_renews(&self, now: Instant) -> bool {
+        self.leadership.is_none() && self.is_connected && now < self.renewals_expire
+    }
+
+    fn own_claim(&self) -> Option<Epoch> {
+        let record = self.record()?;
+        (record.claimed && record.home == self.region && record.epoch >= self.epoch)
+            .then_some(record.epoch)
+    }
+
+    /// Whether this site should take over now, or finish a takeover that was interrupted.
+    pub(super) fn should_take_over(&self, now: Instant) -> bool {
+        self.is_standby
+            && self.is_connected
+            && (self.own_claim().is_some() || self.is_in_sync() && !self.may_home_recover(now))
+            && self.have_leases_expired(now)
+    }
+
+    pub(super) fn is_claiming(&self) -> bool {
+        self.claim.is_some()
+    }
+
+    /// Starts or abandons a takeover.
+    pub(super) fn set_claim(&mut self, claim: Option<(Claim, Topology)>) {
+        self.claim = claim;
+    }
+
+    /// Returns the epoch with which this site may now take over.
+    pub(super) fn granted_epoch(&self, now: Instant) -> Option<Epoch> {
+        self.own_claim().filter(|_| self.have_leases_expired(now))
+    }
+
+    /// Returns the next request. Check afterwards that this hub is still elected.
+    pub(super) fn request(&self, now: Instant) -> Request {
+        let record = match &self.leadership {
+            _ if !self.is_connected => None,
+            Some(leadership) => self.renewal(now, leadership),
+            None => self.claim_record(now),
+        };
+        record.map_or(Request::Read, |record| {
+            Request::Write(record, self.mod_revision)
+        })
+    }
+
+    fn new_record(&self, epoch: Epoch) -> Record {
+        Record {
+            home: self.region.clone(),
+            epoch,
+            lease_ms: u32::try_from(self.lease().as_millis()).unwrap_or(u32::MAX),
+            in_sync: None,
+            revision: 0,
+            claimed: false,
+            synchronous: false,
+            auth: self
+                .auth
+                .unwrap_or(self.record().is_some_and(|record| record.auth)),
+            writer: self.writer,
+        }
+    }
+
+    fn claim_record(&self, now: Instant) -> Option<Record> {
+        let (claim, topology) = self.claim.as_ref().filter(|_| self.own_claim().is_none())?;
+        let is_allowed = match claim {
+            Claim::Automatic(at) => {
+                let record = self.record()?;
+                // A recovery starts an epoch without the arbiter, whose record then says nothing about the standbys.
+                let last_failover = topology.succession.iter().rfind(|entry| entry.lossy);
+                self.should_take_over(now)
+                    && at.get() >= record.revision
+                    && last_failover.is_none_or(|entry| entry.epoch <= record.epoch)
+            }
+            Claim::Operator(epoch) => self.highest_epoch() <= *epoch,
+        };
+        let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
+        is_allowed.then(|| Record {
+            claimed: true,
+            synchronous: matches!(claim, Claim::Automatic(_))
+                && self.config.is_synchronous()
+                && self.record().is_some_and(|old| old.synchronous),
+            ..self.new_record(epoch)
+        })
+    }
+
+    fn renewal(&self, now: Instant, leadership: &Leadership) -> Option<Record> {
+        let old = self.record();
+        // A claimed record must not be renewed before the previous home's lease has expired. The hub that
+        // wrote the claim waits for that too, but this hub may have been elected in its place since.
+        let is_early = old.is_some_and(|old| old.claimed) && !self.have_leases_expired(now);
+        if is_early || !leadership.is_healthy(now, &self.timeouts) || self.superseded_by().is_some()
+        {
+            return None;
+        }
+        let mut record = self.new_record(leadership.epoch);
+        if let Some(region) = leadership
+            .ready_candidate()
+            .or(self.still_in_sync(leadership))
+        {
+            record.in_sync = Some(region.clone());
+            // After a change of `move.durability`, the standby may still lack asynchronous writes.
+            record.synchronous = self.config.is_synchronous()
+                && (leadership.standbys[region].is_current
+                    || old.is_some_and(|old| old.synchronous));
+            record.revision = leadership.standbys[region]
+                .position
+                .get()
+                .max(old.map_or(0, |old| old.revision));
+        }
+        let is_due = leadership
+            .renewed
+            .is_none_or(|sent| now - sent >= self.timeouts.arbiter_refresh)
+            || self
+                .lease_end()
+                .is_none_or(|end| end - now < self.lease() * 3 / 4)
+            || old.is_none_or(|old| (old.writer, &old.in_sync) != (self.writer, &record.in_sync))
+            || old.is_some_and(|old| old.synchronous != record.synchronous)
+            || leadership.required != leadership.required_after(&record);
+        is_due.then_some(record)
+    }
+
+    /// Returns the standby that remains in sync from the current record to the next, if any.
+    fn still_in_sync(&self, leadership: &Leadership) -> Option<&String> {
+        let old = self
+            .record()
+            .filter(|old| old.epoch >= leadership.last_failover)?;
+        // If the record names this site as in sync, it predates a switchover to this site. The former
+        // home is then the standby that is in sync.
+        let region = if self.is_in_sync() {
+            &old.home
+        } else {
+            old.in_sync.as_ref()?
+        };
+        let stays =
+            !self.is_lagging(region) || self.waits_for_standby() || leadership.candidate.is_some();
+        leadership
+            .required
+            .contains(region)
+            .then_some(region)
+            .filter(|_| stays)
+    }
+
+    /// Handles the response to the request that was sent at `sent`.
+    pub(super) fn handle_response(&mut self, now: Instant, sent: Instant, response: Response) {
+        self.is_connected = !matches!(response, Response::Failed);
+        match response {
+            Response::Failed => {}
+            Response::Read(record, at) if (&record, at) == (&self.record, self.mod_revision) => {}
+            Response::Read(record, at) => {
+                if record
+                    .as_ref()
+                    .is_none_or(|record| record.writer != self.writer)
+                {
+                    let lease = record
+                        .as_ref()
+                        .map(|record| Duration::from_millis(record.lease_ms.into()));
+                    self.renewals_expire = self
+                        .renewals_expire
+                        .max(now + with_drift(lease.unwrap_or(self.lease())));
+                }
+                (self.record, self.mod_revision) = (record, at);
+            }
+            Response::Written(record, at) => {
+                if let Some(leadership) = self
+                    .leadership
+                    .as_mut()
+                    .filter(|leadership| leadership.epoch == record.epoch && !record.claimed)
+                {
+                    leadership.renewed = Some(sent);
+                    // The mod revision has changed, so no delayed write can record another standby.
+                    leadership.required = leadership.required_after(&record);
+                    leadership
+                        .candidate
+                        .take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
+                }
+                (self.record, self.mod_revision) = (Some(record), at);
+            }
+        }
+    }
+}
+
+impl Leadership {
+    /// Whether the record can name no site as in sync that is missing from `standbys` (decision 0034).
+    fn may_count_promises(&self) -> bool {
+        planted!(NewHubNeedsArbiter, return self.renewed.is_some());
+        planted!(IgnoresRemovedSite, return true);
+        self.knows_all_sites || self.renewed.is_some()
+    }
+
+    fn is_healthy(&self, now: Instant, timeouts: &Timeouts) -> bool {
+        now - self.last_probe <= timeouts.probe_validity
+    }
+
+    /// Chooses a candidate if no standby is in sync, if `in_sync` lags by at least `lag_max`, or if it is `unable` to
+    /// take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
+    fn choose_candidate(
+        &mut self,
+        in_sync: Option<&String>,
+        lag_max: Duration,
+        unable: &BTreeSet<String>,
+    ) {
+        let keeps_up = in_sync.filter(|region| {
+            self.standbys
+                .get(*region)
+                .is_some_and(|standby| standby.lag < lag_max)
+        });
+        let current = self
+            .standbys
+            .iter()
+            .filter(|(_, standby)| standby.is_current);
+        if let Some((region, _)) =
+            current.max_by_key(|(region, standby)| (!unable.contains(*region), standby.position))
+            && keeps_up.is_none_or(|old| unable.contains(old) && !unable.contains(region))
+        {
+            self.required.insert(region.clone());
+            self.candidate = Some(Candidate {
+                region: region.clone(),
+                barrier: None,
+            });
+        }
+    }
+
+    fn ready_candidate(&self) -> Option<&String> {
+        let Candidate { region, barrier } = self.candidate.as_ref()?;
+        (self.standbys[region].position >= (*barrier)?).then_some(region)
+    }
+
+    /// Returns the standbys that the hub must wait for once `written` is stored.
+    fn required_after(&self, written: &Record) -> BTreeSet<String> {
+        let candidate = self.candidate.iter().map(|candidate| &candidate.region);
+        candidate.chain(&written.in_sync).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod simulation;

@@ -1,0 +1,323 @@
+//! Runs the arbiter protocol of three sites whose clocks drift, which the tests on Tokio's one clock cannot do.
+//! Messages are lost and late, and hubs freeze and are replaced.
+
+use fastrand::Rng;
+use meridian_home::Durability;
+use meridian_revlog::Epoch;
+
+use super::*;
+use crate::{
+    role::machine::{Event, MachineConfig},
+    tests::setting,
+};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const SEEDS: u64 = 100;
+const STEP_MS: u64 = 20;
+const RUN_MS: u64 = 40_000;
+
+const TWO_HOMES: &str = "two sites have a lease";
+const LOST_WRITE: &str = "a standby without a released revision has taken over";
+
+/// A mistake in the code around the machine, or in what it assumes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Bug {
+    TooMuchDrift,
+    CountsFromResponse,
+    WritesWithoutCompare,
+    ReleasesWithAnyStandby,
+}
+
+struct Site {
+    machine: Machine,
+    /// The topology record and the last revision of its cluster.
+    record: Topology,
+    revision: Revision,
+    /// What each standby has reported in the record's epoch.
+    positions: [Revision; 3],
+    /// Microseconds of its clock per true millisecond.
+    rate: u64,
+    frozen_until: u64,
+    /// Whether it has lost its connection to each site. Its own index stands for the arbiter.
+    cut_until: [u64; 3],
+    /// When its request to the arbiter was sent.
+    request: Option<Instant>,
+}
+
+enum Message {
+    Request(Instant, Request),
+    Response(Instant, Response),
+    /// From the home, with its record and its log up to this revision.
+    Heartbeat(usize, Instant, Heartbeat, Topology, Revision),
+    /// From a standby, with the heartbeat's epoch and its position.
+    Answer(usize, Instant, Epoch, Option<Duration>, Revision),
+}
+
+impl Site {
+    fn set_record(&mut self, now: Instant, record: Topology) {
+        let mut site = SiteMachine::new(MachineConfig {
+            region: self.machine.region.clone(),
+            configured_home: NAMES[0].to_owned(),
+            cluster_id: record.cluster_id,
+            sites: record.sites.clone(),
+        });
+        site.apply(Event::PeersQueried);
+        site.apply(Event::Read(
+            Some((record.clone(), self.revision)),
+            self.revision,
+        ));
+        self.machine.set_role(now, &site);
+        (self.record, self.positions) = (record, Default::default());
+    }
+}
+
+/// Returns the number of takeovers.
+fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
+    let (mut random, start) = (Rng::with_seed(seed), Instant::now());
+    let config = FailoverConfig {
+        has_arbiter: true,
+        durability: Durability::Standby,
+        continue_without_standby: random.bool(),
+        sites_can_change: false,
+    };
+    let timeouts = Timeouts {
+        home_lease: Duration::from_secs(2),
+        ..Timeouts::default()
+    };
+    let new_machine = |me: usize, writer, now| {
+        let others = NAMES
+            .iter()
+            .filter(|name| **name != NAMES[me])
+            .map(|name| name.to_string());
+        Machine::new(
+            (config, timeouts),
+            NAMES[me].to_owned(),
+            others.collect(),
+            writer,
+            now,
+        )
+    };
+    let first = Topology::first(
+        NAMES[0],
+        Revision::new(1),
+        7,
+        NAMES.map(|name| (name.to_owned(), Vec::new())).into(),
+    );
+    let drift = if bug == Some(Bug::TooMuchDrift) {
+        250
+    } else {
+        45
+    };
+    let mut sites = [0, 1, 2].map(|me| Site {
+        machine: new_machine(me, random.u64(..), start),
+        record: first.clone(),
+        revision: Revision::new(1),
+        positions: Default::default(),
+        rate: if random.bool() {
+            1000 - drift
+        } else {
+            1000 + drift
+        },
+        frozen_until: 0,
+        cut_until: [0; 3],
+        request: None,
+    });
+    sites
+        .iter_mut()
+        .for_each(|site| site.set_record(start, first.clone()));
+    let (mut stored, mut mod_revision) = (None::<Record>, Revision::ZERO);
+    // Each message with the true time of its arrival, and the site that it concerns.
+    let mut network: Vec<(u64, usize, Message)> = Vec::new();
+    let (mut released, mut takeovers) = (Revision::ZERO, 0);
+
+    for time in (0..RUN_MS).step_by(STEP_MS as usize) {
+        let mut homes = 0;
+        for (me, site) in sites.iter_mut().enumerate() {
+            let (now, mut outgoing) = (start + Duration::from_micros(time * site.rate), Vec::new());
+            match random.u32(..900) {
+                0 => site.frozen_until = time + random.u64(..4_000),
+                1 => site.cut_until = [time + random.u64(..6_000); 3],
+                2..6 => site.cut_until[random.usize(..3)] = time + random.u64(..8_000),
+                6 => {
+                    (site.machine, site.request) = (new_machine(me, random.u64(..), now), None);
+                    site.set_record(now, site.record.clone());
+                }
+                _ => {}
+            }
+            let is_running = time >= site.frozen_until;
+            let is_due = |(at, to, message): &mut (u64, usize, Message)| {
+                *at <= time && *to == me && (is_running || matches!(message, Message::Request(..)))
+            };
+            for (_, _, message) in network.extract_if(.., is_due) {
+                let counted = |sent| {
+                    if bug == Some(Bug::CountsFromResponse) {
+                        now
+                    } else {
+                        sent
+                    }
+                };
+                match message {
+                    Message::Request(sent, request) => outgoing.push((
+                        me,
+                        Message::Response(
+                            sent,
+                            match request {
+                                Request::Read => Response::Read(stored.clone(), mod_revision),
+                                Request::Write(_, expect)
+                                    if expect != mod_revision
+                                        && bug != Some(Bug::WritesWithoutCompare) =>
+                                {
+                                    Response::Failed
+                                }
+                                Request::Write(record, _) => {
+                                    (stored, mod_revision) =
+                                        (Some(record.clone()), mod_revision.next());
+                                    Response::Written(record, mod_revision)
+                                }
+                            },
+                        ),
+                    )),
+                    Message::Response(sent, response) if site.request == Some(sent) => {
+                        site.request = None;
+                        site.machine.handle_response(now, counted(sent), response);
+                    }
+                    Message::Heartbeat(from, sent, heartbeat, record, revision)
+                        if time >= site.cut_until[from] =>
+                    {
+                        if record.epoch > site.record.epoch {
+                            site.revision = site.revision.min(Revision::new(record.base));
+                            site.set_record(now, record);
+                        }
+                        if heartbeat.epoch == site.record.epoch {
+                            site.revision = site.revision.max(revision);
+                            let promise = site.machine.promise(now, heartbeat);
+                            outgoing.push((
+                                from,
+                                Message::Answer(me, sent, heartbeat.epoch, promise, site.revision),
+                            ));
+                        }
+                    }
+                    Message::Answer(from, sent, epoch, promise, position)
+                        if epoch == site.record.epoch =>
+                    {
+                        site.positions[from] = site.positions[from].max(position);
+                        promise.into_iter().for_each(|length| {
+                            site.machine
+                                .handle_promise(NAMES[from], epoch, counted(sent), length)
+                        });
+                    }
+                    Message::Response(..) | Message::Heartbeat(..) | Message::Answer(..) => {}
+                }
+            }
+
+            let policy = site.machine.policy();
+            if policy.lease.covers(now) {
+                homes += 1;
+                site.revision = site.revision.next();
+                let standbys = if bug == Some(Bug::ReleasesWithAnyStandby) {
+                    RequiredStandbys::Any
+                } else {
+                    policy.standbys
+                };
+                released = released.max(
+                    site.revision
+                        .min(standbys.releasable_revision(NAMES.into_iter().zip(site.positions))),
+                );
+            }
+            if is_running
+                && site
+                    .request
+                    .take_if(|sent| now - *sent > timeouts.home_lease / 4)
+                    .is_some()
+            {
+                site.machine.handle_response(now, now, Response::Failed);
+            }
+            if is_running && site.machine.home_epoch().is_none() {
+                let claim = site
+                    .machine
+                    .should_take_over(now)
+                    .then(|| (Claim::Automatic(site.revision), site.record.clone()));
+                site.machine.set_claim(claim);
+                if let Some(epoch) = site.machine.granted_epoch(now) {
+                    if site.revision < released {
+                        return Err(LOST_WRITE);
+                    }
+                    site.set_record(
+                        now,
+                        site.record
+                            .successor_at(epoch, NAMES[me], site.revision, true),
+                    );
+                    takeovers += 1;
+                }
+            }
+            if is_running && time % 240 == 0 {
+                let positions = site.positions;
+                site.machine.handle_probe(now, site.revision, |name| {
+                    positions[usize::from(name.as_bytes()[0] - b'a')]
+                });
+                for (to, heartbeat) in (0..3)
+                    .filter(|to| *to != me)
+                    .zip(std::iter::repeat(site.machine.heartbeat(now)))
+                {
+                    outgoing.extend(heartbeat.map(|heartbeat| {
+                        (
+                            to,
+                            Message::Heartbeat(
+                                me,
+                                now,
+                                heartbeat,
+                                site.record.clone(),
+                                site.revision,
+                            ),
+                        )
+                    }));
+                }
+            }
+            if is_running && site.request.is_none() && time % 80 == 0 {
+                site.request = Some(now);
+                outgoing.push((me, Message::Request(now, site.machine.request(now))));
+            }
+            for (to, message) in outgoing
+                .into_iter()
+                .filter(|(to, _)| time >= site.cut_until[*to])
+            {
+                let delay = if random.u8(..12) == 0 { 3_000 } else { 100 };
+                network.push((time + random.u64(..delay), to, message));
+            }
+        }
+        if homes > 1 {
+            return Err(TWO_HOMES);
+        }
+    }
+    Ok(takeovers)
+}
+
+#[test]
+fn seeded_drift_gives_no_two_sites_a_lease_and_loses_no_released_revision() {
+    // These runs are much cheaper than those of whole sites, whose settings they share.
+    let (first, count) = (
+        setting("SEED").unwrap_or(0) * SEEDS,
+        setting("SEEDS").unwrap_or(1) * SEEDS,
+    );
+    let takeovers = (first..first + count)
+        .map(|seed| run(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    let takeovers = takeovers.map(u64::from).sum::<u64>();
+    println!("{count} seeds with drifting clocks: {takeovers} takeovers");
+    assert!(takeovers >= count / 2);
+}
+
+#[test]
+fn planted_bugs_are_found() {
+    for (bug, violation) in [
+        (Bug::TooMuchDrift, TWO_HOMES),
+        (Bug::CountsFromResponse, TWO_HOMES),
+        (Bug::WritesWithoutCompare, TWO_HOMES),
+        (Bug::ReleasesWithAnyStandby, LOST_WRITE),
+    ] {
+        let found = (0..SEEDS * 20).find(|seed| run(*seed, Some(bug)) == Err(violation));
+        println!(
+            "{bug:?}: seed {:?}",
+            found.unwrap_or_else(|| panic!("{bug:?} was not found"))
+        );
+    }
+}

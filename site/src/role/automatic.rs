@@ -1,0 +1,137 @@
+//! Connects the arbiter client to the site, and starts a failover when the home's lease has expired.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use meridian_keyspace::Revision;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    moves::progress::{Move, MoveKind, Refusal, refuse},
+    role::{
+        arbiter::Claim,
+        context::{Context, Input},
+        machine::Event,
+        pause, peers,
+    },
+};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+pub(crate) async fn run(cx: Arc<Context>) {
+    let (cx, config) = (&*cx, cx.parts.config.failover);
+    let position = |region: &str| {
+        let position = cx.parts.standbys.position(region);
+        position
+            .filter(|_| cx.parts.users.is_in_sync(region))
+            .unwrap_or(Revision::ZERO)
+    };
+    // A home that has lost revisions lets its lease expire, and keeps its standby recorded as in sync.
+    let is_intact = || {
+        planted!(RenewsAfterDataLoss, return true);
+        cx.continuity.lock().blocking.is_none()
+    };
+    let probes = cx
+        .arbiter
+        .run_probes(&cx.local.members, &cx.parts.gate.load, position, is_intact);
+    if !config.has_arbiter {
+        return match config.continue_without_standby {
+            true => probes.await,
+            false => std::future::pending().await,
+        };
+    }
+    let mut heartbeats = Vec::new();
+    for region in cx.parts.config.others() {
+        heartbeats.push(cx.arbiter.run_heartbeats(region, move |heartbeat| {
+            peers::heartbeat(&cx.parts.hub, region, heartbeat)
+        }));
+    }
+    tokio::join!(
+        probes,
+        join_all(heartbeats),
+        cx.arbiter.run_requests(|| cx.tenure.is_exclusive()),
+        cx.arbiter.watch_members(),
+        cx.arbiter.watch_home(&cx.parts.config.sites, |home, hub| cx
+            .parts
+            .hub
+            .is_running(home, hub)),
+        fail_over_when_due(cx),
+        step_down_when_superseded(cx),
+    );
+}
+
+async fn fail_over_when_due(cx: &Context) {
+    loop {
+        sleep(cx.parts.config.timeouts.arbiter_retry).await;
+        if !cx.arbiter.should_take_over() || cx.arbiter.is_claiming() || cx.parts.pause.is_paused()
+        {
+            *cx.failover_problem.lock() = None;
+            continue;
+        }
+        if let Err(Refusal { reason, fix }) = fail_over(cx).await {
+            let problem = format!("automatic failover refused: {reason}. {fix}");
+            if cx.failover_problem.lock().replace(problem.clone()).as_ref() != Some(&problem) {
+                tracing::warn!("{problem}");
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn fail_over(cx: &Context) -> Result<(), Refusal> {
+    let (mut report, _) = Move::new(MoveKind::Failover, &cx.parts.config.region);
+    let (revision, exchanged) = tokio::join!(
+        crate::moves::takeover::check_automatic(cx),
+        pause::exchange::with_arbiter(&cx.parts)
+    );
+    let revision = revision?;
+    if let Err(error) = exchanged {
+        return refuse(
+            format!("cannot read from the arbiter whether failover is paused: {error}"),
+            "Start the arbiter's machines. If they are lost for good, run `meridian recover`",
+        );
+    }
+    // An operator's command may have started during the checks.
+    if cx.parts.pause.is_paused() || cx.arbiter.is_claiming() {
+        return Ok(());
+    }
+    report.report_claim("automatic failover: the home's lease has expired");
+    claim(cx, &mut report, Claim::Automatic(revision)).await?;
+    report.start_timers(Duration::ZERO);
+    cx.send(Input::Start(report)).await;
+    Ok(())
+}
+
+/// Claims the next epoch at the arbiter, and stores it in `report`.
+pub(crate) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Result<(), Refusal> {
+    let topology = cx.role().record().cloned();
+    if let Some(topology) = topology {
+        report.claimed_epoch = cx.arbiter.claim(claim, topology).await;
+    }
+    let Some(epoch) = report.claimed_epoch else {
+        return refuse(
+            "the arbiter did not confirm this site's claim",
+            "Check `meridian status`: this site still takes over if the claim was stored",
+        );
+    };
+    report.report_claim(format!("claimed epoch {epoch} at the arbiter"));
+    Ok(())
+}
+
+/// Demotes this site when the arbiter has recorded another home for two lease periods.
+///
+/// A superseded home has no lease, and the new home's topology record normally demotes it. If the new
+/// home has failed too, this site must become a standby so that an operator can fail over to it.
+async fn step_down_when_superseded(cx: &Context) {
+    let mut last_current = Instant::now();
+    loop {
+        sleep(RETRY_DELAY).await;
+        match cx.arbiter.superseded_by() {
+            Some(epoch) if last_current.elapsed() > cx.arbiter.lease() * 2 => {
+                cx.send(Event::Superseded(epoch)).await
+            }
+            Some(_) => {}
+            None => last_current = Instant::now(),
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! The state that the tasks of one tenure share.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use meridian_home::{CallError, cluster::RequestLimits};
+use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, Position, topology::Topology};
+use meridian_runtime::TaskGroup;
+use meridian_standby::{
+    LeaseWriter, Standby,
+    status::{MirrorStatus, StatusTracker},
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    moves::progress::{Move, MoveStatus, REBUILD_COMMANDS},
+    parts::Parts,
+    role::{
+        arbiter::ArbiterClient,
+        machine::{Event, Role, Stage, WriteOutcome},
+        record::{self, LocalState},
+        state::{DiskSlot, StateFile},
+    },
+    serve::{
+        authority::TenureHandle,
+        lockout::Lockout,
+        trail::{Tail, Trail},
+    },
+    status::{health::SiteHealth, verification::LastVerification},
+};
+
+/// The revisions that exist only in this site's cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Divergence {
+    /// The current home's epoch.
+    pub epoch: Epoch,
+    /// The first such revision.
+    pub base: i64,
+    /// The last one.
+    pub last: i64,
+}
+
+impl fmt::Display for Divergence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "revisions {} to {} exist only in this site's cluster. Unless it repairs itself, save them with `meridian lost-writes`, \
+             then run {REBUILD_COMMANDS}",
+            self.base, self.last
+        )
+    }
+}
+
+/// A message to the driver.
+pub(crate) enum Input {
+    Event(Event),
+    /// The result of [`Context::read_local`].
+    Read(Result<LocalState, CallError>),
+    WriteFinished(WriteOutcome, Option<CallError>),
+    /// The cluster is no longer marked as a standby.
+    Promoted,
+    PersistFailed(String),
+    /// An event of the drain task with this sequence number.
+    Drain(u64, DrainEvent),
+    /// A move has passed its checks.
+    Start(Move),
+}
+
+impl From<Event> for Input {
+    fn from(event: Event) -> Self {
+        Self::Event(event)
+    }
+}
+
+pub(crate) enum DrainEvent {
+    /// No write is in flight at this revision.
+    Drained(Revision),
+    /// The target has reached this revision.
+    Mirrored(Revision),
+    Failed(String),
+}
+
+/// What the driver publishes after each input.
+#[derive(Clone, Default)]
+pub(crate) struct DriverState {
+    pub(crate) stage: Stage,
+    pub(crate) stage_since: Option<tokio::time::Instant>,
+    pub(crate) epoch: Epoch,
+    pub(crate) record: Option<Topology>,
+
+    pub(crate) last_move: Option<MoveStatus>,
+    pub(crate) problem: Option<String>,
+}
+
+/// What the worker publishes.
+#[derive(Default)]
+pub(crate) struct MirrorState {
+    pub(crate) tracker: Option<StatusTracker>,
+    pub(crate) leases: Option<LeaseWriter>,
+    pub(crate) divergence: Option<Divergence>,
+    pub(crate) problem: Option<String>,
+}
+
+/// The last results of the checks before a move, which also run in the background.
+#[derive(Default)]
+pub(crate) struct Observed {
+    /// `None` unless the site is a standby.
+    pub(crate) takeover: Option<Inspection>,
+    /// Whether the checks of an automatic failover keep failing.
+    pub(crate) cannot_take_over: bool,
+    pub(crate) direct_writes: usize,
+    /// For each recent delete that bypassed the hub, whether a client made it. Otherwise a lease has expired.
+    pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,
+}
+
+/// The result of the last comparison with the standbys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    /// The standbys that have revisions which this cluster has lost.
+    pub(crate) ahead: Vec<String>,
+    /// One of them may have confirmed those revisions to clients, so the home does not serve.
+    pub(crate) blocking: Option<String>,
+}
+
+impl Findings {
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
+            true => format!(
+                "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
+                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, run \
+                 `meridian recover`"
+            ),
+            false => format!(
+                "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
+                 of {region}'s etcd before you rebuild it"
+            ),
+        })
+    }
+}
+
+/// The checksums of what a standby has received and stored.
+#[derive(Default)]
+pub(crate) struct Stored {
+    /// The commits that the mirror has received. It may not have stored them yet.
+    pub(crate) trail: Trail,
+    /// What was last read from the cluster itself.
+    pub(crate) read: (Epoch, Tail),
+}
+
+impl Stored {
+    /// Without a mirror, a change means that the cluster may have been rebuilt.
+    pub(crate) fn set_read(&mut self, read: (Epoch, Tail), lacks_mirror: bool) {
+        if lacks_mirror && self.read != read {
+            self.trail = Trail::default();
+        }
+        self.trail.add_tail(&read.1);
+        self.read = read;
+    }
+}
+
+/// The result of the checks for a takeover that need I/O.
+#[derive(Clone)]
+pub(crate) struct Inspection {
+    pub(crate) revision: Result<Revision, String>,
+    pub(crate) needs_operator: Option<String>,
+}
+
+pub(crate) struct Context {
+    pub(crate) parts: Arc<Parts>,
+    pub(crate) tenure: TenureHandle,
+    /// The site's own cluster, and the tasks on the threads of the authority.
+    pub(crate) local: Standby,
+    pub(crate) tasks: TaskGroup,
+    /// The same for work that grows with the data, on the threads of the replication.
+    pub(crate) copy: Standby,
+    pub(crate) copy_tasks: TaskGroup,
+    pub(crate) continuity: Mutex<Findings>,
+    pub(crate) stored: Mutex<Stored>,
+    /// Wakes the task that reads `stored` from the cluster.
+    pub(crate) position_requests: Notify,
+    /// The epoch whose first record this tenure has written.
+    pub(crate) started_epoch: Mutex<Option<Epoch>>,
+    pub(crate) state: StateFile,
+    pub(crate) disk_check: DiskSlot,
+    pub(crate) lockout: Lockout,
+    pub(crate) arbiter: ArbiterClient,
+    /// Why an automatic failover that is due cannot start.
+    pub(crate) failover_problem: Mutex<Option<String>>,
+    /// The id of the last switchover before which the home has made this site copy its leases.
+    pub(crate) leases_copied_for: Mutex<String>,
+    /// When this site took over in a switchover without the former home's list of leases.
+    pub(crate) lease_copy_failed: Mutex<Option<tokio::time::Instant>>,
+    pub(crate) verification: LastVerification,
+    pub(crate) inputs: mpsc::Sender<Input>,
+    /// Wakes the task that reads the record.
+    pub(crate) read_requests: Notify,
+    pub(crate) driver_state: Mutex<DriverState>,
+    pub(crate) mirror: Mutex<MirrorState>,
+    pub(crate) health: Mutex<SiteHealth>,
+    pub(crate) observed: Mutex<Observed>,
+    /// What the other sites have last reported.
+    pub(crate) standby_limits: Mutex<BTreeMap<String, RequestLimits>>,
+}
+
+impl Context {
+    pub(crate) async fn send(&self, input: impl Into<Input>) {
+        // Fails only during shutdown.
+        let _ = self.inputs.send(input.into()).await;
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        self.tenure.read(|tenure| tenure.role.clone())
+    }
+
+    /// Gives the hub its role, and sends the role's record to all peers.
+    pub(crate) fn set_role(&self, role: Role) {
+        // The log must carry the record's epoch before the hub serves it.
+        if let Some(record) = role.record() {
+            self.parts.host.observe_topology(record);
+            self.parts.hub.label_log(record);
+        }
+        self.tenure.update(|tenure| {
+            tenure.has_read_record |= role.record().is_some();
+            tenure.role = role;
+        });
+    }
+
+    /// Runs `task` on the threads of the replication, until the site stops or the returned token is cancelled.
+    pub(crate) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> CancellationToken {
+        let token = self.tasks.token().child_token();
+        let task = token.clone().run_until_cancelled_owned(task);
+        self.copy_tasks
+            .spawn(name, async { task.await.unwrap_or(()) });
+        token
+    }
+
+    /// Returns the last observed health of the site's cluster.
+    pub(crate) fn health(&self) -> SiteHealth {
+        SiteHealth {
+            verified: self.verification.last(),
+            users_problem: self.parts.users.problem(),
+            copies_leases_early: true,
+            ..self.health.lock().clone()
+        }
+    }
+
+    pub(crate) fn tracker(&self) -> Option<StatusTracker> {
+        self.mirror.lock().tracker.clone()
+    }
+
+    pub(crate) fn mirror_status(&self) -> Option<MirrorStatus> {
+        Some(self.tracker()?.status())
+    }
+
+    pub(crate) fn position(&self) -> Revision {
+        self.mirror_position().revision
+    }
+
+    /// The position up to which the mirror has found the standby equal to the home. Zero if unknown.
+    pub(crate) fn mirror_position(&self) -> Position {
+        self.tracker()
+            .map(|tracker| tracker.standby_position())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
+        self.mirror.lock().divergence
+    }
+
+    /// Returns why the cluster is not a copy of the home. Uses the state file until the mirror has
+    /// compared the two.
+    pub(crate) fn mismatch(&self) -> Option<String> {
+        match self.tracker().and_then(|tracker| tracker.mismatch_reason()) {
+            None if self.position() == Revision::ZERO => self.state.mismatch(),
+            found => found,
+        }
+    }
+
+    pub(crate) async fn read_local(&self) -> Result<LocalState, CallError> {
+        record::read(
+            &self.local.cluster,
+            &self.parts.config.trust,
+            &self.parts.config.region,
+        )
+        .await
+    }
+
+    /// Reads the cluster and compares its history with that of the home in `newest`.
+    pub(crate) async fn find_divergence(
+        &self,
+        newest: Option<&Topology>,
+    ) -> Result<(LocalState, Option<Divergence>), CallError> {
+        let local = self.read_local().await?;
+        let Some(newest) = newest else {
+            return Ok((local, None));
+        };
+        let mut own = local.record.clone().map(|(record, _)| record);
+        // If a former home's record was deleted or forged, reconstruct it from the last epoch in which this
+        // site was promoted. Otherwise its lost writes would go undetected.
+        let promoted_epoch = self.state.get().promoted_epoch;
+        if own.is_none()
+            && newest
+                .succession
+                .iter()
+                .any(|entry| entry.epoch == promoted_epoch)
+            && !record::is_standby(&self.local.cluster).await?
+        {
+            let own = own.insert(newest.unsigned());
+            own.succession.retain(|entry| entry.epoch <= promoted_epoch);
+            (own.epoch, own.base) = (
+                promoted_epoch,
+                own.succession[own.succession.len() - 1].base,
+            );
+        }
+        let base = own.and_then(|own| newest.divergence(&own));
+        let divergence = base
+            .filter(|base| local.revision >= *base)
+            .map(|base| Divergence {
+                epoch: newest.epoch,
+                base: base.get(),
+                last: local.revision.get(),
+            });
+        Ok((local, divergence))
+    }
+}

@@ -1,0 +1,475 @@
+//! Feeds events to the state machine and performs its commands.
+//!
+//! The driver never waits for I/O. Each slow command runs as a task that sends its result back as an
+//! [`Input`].
+
+use std::{sync::Arc, time::Duration};
+
+use meridian_home::{CallError, Outcome};
+use meridian_keyspace::Revision;
+use meridian_revlog::{
+    Epoch,
+    topology::{KeyVersion, Phase, Topology},
+};
+use meridian_runtime::Backoff;
+use meridian_standby::Guard;
+use tokio::{
+    sync::{Mutex, mpsc, watch},
+    time::{Instant, interval, sleep, sleep_until},
+};
+use tokio_util::sync::DropGuard;
+
+use crate::{
+    moves::{
+        drain::Drain,
+        progress::{Move, MoveKind},
+    },
+    role::{
+        context::{Context, DrainEvent, DriverState, Input},
+        machine::{Command, Event, Machine, MachineConfig, Role, Stage, WriteOutcome},
+        record::{self, LocalState, backoff},
+        worker::Job,
+    },
+    serve::gate::WritePause,
+};
+
+const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+const NO_RECORD: &str = "this site has no authentic topology record and waits for one from the home. If this \
+                         site is the home, run `meridian recover`";
+
+const DAMAGED_STATE: &str = "this hub's state file was damaged, so it waits until the other sites confirm where the home is. \
+                             If they are lost, run `meridian recover`";
+
+const NOT_A_SITE: &str = "this hub rejects all requests: the home can move, and only the machines of sites may serve it. Set \
+                          this machine up with `meridian join`";
+
+pub(crate) struct Driver {
+    cx: Arc<Context>,
+    machine: Machine,
+    jobs: watch::Sender<Job>,
+
+    /// The mirror's guard at the last read.
+    guard: Option<Guard>,
+    /// Dropping this stops the drain and resumes writes.
+    drain: Option<(DropGuard, Arc<WritePause>)>,
+    drain_number: u64,
+    /// Locked while a re-signed record is being saved, so that saves do not accumulate on a hung disk.
+    saving_signature: Arc<Mutex<()>>,
+    last_move: Option<Move>,
+    write_backoff: Backoff,
+    write_error: Option<String>,
+    problem: Option<String>,
+}
+
+impl Driver {
+    pub(crate) fn new(cx: Arc<Context>, jobs: watch::Sender<Job>) -> Self {
+        let machine = Machine::new(MachineConfig {
+            region: cx.parts.config.region.clone(),
+            configured_home: cx.parts.config.first_home.clone(),
+            cluster_id: 0,
+            sites: cx.parts.config.sites.clone(),
+        });
+        Self {
+            cx,
+            machine,
+            jobs,
+            guard: None,
+            drain: None,
+            drain_number: 0,
+            saving_signature: Arc::default(),
+            last_move: None,
+            write_backoff: backoff(),
+            write_error: None,
+            problem: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
+        let saved = self.cx.state.get();
+        // Send the saved record now, because the local etcd may be down for a long time. A former home that
+        // queries this site in the meantime must receive the newer epoch, or it would lead again.
+        if let Some(record) = &saved.record {
+            self.cx.parts.host.observe_topology(record);
+        }
+        self.apply(Event::Started(saved.epoch, saved.record));
+        if let Some(recovery) = self.cx.parts.config.recovery.clone() {
+            self.apply(Event::Recovered(recovery.epoch));
+        }
+        let mut record_checks = interval(RECORD_CHECK_INTERVAL);
+        loop {
+            self.publish();
+            let deadline = self.active_move().map(|active| active.deadline);
+            let pause_ends = self.pause_ends().filter(|_| self.machine.is_fencing());
+            tokio::select! {
+                Some(input) = inputs.recv() => self.handle(input),
+                // The drain has the same deadline, but does not run while the fence is being written.
+                () = sleep_until_deadline(pause_ends) => {
+                    self.record_failure("this site's etcd did not store the fence within the pause");
+                    self.apply(Event::SwitchoverAborted);
+                }
+                () = sleep_until_deadline(deadline) => self.report_overdue(),
+                _ = record_checks.tick() => {
+                    self.refresh_signature();
+                    self.forget_removed_sites();
+                }
+            }
+        }
+    }
+
+    fn active_move(&mut self) -> Option<&mut Move> {
+        self.last_move.as_mut().filter(|last| last.is_active())
+    }
+
+    fn pause_ends(&self) -> Option<Instant> {
+        self.last_move.as_ref().map(|last| last.pause_ends)
+    }
+
+    fn record_failure(&mut self, reason: &str) {
+        if let Some(active) = self.active_move() {
+            active.failure = Some(reason.to_owned());
+        }
+    }
+
+    fn report_overdue(&mut self) {
+        let problem = self.problem.clone().or(self.write_error.clone());
+        let problem = problem.or(self.cx.mirror.lock().problem.clone());
+        if let Some(last) = &mut self.last_move {
+            last.report_overdue(&self.machine, &self.cx.role(), problem);
+        }
+    }
+
+    /// After a certificate rotation, the home signs its record again and every site stores it.
+    fn refresh_signature(&mut self) {
+        let Some(record) = self.cx.role().record().cloned() else {
+            return;
+        };
+        let saved = self.cx.state.get();
+        if self.machine.stage() == Stage::Leading
+            && self.cx.parts.config.trust.has_other_signer(&record)
+        {
+            self.apply(Event::CertificateChanged);
+        } else if record.epoch == saved.epoch
+            && saved.is_older_than(&record)
+            && let Ok(saving) = self.saving_signature.clone().try_lock_owned()
+        {
+            let state = self.cx.state.clone();
+            self.cx.tasks.spawn("persist", async move {
+                let _saving = saving;
+                if let Err(error) = state.save_record(record).await {
+                    tracing::warn!(%error, "cannot update the state file");
+                }
+            });
+        }
+    }
+
+    fn forget_removed_sites(&mut self) {
+        let record = self.machine.record();
+        if record.is_some_and(|record| !record.leaving_sites.is_empty())
+            && self.cx.arbiter.names_only_own_sites()
+        {
+            self.apply(Event::SitesLeft);
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        match input {
+            Input::Event(event) => self.apply(event),
+            Input::Read(Ok(local)) => self.handle_read(local),
+            Input::Read(Err(error)) => {
+                let problem = record::etcd_problem(error);
+                if self.problem.replace(problem.clone()).as_ref() != Some(&problem) {
+                    tracing::warn!("{problem}");
+                }
+                self.apply(Event::ReadFailed);
+            }
+            Input::WriteFinished(outcome, error) => self.handle_write_outcome(outcome, error),
+            Input::Promoted => {
+                self.save_promoted_epoch();
+                self.apply(Event::Promoted);
+            }
+            Input::PersistFailed(problem) => self.problem = Some(problem),
+            Input::Drain(number, event) if number == self.drain_number => {
+                self.handle_drain_event(event)
+            }
+            Input::Drain(..) => {}
+            Input::Start(checked) => self.start_move(checked),
+        }
+    }
+
+    fn apply(&mut self, event: Event) {
+        let (stage, record) = (self.machine.stage(), self.machine.record().cloned());
+        let commands = self.machine.apply(event);
+        self.cx.arbiter.set_role(&self.machine);
+        for command in commands {
+            self.perform(command);
+        }
+        if matches!(self.machine.stage(), Stage::Leading | Stage::Following) {
+            self.write_error = None;
+        }
+        if let Some(active) = self.last_move.as_mut().filter(|last| last.is_active()) {
+            active.observe(stage, record.as_ref(), &self.machine, &self.cx.role());
+        }
+    }
+
+    fn handle_read(&mut self, local: LocalState) {
+        self.problem = None;
+        self.machine.set_cluster_id(local.cluster_id);
+        self.cx
+            .verification
+            .tracker
+            .set_standby_id(local.cluster_id);
+        self.guard = Some(local.guard);
+        self.apply(Event::Read(local.record, local.revision));
+        // Two sites may query each other at startup, so each must respond before it has a role.
+        if let (Stage::QueryingPeers, Some(record)) = (self.machine.stage(), self.machine.record())
+        {
+            self.cx.parts.host.observe_topology(record);
+            self.cx
+                .tenure
+                .update(|tenure| tenure.has_read_record = true);
+        }
+    }
+
+    fn handle_write_outcome(&mut self, outcome: WriteOutcome, error: Option<CallError>) {
+        let last_error = self.write_error.take();
+        if let Some(error) = error {
+            let error = format!("cannot write the topology record to this site's etcd: {error}");
+            if last_error.as_ref() != Some(&error) {
+                tracing::warn!("{error}");
+            }
+            self.record_failure(&error);
+            self.write_error = Some(error);
+        } else if outcome == WriteOutcome::Conflict {
+            self.record_failure("someone else changed the topology record");
+        } else {
+            self.write_backoff.reset();
+        }
+        self.apply(Event::WriteFinished(outcome));
+    }
+
+    fn handle_drain_event(&mut self, event: DrainEvent) {
+        let waiting = self.drain.as_ref().map_or(0, |(_, pause)| pause.waiting());
+        let is_switchover = self.machine.stage() == Stage::Draining;
+        match event {
+            DrainEvent::Drained(at) => {
+                if let Some(active) = self.active_move().filter(|_| is_switchover) {
+                    active.report_drained(at, waiting);
+                }
+                self.apply(Event::Drained(at));
+            }
+            DrainEvent::Mirrored(at) => self.apply(Event::Mirrored(at)),
+            DrainEvent::Failed(reason) => {
+                self.record_failure(&reason);
+                self.apply(Event::SwitchoverAborted);
+            }
+        }
+    }
+
+    fn start_move(&mut self, mut checked: Move) {
+        let (to, id) = (checked.status.to.clone(), checked.status.id.clone());
+        let (required, event) = match checked.status.kind {
+            MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
+            MoveKind::Failover => (
+                Stage::Following,
+                match (checked.shared_revision, checked.claimed_epoch) {
+                    (Some(shared), claimed) => Event::Adopt(shared, claimed),
+                    (None, None) => Event::Failover,
+                    (None, Some(epoch)) => {
+                        Event::Claimed(epoch, self.cx.arbiter.is_synchronous_claim(epoch))
+                    }
+                },
+            ),
+        };
+        if self.active_move().is_some() || self.machine.stage() != required {
+            return checked.fail(
+                "the site's state changed during the checks",
+                "Check `meridian status`, then retry",
+            );
+        }
+        self.last_move = Some(checked);
+        self.apply(event);
+    }
+
+    fn perform(&mut self, command: Command) {
+        match command {
+            Command::Read => self.cx.read_requests.notify_one(),
+            Command::Write {
+                record,
+                expect,
+                takes_over,
+            } => self.write(record, expect, takes_over),
+            Command::Persist(record) => self.persist(record),
+            Command::SetRole(role) => self.set_role(role),
+            Command::Drain => self.start_drain(),
+            Command::StartMirror => {
+                let job = Job::Mirror(self.cx.role().record().cloned().map(Box::new));
+                if *self.jobs.borrow() != job {
+                    self.jobs.send_replace(job);
+                }
+            }
+            Command::StopMirror => {
+                let region = &self.cx.parts.config.region;
+                let phase = self.machine.record().map(|record| &record.phase);
+                let copied_for = self.cx.leases_copied_for.lock().clone();
+                let copies_leases = matches!(phase, Some(Phase::HandedOver { to, id }) if to == region && *id != copied_for);
+                self.jobs.send_replace(Job::StopMirror { copies_leases });
+            }
+            Command::Promote => {
+                self.cx.lockout.allow_unlock();
+                self.jobs.send_replace(Job::Promote);
+            }
+        }
+    }
+
+    fn save_promoted_epoch(&self) {
+        let (Stage::Promoting, Some(record)) = (self.machine.stage(), self.machine.record()) else {
+            return;
+        };
+        let (state, epoch) = (self.cx.state.clone(), record.epoch);
+        let is_new = *self.cx.started_epoch.lock() == Some(epoch);
+        self.cx.tasks.spawn("persist", async move {
+            if let Err(error) = state
+                .update(move |state| {
+                    state.promoted_epoch = epoch;
+                    state.mismatch = None;
+                    state.was_damaged &= !is_new;
+                })
+                .await
+            {
+                tracing::warn!(%error, "cannot update the state file");
+            }
+        });
+    }
+
+    fn write(&mut self, record: Topology, expect: Revision, takes_over: bool) {
+        let cx = self.cx.clone();
+        let guard = self.guard.clone().filter(|_| takes_over);
+        if takes_over {
+            *cx.started_epoch.lock() = Some(record.epoch());
+        }
+        let retry_delay = self.write_backoff.next();
+        let is_open = record.phase == Phase::Open;
+        // A takeover lifts the lockout of direct clients later, after its promotion.
+        let unlocks = is_open && !takes_over && record.home == cx.parts.config.region;
+        if unlocks {
+            cx.lockout.allow_unlock();
+        }
+        // A fence or hand-over that has not been sent by the end of the pause is never sent.
+        let deadline = self.pause_ends().filter(|_| !is_open);
+        self.cx.tasks.spawn("write", async move {
+            let (cluster, config) = (&cx.local.cluster, &cx.parts.config);
+            let signed = tokio::select! {
+                biased;
+                () = sleep_until_deadline(deadline) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
+                signed = record::sign(cluster, &config.trust, &config.region, record, expect, takes_over) => signed,
+            };
+            let (outcome, error) = match signed {
+                Ok(Some((record, expect))) => {
+                    cx.send(Event::Signed(record.clone())).await;
+                    record::write(cluster, &record, expect, guard.as_ref()).await
+                }
+                Ok(None) => (WriteOutcome::Conflict, None),
+                Err(error) => (WriteOutcome::Rejected, Some(error)),
+            };
+            // Report a failed fence or hand-over at once, because clients are waiting. For any other
+            // record, back off before the retry.
+            if error.is_some() && is_open {
+                sleep(retry_delay).await;
+            }
+            if unlocks && matches!(outcome, WriteOutcome::Applied(_)) {
+                cx.lockout.unlock().await;
+            }
+            cx.send(Input::WriteFinished(outcome, error)).await;
+        });
+    }
+
+    fn persist(&self, record: Topology) {
+        let cx = self.cx.clone();
+        self.cx.tasks.spawn("persist", async move {
+            let mut backoff = backoff();
+            while let Err(error) = cx.state.save_record(record.clone()).await {
+                tracing::error!(%error, "cannot save the epoch; this site cannot lead until it is saved");
+                cx.send(Input::PersistFailed(error.to_string())).await;
+                backoff.pause().await;
+            }
+            cx.send(Event::Persisted(record.epoch)).await;
+        });
+    }
+
+    fn set_role(&mut self, mut role: Role) {
+        let trust = &self.cx.parts.config.trust;
+        // Nodes receive a fence or its rollback before it is written to etcd, so sign it here.
+        if let Role::Paused(record) | Role::Leading(record) = &mut role
+            && record.signature.is_none()
+            && let Ok(signed) = trust.sign(record.clone(), KeyVersion::default())
+        {
+            *record = signed;
+        }
+        self.cx.lockout.set_role(&role);
+        let ends_pause = matches!(role, Role::Leading(_) | Role::Standby(_));
+        self.cx.set_role(role);
+        if ends_pause {
+            self.drain = None;
+        }
+    }
+
+    fn start_drain(&mut self) {
+        self.drain_number += 1;
+        let pause = Arc::new(self.cx.parts.gate.pause_writes());
+        let drain = Drain {
+            cx: self.cx.clone(),
+            pause: pause.clone(),
+            number: self.drain_number,
+        };
+        let task = match (self.machine.stage(), &mut self.last_move) {
+            (Stage::Draining, Some(last)) => {
+                let changed = last.changed_leases.take();
+                let run = drain.run_switchover(last.pause_ends, last.status.to.clone(), changed);
+                self.cx.spawn("drain", run)
+            }
+            _ => self.cx.spawn("drain", drain.run_demotion()),
+        };
+        self.drain = Some((task.drop_guard(), pause));
+    }
+
+    fn publish(&self) {
+        let (stage, epoch) = (self.machine.stage(), self.machine.epoch());
+        let is_unknown = self.cx.role() == Role::Unknown;
+        let mut driver_state = self.cx.driver_state.lock();
+        let mut problem = self.problem.clone().or(self.write_error.clone());
+        if problem.is_none() && stage == Stage::Following && epoch > Epoch::ZERO && is_unknown {
+            let text = if self.cx.parts.config.is_alone() {
+                NOT_A_SITE
+            } else {
+                NO_RECORD
+            };
+            problem = Some(text.to_owned());
+            if driver_state.problem != problem {
+                tracing::warn!("{text}");
+            }
+        }
+        if stage == Stage::QueryingPeers && self.cx.state.get().was_damaged {
+            problem.get_or_insert_with(|| DAMAGED_STATE.to_owned());
+        }
+        let stage_since = driver_state
+            .stage_since
+            .filter(|_| driver_state.stage == stage);
+        *driver_state = DriverState {
+            stage,
+            stage_since: stage_since.or_else(|| Some(tokio::time::Instant::now())),
+            epoch,
+            record: self.machine.record().cloned(),
+
+            last_move: self.last_move.as_ref().map(|last| last.status.clone()),
+            problem,
+        };
+    }
+}
+
+async fn sleep_until_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}

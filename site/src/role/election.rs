@@ -1,0 +1,236 @@
+//! Elects one of a site's hubs through the site's own etcd cluster (decision 0014).
+//!
+//! A standby must not get revisions of its own, so the election uses only leases without keys. A hub
+//! claims the election lease by granting it with a random number, its *ticket*, encoded in the TTL. A hub
+//! that resigns grants a second lease, the *release token*, which lets one successor start without waiting.
+
+mod machine;
+#[cfg(test)]
+mod simulation;
+
+use std::time::Duration;
+
+use aws_lc_rs::digest;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+pub(crate) use machine::{Candidacy, ElectionRole};
+use meridian_home::{
+    CallError, EtcdError, Outcome,
+    cluster::{Cluster, is_lease_id_taken},
+};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_standby::Standby;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use self::machine::{Command, Lease, Machine, Ticket};
+use crate::{config::Timeouts, role::record::with_timeout};
+
+/// The number of possible tickets. The lease ids of release tokens use numbers below `TICKETS`, and the
+/// election lease's id uses a number at or above it, so the ids never collide.
+const TICKETS: u32 = 1 << 31;
+
+/// Added to the ticket, so that the lease never expires.
+const TTL_BASE_S: i64 = 1_000_000_000;
+
+/// The TTL of a release token. A successor that starts later waits as it would after a crash.
+const TOKEN_TTL_S: i64 = 600;
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One hub's part in the election of its site.
+pub(crate) struct Election {
+    region: String,
+    timeouts: Timeouts,
+    members: Vec<Cluster>,
+    /// The index of the member that responded last.
+    member: usize,
+    machine: Machine,
+    started: Instant,
+    /// Grows with the duration of the last read, so that a slow cluster gets no additional load.
+    hedge_delay: Duration,
+    next_read: Instant,
+    next_renewal: Instant,
+    revision: Revision,
+}
+
+struct LeaseRead {
+    member: usize,
+    sent: Instant,
+    revision: Revision,
+    id: LeaseId,
+    lease: Option<Lease>,
+}
+
+impl Election {
+    /// Prepares the election in `local`, the cluster of the site in `region`.
+    pub(crate) fn new(region: &str, local: &Standby, timeouts: Timeouts) -> Self {
+        let now = Instant::now();
+        Self {
+            timeouts,
+            region: region.to_owned(),
+            members: local.members.clone(),
+            member: 0,
+            machine: Machine::new(timeouts),
+            started: now,
+            hedge_delay: timeouts.election_hedge,
+            next_read: now,
+            next_renewal: now,
+            revision: Revision::ZERO,
+        }
+    }
+
+    /// This hub's role after the last step.
+    pub(crate) fn role(&self) -> ElectionRole {
+        self.machine.role()
+    }
+
+    /// The time until which this hub may serve, if its role allows that. It is in the past while etcd is slow.
+    pub(crate) fn valid_until(&self) -> Option<Instant> {
+        Some(self.started + self.machine.valid_until()?)
+    }
+
+    /// The cluster's revision at the last step.
+    pub(crate) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Waits until the next read is due, reads the lease, and claims it if it is vacant. Cancel-safe.
+    pub(crate) async fn step(&mut self, candidacy: Candidacy) -> Result<(), CallError> {
+        sleep_until(self.next_read).await;
+        let hedge = self.timeouts.election_hedge;
+        self.next_read = Instant::now() + hedge;
+        let reading = with_timeout(self.read_from_any()).await?;
+        (self.member, self.revision) = (reading.member, reading.revision);
+        if self.renews_at(reading.sent) {
+            self.next_renewal = reading.sent + self.timeouts.election_renewal;
+        }
+        self.hedge_delay = (reading.sent.elapsed() * 3).clamp(hedge, hedge * 4);
+        let times = (reading.sent - self.started, self.started.elapsed());
+        let command = self
+            .machine
+            .observe(times, reading.lease, candidacy, new_ticket());
+        self.next_read = self.started + self.machine.next_read();
+        let Some(command) = command else {
+            return Ok(());
+        };
+        tracing::debug!(?command, "claiming the election lease");
+        match with_timeout(self.perform(command, reading.id)).await {
+            Ok(()) => self.next_read = Instant::now(),
+            Err(error) if is_lease_id_taken(&error) => {}
+            Err(error) if error.is(EtcdError::NO_SPACE) => self
+                .machine
+                .handle_no_space(self.started.elapsed(), candidacy),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Lets a successor start at once. This hub must have stopped serving.
+    pub(crate) async fn resign(&mut self) {
+        if let Some(ticket) = self.machine.resign() {
+            let grant = self.members[self.member]
+                .lease_grant(LeaseId::for_hub_election(ticket), TOKEN_TTL_S);
+            // Without the token, the successor proceeds as after a crash.
+            let _ = timeout(RELEASE_TIMEOUT, grant).await;
+        }
+    }
+
+    fn renews_at(&self, time: Instant) -> bool {
+        self.machine.has_ticket() && time >= self.next_renewal
+    }
+
+    async fn perform(&mut self, mut command: Command, id: LeaseId) -> Result<(), CallError> {
+        let member = &self.members[self.member];
+        loop {
+            command = match command {
+                Command::TakeToken(ticket) => match member
+                    .lease_revoke(LeaseId::for_hub_election(ticket))
+                    .await?
+                {
+                    true => self.machine.inherit(new_ticket()),
+                    false => return Ok(()),
+                },
+                Command::Replace(ticket) => member
+                    .lease_revoke(id)
+                    .await
+                    .map(|_| Command::Grant(ticket))?,
+                Command::Grant(ticket) => {
+                    return member
+                        .lease_grant(id, TTL_BASE_S + i64::from(ticket))
+                        .await
+                        .map(drop);
+                }
+            };
+        }
+    }
+
+    /// Returns the first response. Earlier attempts continue, because the cluster may only be slow.
+    async fn read_from_any(&self) -> Result<LeaseRead, CallError> {
+        let (mut attempts, mut member, mut failures) = (FuturesUnordered::new(), self.member, 0);
+        loop {
+            attempts.push(self.read(member));
+            member = (member + 1) % self.members.len();
+            tokio::select! {
+                biased;
+                Some(result) = attempts.next() => {
+                    failures += 1;
+                    if result.is_ok() || failures == self.members.len() {
+                        return result;
+                    }
+                }
+                () = sleep(self.hedge_delay) => {}
+            }
+        }
+    }
+
+    /// etcd's leader answers lease lookups from its memory. The read of a key makes the lookup linearizable:
+    /// it proves that this leader was still current after `sent`.
+    async fn read(&self, member: usize) -> Result<LeaseRead, CallError> {
+        let (cluster, sent) = (&self.members[member], Instant::now());
+        let (index, _) = cluster.get(&[0]).await?;
+        let id = lease_id(&self.region, index.cluster_id);
+        if self.renews_at(sent) {
+            cluster.lease_keep_alive(&[id]).await?;
+        }
+        let mut lease = None;
+        if let Some(state) = cluster.lease_time_to_live(id, false).await? {
+            if state.header.raft_term != index.raft_term {
+                return Err(CallError::etcd(
+                    EtcdError::LEADER_CHANGED,
+                    Outcome::Rejected,
+                ));
+            }
+            let ticket = state.granted_ttl.wrapping_sub(TTL_BASE_S) as u32 % TICKETS;
+            let token = cluster.lease_time_to_live(LeaseId::for_hub_election(ticket), false);
+            lease = Some(Lease {
+                ticket,
+                // etcd rounds the remaining time down to seconds.
+                is_idle: state.granted_ttl.saturating_sub(state.remaining_ttl) > 1,
+                is_released: !self.machine.has_ticket() && token.await?.is_some(),
+            });
+        }
+        Ok(LeaseRead {
+            member,
+            sent,
+            revision: index.revision,
+            id,
+            lease,
+        })
+    }
+}
+
+fn new_ticket() -> Ticket {
+    let mut bytes = [0; 4];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    u32::from_be_bytes(bytes) % TICKETS
+}
+
+/// Returns the election lease's id. It differs between clusters, so that a lease copied from another site
+/// has no effect.
+fn lease_id(region: &str, cluster_id: u64) -> LeaseId {
+    let hash = digest::digest(
+        &digest::SHA256,
+        format!("{region}/{cluster_id:x}").as_bytes(),
+    );
+    let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+    LeaseId::for_hub_election(TICKETS | u32::from_be_bytes(*first))
+}

@@ -1,0 +1,352 @@
+//! The tasks that run while a hub is elected, and what the rest of the process can ask of them.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use meridian_delegate::StandbyPosition;
+use meridian_home::{authority::Deadline, cluster::Cluster};
+use meridian_runtime::TaskGroup;
+use meridian_standby::{Source, Standby, leases, status::StatusTracker};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, mpsc, watch},
+    time::sleep_until,
+};
+
+use crate::{
+    maintenance,
+    moves::{
+        self,
+        accepted_loss::AcceptedLoss,
+        adopt, checks,
+        lost::{LostTail, history::LostTailError},
+        progress::{Move, MoveKind, Progress, Refusal},
+        recovery, takeover,
+    },
+    parts::Parts,
+    role::{
+        arbiter, automatic,
+        context::{Context, DriverState, Input},
+        driver,
+        machine::Stage,
+        monitor,
+        peers::{self, Request},
+        record,
+        state::{self, StateError},
+        worker,
+    },
+    serve::{authority::TenureHandle, continuity, lockout},
+    status::{SiteStatus, verification},
+    users,
+};
+
+const INPUTS_MAX: usize = 64;
+
+/// A move that an operator requests.
+#[derive(Clone, Debug)]
+pub enum MoveRequest {
+    /// Move the home from this site to another.
+    Switchover {
+        /// The target region.
+        to: String,
+        /// Overrides [`Timeouts::max_pause`](crate::Timeouts::max_pause).
+        max_pause: Option<Duration>,
+        /// Proceed although clients have recently bypassed the hub.
+        allow_direct_writes: bool,
+    },
+    /// Make this site the home.
+    Failover {
+        /// How much may be lost.
+        accept_loss: Option<AcceptedLoss>,
+    },
+    /// Make this site's cluster, which was restored from a backup, the home.
+    Adopt,
+}
+
+/// The driver of a site, on its elected hub.
+#[derive(Clone)]
+pub struct SiteHandle {
+    pub(crate) cx: Arc<Context>,
+}
+
+impl SiteHandle {
+    /// Starts the tasks of a tenure. The site waits up to `peer_wait` for the other sites before it leads.
+    pub(crate) fn start(
+        parts: Arc<Parts>,
+        tenure: TenureHandle,
+        peer_wait: Duration,
+        tasks: &TaskGroup,
+    ) -> Result<Self, StateError> {
+        let (config, arbiter) = (&parts.config, parts.arbiter.lock().clone());
+        let state = state::StateFile::open(config.state_dir.as_deref())?;
+        state.verify(&config.trust);
+        // The driver's own writes stop with the tenure, as those of clients do.
+        let (elected, grace) = (tenure.clone(), config.timeouts.send_grace);
+        let send_by: Arc<dyn Fn() -> Deadline + Send + Sync> =
+            Arc::new(move || elected.read(|tenure| tenure.valid_until.extended_by(grace)));
+        let limit = |cluster: &Cluster| cluster.with_send_by(send_by.clone());
+        let [local, copy] =
+            [&parts.clusters.authority, &parts.clusters.replication].map(|etcd| Standby {
+                cluster: limit(&etcd.cluster),
+                members: etcd.members.iter().map(limit).collect(),
+            });
+        let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+        let cx = Arc::new(Context {
+            arbiter: arbiter::ArbiterClient::new(config, arbiter, tenure.clone()),
+            failover_problem: Mutex::default(),
+            leases_copied_for: Mutex::default(),
+            lease_copy_failed: Mutex::default(),
+            tasks: tasks.clone(),
+            copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
+            lockout: lockout::Lockout::new(
+                config
+                    .lockout
+                    .then(|| local.cluster.with_users_of(&copy.cluster)),
+            ),
+            verification: verification::LastVerification::open(config.state_dir.as_deref()),
+            read_requests: Notify::new(),
+            driver_state: Mutex::new(DriverState {
+                epoch: state.get().epoch,
+                ..DriverState::default()
+            }),
+            mirror: Mutex::default(),
+            health: Mutex::default(),
+            observed: Mutex::default(),
+            standby_limits: Mutex::default(),
+            continuity: Mutex::default(),
+            stored: Mutex::default(),
+            position_requests: Notify::new(),
+            started_epoch: Mutex::default(),
+            disk_check: state::DiskSlot::default(),
+
+            parts,
+            tenure,
+            local,
+            copy,
+            state,
+            inputs,
+        });
+        let ((jobs, job), parts) = (watch::channel(worker::Job::Idle), cx.parts.clone());
+        let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
+        for (name, tasks, task) in [
+            (
+                "monitor",
+                &cx.tasks,
+                monitor::run(cx.clone(), peer_wait).boxed(),
+            ),
+            (
+                "lockout",
+                &cx.tasks,
+                async move { shared.lockout.run().await }.boxed(),
+            ),
+            ("arbiter", &cx.tasks, automatic::run(cx.clone()).boxed()),
+            (
+                "takeover",
+                &cx.copy_tasks,
+                takeover::monitor(cx.clone()).boxed(),
+            ),
+            (
+                "direct-writes",
+                &cx.copy_tasks,
+                checks::count_direct_writes(cx.clone()).boxed(),
+            ),
+            (
+                "recovery",
+                &cx.copy_tasks,
+                recovery::take_over(cx.clone()).boxed(),
+            ),
+            ("users", &cx.copy_tasks, users::run(cx.clone()).boxed()),
+            (
+                "maintenance",
+                &cx.copy_tasks,
+                maintenance::run(cx.clone()).boxed(),
+            ),
+            ("driver", &cx.tasks, driver.run(receiver).boxed()),
+            (
+                "continuity",
+                &cx.copy_tasks,
+                continuity::run(cx.clone()).boxed(),
+            ),
+            (
+                "position",
+                &cx.copy_tasks,
+                continuity::track_position(cx.clone()).boxed(),
+            ),
+            (
+                "leases",
+                &cx.copy_tasks,
+                async move {
+                    parts
+                        .gate
+                        .expire_leases(&parts.clusters.replication.cluster)
+                        .await
+                }
+                .boxed(),
+            ),
+            (
+                "worker",
+                &cx.copy_tasks,
+                worker::run(cx.clone(), job).boxed(),
+            ),
+        ] {
+            tasks.spawn_until_stopped(name, task);
+        }
+        // Hashing all values must delay neither the authority nor the mirror.
+        let background = tasks.child_beside("verification", &cx.parts.threads.clients);
+        background.spawn_until_stopped("verification", maintenance::verification::run(cx.clone()));
+        Ok(Self { cx })
+    }
+
+    /// Checks a move and, unless `dry_run` is set, starts it. The last message reports the outcome. The
+    /// move continues if the receiver is dropped.
+    pub fn start_move(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
+        let cx = self.cx.clone();
+        let (mut report, progress) = match &request {
+            MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
+            MoveRequest::Failover { .. } | MoveRequest::Adopt => {
+                Move::new(MoveKind::Failover, &cx.parts.config.region)
+            }
+        };
+        self.cx.spawn("move", async move {
+            let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
+            let checked = match request {
+                MoveRequest::Switchover {
+                    max_pause,
+                    allow_direct_writes,
+                    ..
+                } => {
+                    let max_pause =
+                        *pause.insert(max_pause.unwrap_or(cx.parts.config.timeouts.max_pause));
+                    checks::switchover(&cx, &mut report, max_pause, allow_direct_writes).await
+                }
+                MoveRequest::Failover { accept_loss } => {
+                    checks::failover(&cx, &mut report, accept_loss, dry_run).await
+                }
+                MoveRequest::Adopt => adopt::check(&cx, &mut report).await,
+            };
+            if let Err(Refusal { reason, fix }) = checked {
+                return report.fail(format!("refused: {reason}"), fix);
+            }
+            if dry_run {
+                return report.succeed(None);
+            }
+            // `pause` is set only for a switchover.
+            if let Some(pause) = pause {
+                sleep_until(cx.tenure.started + cx.parts.config.timeouts.late_write()).await;
+                // An error is ignored here: if etcd does not respond, writing the fence fails too.
+                let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
+                if let Err(Refusal { reason, fix }) = moves::leases::prepare(&cx, &mut report).await
+                {
+                    return report.fail(format!("refused: {reason}"), fix);
+                }
+                cx.parts.gate.expect_pause(pause);
+            } else if report.shared_revision.is_some() {
+                if let Err(Refusal { reason, fix }) = adopt::prepare(&cx, &mut report).await {
+                    return report.fail(reason, fix);
+                }
+            } else if cx.parts.config.failover.has_arbiter {
+                report.report_claim("waiting for the arbiter, and for the home's lease to expire");
+                if let Err(Refusal { reason, fix }) =
+                    automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await
+                {
+                    return report.fail(reason, fix);
+                }
+            }
+            report.start_timers(pause.unwrap_or(Duration::ZERO));
+            cx.send(Input::Start(report)).await;
+        });
+        progress
+    }
+
+    /// Responds to a hub of `region`. `None` declines the request.
+    pub(crate) async fn respond(&self, region: &str, request: Request) -> Option<Bytes> {
+        let cx = &self.cx;
+        match request {
+            Request::Heartbeat(heartbeat) => {
+                cx.parts.config.sites.get(region)?;
+                let promise = cx.arbiter.answer_heartbeat(heartbeat)?;
+                cx.tenure.is_exclusive().then(|| peers::encode(&promise))
+            }
+            Request::Lease {
+                id,
+                ttl,
+                epoch,
+                revision,
+            } => {
+                let ((change, at), leases) = (
+                    Request::lease(id, ttl, epoch, revision),
+                    cx.mirror.lock().leases.clone()?,
+                );
+                leases
+                    .apply_change(change, at)
+                    .await
+                    .then(|| peers::encode(&()))
+            }
+            Request::CopyLeases(switchover) => {
+                cx.role().record().filter(|record| record.home == region)?;
+                let leases = cx.mirror.lock().leases.clone()?;
+                leases.copy_all().await.then_some(())?;
+                *cx.leases_copied_for.lock() = switchover;
+                Some(peers::encode(&()))
+            }
+            Request::Stopping => {
+                cx.role().record().filter(|record| record.home == region)?;
+                cx.arbiter.expect_restart();
+                Some(peers::encode(&()))
+            }
+            Request::Pause(setting) => {
+                cx.parts.config.sites.get(region)?;
+                let later = cx.parts.pause.merge(setting);
+                cx.parts.pause.confirmed.notify_waiters();
+                cx.parts.pause.save().await.ok()?;
+                Some(peers::encode(&later))
+            }
+            Request::Health => Some(peers::encode(&cx.health())),
+            Request::Users(update) if users::is_from_home(cx, region, update.epoch) => {
+                Some(peers::encode(&cx.parts.users.receive(update).await))
+            }
+            Request::Logins {
+                epoch,
+                batch,
+                after,
+            } if users::is_from_home(cx, region, epoch) => {
+                let own = cx.parts.users.logins.changes(after);
+                cx.parts.users.logins.merge(batch, true);
+                Some(peers::encode(&own))
+            }
+            Request::Users(_) | Request::Logins { .. } => None,
+        }
+    }
+
+    /// Opens the list of revisions that exist only in this site's cluster.
+    pub async fn lost_tail(&self) -> Result<LostTail, LostTailError> {
+        LostTail::open(&self.cx).await
+    }
+
+    pub(crate) fn position(&self) -> StandbyPosition {
+        continuity::position(&self.cx)
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.cx.driver_state.lock().stage
+    }
+
+    /// Whether no other hub of the site is elected at this instant. While etcd is down this is false, but the
+    /// driver keeps running.
+    pub fn is_exclusive(&self) -> bool {
+        self.cx.tenure.is_exclusive()
+    }
+
+    /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
+    pub fn verification_inputs(&self) -> Option<(Source, Standby, StatusTracker)> {
+        self.cx.tracker()?;
+        let tracker = self.cx.verification.tracker.clone();
+        Some((self.cx.parts.source(), self.cx.copy.clone(), tracker))
+    }
+
+    /// Returns the site's status, without I/O.
+    pub fn status(&self) -> SiteStatus {
+        SiteStatus::of(&self.cx)
+    }
+}

@@ -1,0 +1,269 @@
+//! Background tasks that observe the site's cluster and its peers. They run until the site stops.
+
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use meridian_home::cluster::{Cluster, RequestLimits};
+
+use meridian_revlog::topology::{KeyVersion, Topology};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    role::{
+        context::{Context, Input},
+        machine::Event,
+        peers, record,
+    },
+    status::health::{MemberHealth, SiteHealth},
+};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const AUTH_INTERVAL: Duration = Duration::from_secs(10);
+const LIMITS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Free space that the state file needs, with a wide margin.
+const STATE_BYTES: u64 = 1 << 20;
+
+pub(crate) async fn run(cx: Arc<Context>, peer_wait: Duration) {
+    tokio::join!(
+        record::watch(&cx.local.cluster, || cx.read_requests.notify_one()),
+        read_on_request(&cx),
+        forward_peer_records(&cx, peer_wait),
+        poll_health(&cx),
+        poll_auth(&cx),
+        poll_limits(&cx),
+    );
+}
+
+async fn read_on_request(cx: &Context) {
+    loop {
+        cx.read_requests.notified().await;
+        let (mut backoff, audited) = (record::backoff(), cx.parts.audit.position());
+        let local = loop {
+            match cx.read_local().await {
+                Ok(local) => break local,
+                // The login of a lone site needs no access to the record, because the log delivers it too.
+                Err(error) if cx.parts.config.is_alone() && !error.is_transient() => {
+                    break record::LocalState::default();
+                }
+                Err(error) => cx.send(Input::Read(Err(error))).await,
+            }
+            backoff.pause().await;
+        };
+        // The cluster was restored to an earlier revision.
+        if local.revision < audited && !cx.parts.config.is_alone() {
+            cx.parts.audit.restart(local.revision);
+        }
+        let (cluster, trust) = (&cx.local.cluster, &cx.parts.config.trust);
+        if local.record.is_none()
+            && let Some(saved) = cx.state.get().record
+            && saved.leads(&cx.parts.config.region)
+            && let Some(handed) =
+                record::find_hand_over(cluster, trust, &saved, local.revision).await
+        {
+            cx.send(Event::PeerRecord(handed)).await;
+        }
+        cx.send(Input::Read(Ok(local))).await;
+    }
+}
+
+/// Sends peers' records to the driver, and [`Event::PeersQueried`] once all other sites have responded or
+/// `peer_wait` has passed. A record alone does not count as a response, because this region's own gateways
+/// may send an outdated one.
+///
+/// After damage to the state file, `peer_wait` applies only if the arbiter prevents a second home, or if another
+/// site has responded as the home.
+async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
+    let (mut records, mut responded) = (
+        cx.parts.host.topologies(),
+        cx.parts.node.confirmed_regions(),
+    );
+    let others: Vec<&String> = cx.parts.config.others().collect();
+    let (mut is_reported, mut timed_out, mut forwarded) = (false, false, None);
+    let mut peer_timeout = std::pin::pin!(sleep(peer_wait));
+    let mut was_damaged = cx.state.get().was_damaged;
+    if was_damaged {
+        tracing::warn!("the state file was damaged; restoring it from etcd and the other sites");
+    }
+    loop {
+        // Checked first, so that the records of these sites are forwarded before `PeersQueried`.
+        let regions = responded.borrow_and_update().clone();
+        let has_all = others.iter().all(|other| regions.contains(*other));
+        let record = records.borrow_and_update().clone();
+        if let Some(record) = record.filter(|record| forwarded.as_ref() != Some(record)) {
+            forwarded = Some(record.clone());
+            cx.send(Event::PeerRecord(record)).await;
+        }
+        if was_damaged
+            && let Some(record) = &forwarded
+            && (has_all || others.contains(&&record.home) && regions.contains(&record.home))
+        {
+            was_damaged = false;
+            restore_state_file(cx, record.clone());
+        }
+        let may_time_out = !was_damaged || cx.parts.config.failover.has_arbiter;
+        if !is_reported && (has_all || timed_out && may_time_out) {
+            is_reported = true;
+            cx.send(Event::PeersQueried).await;
+        }
+        tokio::select! {
+            Ok(()) = records.changed() => {}
+            Ok(()) = responded.changed() => {}
+            () = &mut peer_timeout, if !timed_out => timed_out = true,
+            else => std::future::pending().await,
+        }
+    }
+}
+
+fn restore_state_file(cx: &Context, newest: Topology) {
+    let state = cx.state.clone();
+    cx.tasks.spawn("persist", async move {
+        let restore = async {
+            state.save_record(newest).await?;
+            state.update(|state| state.was_damaged = false).await
+        };
+        if let Err(error) = restore.await {
+            tracing::warn!(%error, "cannot update the state file");
+        }
+    });
+}
+
+async fn poll_health(cx: &Context) {
+    loop {
+        refresh(cx).await;
+        if cx.divergence().is_some() || cx.mismatch().is_some() {
+            cx.verification.tracker.discard_verification();
+        }
+        cx.verification.save().await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks the members, the state directory and the hub's certificate now.
+pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
+    let dir = cx.parts.config.state_dir.clone();
+    let disk = cx.disk_check.run(move || {
+        let dir = dir?;
+        let error = check_disk(&dir).err()?;
+        Some(format!("{}: {error}", dir.display()))
+    });
+    let members = cx.parts.members(&cx.local);
+    let members = join_all(members.iter().map(member_health));
+    let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
+    check_certificate(cx);
+    let mut health = cx.health.lock();
+    health.set_members(members);
+    health.disk_problem = match disk {
+        Ok(Ok(problem)) => problem,
+        Ok(Err(_)) | Err(_) => Some("its directory: the disk does not respond".to_owned()),
+    };
+    health.clone()
+}
+
+/// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
+pub(crate) fn check_certificate(cx: &Context) {
+    let mut trial = cx.role().record().cloned();
+    if let Some(trial) = &mut trial {
+        trial.home.clone_from(&cx.parts.config.region);
+    }
+    let rejection = trial.and_then(|trial| {
+        cx.parts
+            .config
+            .trust
+            .sign(trial, KeyVersion::default())
+            .err()
+    });
+    cx.health.lock().signing_problem = rejection.map(|reason| reason.to_string());
+}
+
+fn check_disk(dir: &Path) -> std::io::Result<()> {
+    rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
+    let disk = rustix::fs::statvfs(dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < STATE_BYTES {
+        return Err(std::io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
+}
+
+pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, String> {
+    let status = timeout(PROBE_TIMEOUT, member.status()).await;
+    let status = status
+        .map_err(|_| "timed out")?
+        .map_err(|error| error.to_string())?;
+    Ok(MemberHealth {
+        version: status.version,
+        db_bytes: status.db_size.unsigned_abs(),
+        db_in_use: status.db_in_use.unsigned_abs(),
+        db_quota: status.db_quota.map(i64::unsigned_abs),
+        errors: status.errors,
+    })
+}
+
+async fn poll_auth(cx: &Context) {
+    loop {
+        check_auth(cx).await;
+        sleep(AUTH_INTERVAL).await;
+    }
+}
+
+/// Checks now whether the site's cluster has authentication enabled.
+pub(crate) async fn check_auth(cx: &Context) -> Option<bool> {
+    let enabled = auth_enabled(&cx.local.cluster).await;
+    cx.health.lock().auth = enabled;
+    cx.arbiter.set_auth(enabled);
+    enabled
+}
+
+/// Finds etcd's request limits at all sites, and makes the gate reject the writes that a standby could not store.
+async fn poll_limits(cx: &Context) {
+    let (members, mut probed) = (&cx.local.members, None);
+    while !cx.parts.config.is_alone() {
+        // A member's flags change only when it restarts.
+        let connections: u64 = members
+            .iter()
+            .map(|member| member.home().connections())
+            .sum();
+        if probed != Some(connections)
+            && let Some(limits) = RequestLimits::of(members).await
+        {
+            (cx.health.lock().limits, probed) = (Some(limits), Some(connections));
+        }
+        let (mut lowest, mut has_all) = (None, true);
+        for region in cx.parts.config.others() {
+            let reported = peers::health(&cx.parts.hub, region)
+                .await
+                .and_then(|health| health.limits);
+            has_all &= reported.is_some();
+            let (own, mut known) = (cx.health.lock().limits, cx.standby_limits.lock());
+            known.extend(reported.map(|limits| (region.clone(), limits)));
+            let bytes = known
+                .get(region)
+                .copied()
+                .or(own)
+                .map(|limits| limits.bytes);
+            lowest = lowest.into_iter().chain(bytes).min();
+        }
+        if let Some(bytes) = lowest {
+            cx.parts
+                .gate
+                .standby_request_bytes
+                .store(bytes, Ordering::Relaxed);
+        }
+        sleep(if has_all {
+            LIMITS_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
+        .await;
+    }
+}
+
+async fn auth_enabled(cluster: &Cluster) -> Option<bool> {
+    let enabled = timeout(PROBE_TIMEOUT, cluster.home().auth_enabled()).await;
+    enabled.ok()?.ok()
+}

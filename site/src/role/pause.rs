@@ -1,0 +1,181 @@
+//! The operator's pause of automatic failover and repair (decision 0023).
+//!
+//! Every hub stores the latest setting in its state directory, whether or not it is elected. Hubs exchange it with
+//! the arbiter, with the hubs of their site and with the home, so it depends on no site's etcd.
+
+pub(crate) mod exchange;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use meridian_home::cluster::{Cluster, Guard, WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_runtime::{replace_file, unix_ms, unix_secs};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, time::timeout};
+
+use crate::config::ARBITER_PREFIX;
+
+const FILE: &str = "pause.json";
+
+/// How far a serial may be ahead of the clock. Without a limit, a forged one could outrank every later command.
+const AHEAD_MAX_MS: i64 = 86_400_000;
+
+/// The home and the arbiter confirm the setting every second.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of one `move pause` or `move resume`. The greater of two settings is the later one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Setting {
+    /// The time of the command in milliseconds, or more if the previous setting had a later time.
+    serial: i64,
+    /// The start of the pause in Unix seconds.
+    paused_since: Option<u64>,
+}
+
+impl Setting {
+    fn is_plausible(&self) -> bool {
+        self.serial <= unix_ms() + AHEAD_MAX_MS
+    }
+}
+
+/// One hub's copy of the setting.
+pub(crate) struct Pause {
+    file: Option<PathBuf>,
+    setting: Mutex<Setting>,
+    /// What the file contains. Locked during a write.
+    saved: tokio::sync::Mutex<Setting>,
+    /// Wakes its waiters when the home or the arbiter has sent its setting.
+    pub(crate) confirmed: Notify,
+}
+
+impl Pause {
+    /// Reads the file. A damaged one counts as a pause, until another hub or the arbiter provides the setting.
+    pub(crate) fn open(dir: Option<&Path>) -> Self {
+        let file = dir.map(|dir| dir.join(FILE));
+        let setting = match file.as_ref().map(std::fs::read) {
+            Some(Ok(bytes)) => serde_json::from_slice(&bytes).unwrap_or(Setting {
+                serial: 0,
+                paused_since: Some(unix_secs()),
+            }),
+            Some(Err(_)) | None => Setting::default(),
+        };
+        Self {
+            file,
+            setting: Mutex::new(setting),
+            saved: setting.into(),
+            confirmed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn get(&self) -> Setting {
+        *self.setting.lock()
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.get().paused_since.is_some()
+    }
+
+    /// Waits briefly for the next confirmation. A hub that has just returned may have missed a pause.
+    pub(crate) async fn refresh(&self) {
+        let _ = timeout(CONFIRMATION_TIMEOUT, self.confirmed.notified()).await;
+    }
+
+    /// How long the pause has lasted, if there is one.
+    pub(crate) fn seconds(&self) -> Option<u64> {
+        Some(unix_secs().saturating_sub(self.get().paused_since?))
+    }
+
+    /// Applies an operator's command.
+    pub(crate) fn set(&self, is_paused: bool) {
+        let own = &mut *self.setting.lock();
+        let next = if own.is_plausible() {
+            own.serial + 1
+        } else {
+            0
+        };
+        tracing::info!(paused = is_paused, "pause changed");
+        *own = Setting {
+            serial: next.max(unix_ms()),
+            paused_since: is_paused.then(|| own.paused_since.unwrap_or_else(unix_secs)),
+        };
+    }
+
+    /// Keeps the later of the two settings, and returns it.
+    pub(crate) fn merge(&self, other: Setting) -> Setting {
+        let own = &mut *self.setting.lock();
+        if other.is_plausible() && (other > *own || !own.is_plausible()) {
+            tracing::info!(paused = other.paused_since.is_some(), "pause changed");
+            *own = other;
+        }
+        *own
+    }
+
+    /// Writes the file if the setting has changed.
+    pub(crate) async fn save(&self) -> io::Result<()> {
+        let mut saved = self.saved.lock().await;
+        let setting = self.get();
+        if let Some(file) = self.file.clone().filter(|_| setting != *saved) {
+            let json = serde_json::to_vec(&setting)?;
+            tokio::task::spawn_blocking(move || replace_file(&file, &json)).await??;
+            *saved = setting;
+        }
+        Ok(())
+    }
+
+    /// Exchanges the setting with the arbiter, through one `member`. After a success both have the later one.
+    pub(crate) async fn exchange(&self, member: &Cluster, cluster_id: u64) -> Result<(), String> {
+        let key = format!("{ARBITER_PREFIX}{cluster_id:x}/pause");
+        loop {
+            let read = member.get(key.as_bytes()).await;
+            let (_, stored) = read.map_err(|error| error.to_string())?;
+            let (theirs, revision) = stored.map_or((None, Revision::ZERO), |stored| {
+                let setting = serde_json::from_slice(stored.fields().value);
+                (setting.ok(), stored.mod_revision())
+            });
+            let theirs = theirs.unwrap_or_default();
+            let own = self.merge(theirs);
+            self.confirmed.notify_waiters();
+            if own == theirs {
+                return Ok(());
+            }
+            let put = WriteOp::Put {
+                key: key.clone().into(),
+                value: serde_json::to_vec(&own).unwrap_or_default().into(),
+                lease: LeaseId::NONE,
+            };
+            let key = key.clone().into();
+            let written = member
+                .transact(&[Guard::ModifiedAt { key, revision }], &[put])
+                .await;
+            if written.map_err(|error| error.to_string())?.succeeded {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_serial_outranks_a_later_command() {
+        for serial in [unix_ms() + 60_000, i64::MAX] {
+            let (pause, paused_since) = (Pause::open(None), Some(1));
+            let forged = Setting {
+                serial,
+                paused_since,
+            };
+            pause.merge(forged);
+            assert_eq!(pause.is_paused(), serial < i64::MAX);
+            pause.set(false);
+            pause.merge(forged);
+            assert!(!pause.is_paused());
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Spreads the [pause](crate::role::pause) to the arbiter and the other sites.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{join_all, select_ok};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    moves::progress::Progress,
+    parts::Parts,
+    role::peers::{self, Request},
+};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Keeps this hub's setting current and saved. Never returns.
+pub(crate) async fn run(parts: Arc<Parts>) {
+    let mut has_failed = false;
+    loop {
+        let _ = tokio::join!(with_arbiter(&parts), with_sites(&parts));
+        let result = parts.pause.save().await;
+        if let (Err(error), false) = (&result, has_failed) {
+            tracing::warn!(%error, "cannot save the pause in the node's directory");
+        }
+        has_failed = result.is_err();
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Does nothing without an arbiter.
+pub(crate) async fn with_arbiter(parts: &Parts) -> Result<(), String> {
+    let members = parts.arbiter.lock().clone();
+    if members.is_empty() {
+        return Ok(());
+    }
+    let id = parts
+        .host
+        .topology()
+        .as_ref()
+        .map(|record| record.cluster_id);
+    let id = id.ok_or("this hub has no topology record yet")?;
+    let attempts = members
+        .iter()
+        .map(|member| Box::pin(parts.pause.exchange(member, id)));
+    let result = timeout(TIMEOUT, select_ok(attempts)).await;
+    result.map_err(|_| "the request timed out")?.map(drop)
+}
+
+/// Returns the sites that did not respond. Only the home's elected hub has links to them.
+async fn with_sites(parts: &Parts) -> Vec<&str> {
+    let request = &Request::Pause(parts.pause.get());
+    let exchanges = parts.config.others().map(|region| async move {
+        let response = timeout(TIMEOUT, peers::send(&parts.hub, region, request)).await;
+        let merged = response.ok().flatten().map(|new| parts.pause.merge(new));
+        merged.is_none().then_some(region.as_str())
+    });
+    join_all(exchanges).await.into_iter().flatten().collect()
+}
+
+/// Pauses or resumes. Succeeds only if every standby has the setting, or reads it before an automatic failover.
+/// Without an arbiter there is no such failover, and the result names the sites that may still repair themselves.
+pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
+    let started = Instant::now();
+    // The new setting must follow the arbiter's, whatever the clocks say.
+    let _ = with_arbiter(parts).await;
+    parts.pause.set(is_paused);
+    let (saved, arbiter, silent) =
+        tokio::join!(parts.pause.save(), with_arbiter(parts), with_sites(parts));
+    let elapsed_ms = started.elapsed().as_millis() as u64;
+    let failed = |why, fix: &str| Progress::Failed {
+        why,
+        what_to_do: fix.to_owned(),
+        elapsed_ms,
+    };
+    let warning = match parts.arbiter.lock().is_empty() && !silent.is_empty() {
+        true => format!(
+            ". Warning: {} did not confirm this. Check `meridian status` there, or repeat the command there",
+            silent.join(", ")
+        ),
+        false => String::new(),
+    };
+    match (saved, arbiter) {
+        (Err(error), _) => failed(
+            format!("cannot save the setting in the node's directory: {error}"),
+            "Free space there or fix the permissions, then retry",
+        ),
+        (_, Err(error)) if !silent.is_empty() => failed(
+            format!(
+                "this site has the setting, but the arbiter ({error}) and {} may not",
+                silent.join(", ")
+            ),
+            "Repeat the command on a machine of each of those sites",
+        ),
+        _ => Progress::Done {
+            text: match is_paused {
+                true => "automatic failover and repair are paused until `meridian move resume`",
+                false => "automatic failover and repair are resumed",
+            }
+            .to_owned()
+                + &warning,
+            epoch: None,
+            base: None,
+            pause_ms: None,
+            elapsed_ms,
+        },
+    }
+}

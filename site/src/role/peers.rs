@@ -1,0 +1,110 @@
+//! The requests of the home's hub to the elected hub of another site.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use meridian_delegate::Hub;
+use meridian_home::durability::LeaseChange;
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::{Epoch, Position};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{
+    role::{arbiter::Heartbeat, pause::Setting},
+    status::health::SiteHealth,
+    users::{
+        logins::{Batch, Cursor},
+        state::Update,
+    },
+};
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Asks for a promise not to take over. The response is its length.
+    Heartbeat(Heartbeat),
+    /// Asks to store the grant of a lease, or without `ttl` its revocation, which the home made at or before
+    /// the position. The response is empty.
+    Lease {
+        id: i64,
+        ttl: Option<i64>,
+        epoch: Epoch,
+        revision: i64,
+    },
+    /// Asks to copy all of the home's leases, before the switchover with this id. The response is empty.
+    CopyLeases(String),
+    /// The home's hub is shutting down, and is probably being restarted. The response is empty.
+    Stopping,
+    /// The response is the later of this setting and the site's.
+    Pause(Setting),
+    /// The response is a [`SiteHealth`].
+    Health,
+    /// The response is whether the site's cluster has these users.
+    Users(Update),
+    /// The response is a [`Batch`] with the site's own logins after the cursor.
+    Logins {
+        epoch: Epoch,
+        batch: Batch,
+        after: Cursor,
+    },
+}
+
+impl Request {
+    /// The change and the position of a [`Request::Lease`].
+    pub(crate) fn lease(
+        id: i64,
+        ttl: Option<i64>,
+        epoch: Epoch,
+        revision: i64,
+    ) -> (LeaseChange, Position) {
+        let at = Position {
+            epoch,
+            revision: Revision::new(revision),
+        };
+        (
+            LeaseChange {
+                id: LeaseId::new(id),
+                ttl,
+            },
+            at,
+        )
+    }
+}
+
+pub(crate) async fn heartbeat(hub: &Hub, region: &str, heartbeat: Heartbeat) -> Option<Duration> {
+    send(hub, region, &Request::Heartbeat(heartbeat)).await
+}
+
+/// Returns whether the cluster of `region` has committed the change.
+pub(crate) async fn store_lease(
+    hub: &Hub,
+    region: &str,
+    change: LeaseChange,
+    at: Position,
+) -> bool {
+    let request = Request::Lease {
+        id: change.id.get(),
+        ttl: change.ttl,
+        epoch: at.epoch,
+        revision: at.revision.get(),
+    };
+    send::<()>(hub, region, &request).await.is_some()
+}
+
+pub(crate) async fn health(hub: &Hub, region: &str) -> Option<SiteHealth> {
+    send(hub, region, &Request::Health).await
+}
+
+pub(crate) async fn send<T: DeserializeOwned>(
+    hub: &Hub,
+    region: &str,
+    request: &Request,
+) -> Option<T> {
+    serde_json::from_slice(&hub.request_site(region, encode(request)).await?).ok()
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message)
+        .expect("all maps in the messages have string keys")
+        .into()
+}

@@ -1,0 +1,146 @@
+//! Copies the elected hub's state directory to the site's other hubs, so that any of them can replace it.
+
+use std::{path::PathBuf, time::SystemTime};
+
+use meridian_revlog::topology::{Topology, Trust};
+use serde::{Deserialize, Serialize};
+use tokio::fs;
+
+use crate::{
+    config::SiteConfig,
+    role::state::{self, Contents, StateError, StateFile},
+    status::verification,
+};
+
+/// The contents of a state directory, for transfer to another hub.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StateCopy {
+    site: Contents,
+    verification: Option<String>,
+}
+
+/// A hub's `move.state_dir`. It must not be changed through this type while the site's driver runs.
+#[derive(Clone, Debug)]
+pub(crate) struct StateDir {
+    path: Option<PathBuf>,
+    trust: Trust,
+    reads: state::DiskSlot,
+    /// Separate from `reads`, so that a hung read does not stop the reports to the other hubs.
+    polls: state::DiskSlot,
+}
+
+impl StateDir {
+    /// Refers to the directory in `config`.
+    pub(crate) fn new(config: &SiteConfig) -> Self {
+        Self {
+            path: config.state_dir.clone(),
+            trust: config.trust.clone(),
+            reads: state::DiskSlot::default(),
+            polls: state::DiskSlot::default(),
+        }
+    }
+
+    /// Reads the stored topology record. Creates the directory if it is missing.
+    pub(crate) async fn record(&self) -> Result<Option<Topology>, StateError> {
+        Ok(self.open().await?.get().record)
+    }
+
+    /// Stores `record` unless the directory has a newer one.
+    pub(crate) async fn save_record(&self, record: Topology) -> Result<(), StateError> {
+        self.open().await?.save_record(record).await
+    }
+
+    /// When the files of a [`StateCopy`] last changed.
+    pub(crate) async fn modified(&self) -> Option<SystemTime> {
+        // They are replaced by renaming, which changes the directory.
+        let path = self.path.clone()?;
+        let metadata = self.polls.run(move || path.metadata()).await;
+        metadata.ok()?.ok()?.modified().ok()
+    }
+
+    /// Reads the directory.
+    pub(crate) async fn export(&self) -> Result<StateCopy, StateError> {
+        let verification = match &self.path {
+            Some(dir) => fs::read_to_string(dir.join(verification::FILE)).await.ok(),
+            None => None,
+        };
+        Ok(StateCopy {
+            site: self.open().await?.get(),
+            verification,
+        })
+    }
+
+    /// Stores the elected hub's state. The epoch changes only with an authentic record, and never decreases.
+    pub(crate) async fn import(&self, copy: StateCopy) -> Result<(), StateError> {
+        let (file, site) = (self.open().await?, copy.site);
+        if let Some(record) = site.record.and_then(|record| self.trust.read_state(record)) {
+            file.save_record(record).await?;
+        }
+        file.update(move |own| {
+            own.promoted_epoch = own.promoted_epoch.max(site.promoted_epoch.min(own.epoch));
+            own.mismatch = site.mismatch;
+            own.was_damaged &= site.was_damaged || own.epoch < site.epoch;
+        })
+        .await?;
+        let (Some(text), Some(dir)) = (copy.verification, &self.path) else {
+            return Ok(());
+        };
+        let path = dir.join(verification::FILE);
+        fs::write(&path, text)
+            .await
+            .map_err(|error| StateError::Io(path, error))
+    }
+
+    async fn open(&self) -> Result<StateFile, StateError> {
+        let path = self.path.clone();
+        let opened = self
+            .reads
+            .run(move || StateFile::open(path.as_deref()))
+            .await;
+        let file = opened.map_err(|error| {
+            StateError::Io(self.path.clone().unwrap_or_default(), error.into())
+        })??;
+        file.verify(&self.trust);
+        Ok(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_keyspace::Revision;
+    use meridian_revlog::Epoch;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn import_copies_the_state_but_never_lowers_the_epoch() {
+        let root = TempDir::new().unwrap();
+        let [elected, waiting] = ["a", "b"].map(|name| StateDir {
+            path: Some(root.path().join(name)),
+            reads: state::DiskSlot::default(),
+            polls: state::DiskSlot::default(),
+            trust: Trust::insecure(),
+        });
+        let first = Topology::first("us", Revision::new(1), 7, Default::default());
+        elected.save_record(first.clone()).await.unwrap();
+        let old = elected.export().await.unwrap();
+        elected
+            .save_record(first.successor("eu", Revision::new(9), false))
+            .await
+            .unwrap();
+        let file = elected.open().await.unwrap();
+        let change = |state: &mut Contents| {
+            (state.promoted_epoch, state.mismatch) = (Epoch::FIRST, Some("differs".into()))
+        };
+        file.update(change).await.unwrap();
+        waiting
+            .import(elected.export().await.unwrap())
+            .await
+            .unwrap();
+        assert_eq!(waiting.open().await.unwrap().get(), file.get());
+        waiting.import(old).await.unwrap();
+        let state = waiting.open().await.unwrap().get();
+        assert_eq!((state.epoch.get(), state.promoted_epoch.get()), (2, 1));
+    }
+}

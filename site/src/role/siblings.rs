@@ -1,0 +1,407 @@
+//! Exchanges reports with the site's other hubs. The election itself runs through etcd.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures_util::{StreamExt, stream, stream::BoxStream};
+use meridian_delegate::{Reach, Sibling, link::StreamError};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    parts::Parts,
+    role::{
+        handle::SiteHandle,
+        pause::Setting,
+        shared_state::{StateCopy, StateDir},
+    },
+    status::{ElectionRole, ElectionStatus, SiteStatus},
+};
+
+/// How long a hub or etcd member of the same site may take to respond.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_millis(250);
+/// How soon a change of the role or the state directory is reported.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Long enough to transfer the largest state file.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const RECORDED_ADDRESSES_MAX: usize = 8;
+
+pub(crate) const REPORTS_REQUEST: &str = "reports";
+
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+struct HubState {
+    /// When the hub passed its checks at startup.
+    started: Option<SystemTime>,
+
+    /// Whether other nodes probably lack this hub's address. That is assumed if this hub's `[move.sites]`
+    /// omits the hub itself, or omits a sibling and so differs from the rest of the site's configuration.
+    is_unlisted: bool,
+    /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
+    has_queried_sites: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    hub: HubState,
+    /// Present while the hub is elected.
+    site: Option<SiteStatus>,
+    reach: Reach,
+    #[serde(default)]
+    pause: Setting,
+    /// A copy of the elected hub's state directory, sent when the directory has changed.
+    state: Option<StateCopy>,
+}
+
+/// The result of the last connection to an address.
+enum AddressState {
+    Unreachable,
+    Own,
+    /// Another hub, and its report while it responds.
+    Other(Sibling, Option<Box<Report>>),
+}
+
+/// This hub among the hubs of its site.
+pub(crate) struct Siblings {
+    parts: Arc<Parts>,
+    addresses: watch::Sender<BTreeMap<String, AddressState>>,
+    /// Why this process must exit.
+    conflict: watch::Sender<Option<String>>,
+    own: Mutex<HubState>,
+    /// Present while this hub is elected.
+    driver: Mutex<Option<SiteHandle>>,
+    /// Why this hub cannot take part in the election.
+    pub(crate) election_problem: Mutex<Option<String>>,
+    pub(crate) state: StateDir,
+    /// Held while the state directory is written, and for as long as the driver runs.
+    pub(crate) state_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Siblings {
+    pub(crate) fn new(parts: Arc<Parts>) -> Arc<Self> {
+        let config = &parts.config;
+        Arc::new(Self {
+            addresses: Default::default(),
+            conflict: Default::default(),
+            own: Mutex::default(),
+            driver: Mutex::default(),
+            election_problem: Mutex::default(),
+            state: StateDir::new(config),
+            state_lock: Arc::default(),
+            parts,
+        })
+    }
+
+    fn configured(&self) -> &[String] {
+        let config = &self.parts.config;
+        config.sites.get(&config.region).map_or(&[], Vec::as_slice)
+    }
+
+    /// Connects to the addresses that were added to the configuration.
+    pub(crate) fn connect_new(self: &Arc<Self>) {
+        for address in self.configured() {
+            if !self.addresses.borrow().contains_key(address) {
+                self.set_address_state(address, AddressState::Unreachable);
+                let tasks = &self.parts.threads.replication;
+                tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
+            }
+        }
+    }
+
+    /// Connects to the site's configured addresses, and to those `recorded` in its topology record. Fails if
+    /// a running hub has the same name.
+    pub(crate) async fn connect(self: &Arc<Self>, recorded: Vec<String>) -> Result<(), String> {
+        let tasks = &self.parts.threads.replication;
+        let all = BTreeSet::from_iter(
+            recorded
+                .into_iter()
+                .take(RECORDED_ADDRESSES_MAX)
+                .chain(self.configured().to_vec()),
+        );
+        for address in &all {
+            tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
+        }
+        let _ = self
+            .addresses
+            .subscribe()
+            .wait_for(|found| found.len() == all.len())
+            .await;
+        let mut conflict = self.conflict.subscribe();
+        if let Some(reason) = conflict.borrow().clone() {
+            return Err(reason);
+        }
+        self.own.lock().started = Some(SystemTime::now());
+        // The process stops when this task ends.
+        tasks.spawn_until_stopped("unique-name", async move {
+            let _ = conflict.changed().await;
+            tracing::error!("{}", conflict.borrow().as_deref().unwrap_or_default());
+        });
+        Ok(())
+    }
+
+    pub(crate) fn driver(&self) -> Option<SiteHandle> {
+        self.driver.lock().clone()
+    }
+
+    pub(crate) fn set_driver(&self, driver: Option<SiteHandle>) {
+        *self.driver.lock() = driver;
+    }
+
+    pub(crate) fn is_unlisted(&self) -> bool {
+        self.own.lock().is_unlisted
+    }
+
+    /// Notes whether this hub `has_queried` the other sites. Returns whether any hub of the site has.
+    pub(crate) fn note_queried(&self, has_queried: bool) -> bool {
+        let own = &mut self.own.lock().has_queried_sites;
+        *own |= has_queried;
+        *own
+    }
+
+    /// The nodes that reach the elected hub. None, if this hub does not reach it either.
+    pub(crate) fn elected_reach(&self) -> Reach {
+        self.responding(|_, report| report.site.as_ref().map(|_| report.reach))
+            .pop()
+            .unwrap_or_default()
+    }
+
+    fn responding<T>(&self, select: impl Fn(&Sibling, &Report) -> Option<T>) -> Vec<T> {
+        let select = |address: &AddressState| match address {
+            AddressState::Other(sibling, Some(report)) => select(sibling, report),
+            _ => None,
+        };
+        self.addresses
+            .borrow()
+            .values()
+            .filter_map(select)
+            .collect()
+    }
+
+    /// The elected hub, if that is another one and it responds.
+    pub(crate) fn elected(&self) -> Option<(Sibling, SiteStatus)> {
+        self.responding(|sibling, report| Some((sibling.clone(), report.site.clone()?)))
+            .pop()
+    }
+
+    /// The random ids ([`Sibling::instance`]) of the other hubs that respond and are listed in `[move.sites]`.
+    pub(crate) fn listed_instances(&self) -> Vec<u64> {
+        self.responding(|sibling, report| {
+            (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance())
+        })
+    }
+
+    pub(crate) fn status(&self) -> ElectionStatus {
+        let name = &self.parts.config.name;
+        let (role, elected) = match self.driver().is_some() {
+            true => (ElectionRole::Elected, Some(name.clone())),
+            false => (
+                ElectionRole::Waiting,
+                self.elected().map(|(hub, _)| hub.name().name.clone()),
+            ),
+        };
+        let others = self.responding(|sibling, _| Some(sibling.name().name.clone()));
+        ElectionStatus {
+            role,
+            is_exclusive: self.driver().is_some_and(|driver| driver.is_exclusive()),
+            elected,
+            hubs: others.into_iter().chain([name.clone()]).collect(),
+        }
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.election_problem.lock().clone());
+        if self.own.lock().is_unlisted {
+            problems.push("the list of machines omits this hub or another hub of this site. Stop that hub, and add it with `meridian join`".to_owned());
+        }
+        if let Some(down) = self.unresponsive() {
+            problems.push(format!(
+                "a hub of this site does not respond at {}. Start it, or run `meridian remove` for it once the home works",
+                down.join(", ")
+            ));
+        }
+        problems
+    }
+
+    /// The configured addresses that do not respond. `None` if all respond, or if the only one that does not
+    /// may be this hub's own address.
+    pub(crate) fn unresponsive(&self) -> Option<Vec<String>> {
+        let addresses = self.addresses.borrow();
+        let is_down = |address: &&String| {
+            matches!(
+                addresses.get(*address),
+                Some(AddressState::Unreachable | AddressState::Other(_, None))
+            )
+        };
+        let down: Vec<_> = self.configured().iter().filter(is_down).cloned().collect();
+        // Behind NAT, a hub may be unable to reach its own address.
+        let has_own = addresses
+            .values()
+            .any(|found| matches!(found, AddressState::Own));
+        (down.len() > usize::from(!has_own)).then_some(down)
+    }
+
+    /// Returns the reports for one sibling.
+    pub(crate) fn reports(self: Arc<Self>) -> BoxStream<'static, String> {
+        let reporter = Reporter {
+            siblings: self,
+            last: None,
+            modified: [None; 2],
+        };
+        stream::unfold(reporter, |mut reporter| async move {
+            Some((reporter.next().await, reporter))
+        })
+        .boxed()
+    }
+
+    async fn monitor(self: Arc<Self>, address: String) {
+        loop {
+            let connect = self
+                .parts
+                .hub
+                .connect_sibling(&self.parts.config.region, &address);
+            match timeout(PROBE_TIMEOUT, connect).await {
+                Ok(Some(sibling)) if sibling.instance() == self.parts.hub.instance() => break,
+                Ok(Some(sibling)) => {
+                    let Err(error) = self.receive_reports(&address, &sibling).await;
+                    tracing::debug!(address, %error, "sibling disconnected");
+                }
+                Ok(None) | Err(_) => {}
+            }
+            self.addresses.send_modify(|all| {
+                if let AddressState::Other(_, report) = all
+                    .entry(address.clone())
+                    .or_insert(AddressState::Unreachable)
+                {
+                    *report = None;
+                }
+            });
+            sleep(REDIAL_DELAY).await;
+        }
+        self.set_address_state(&address, AddressState::Own);
+        std::future::pending().await
+    }
+
+    async fn receive_reports(
+        &self,
+        address: &str,
+        sibling: &Sibling,
+    ) -> Result<Infallible, StreamError> {
+        let mut lines = sibling.request(REPORTS_REQUEST.to_owned()).await?;
+        let mut unsaved = None;
+        loop {
+            let line = timeout(REPORT_TIMEOUT, lines.next())
+                .await
+                .ok()
+                .flatten()
+                .ok_or(StreamError::Ended)??;
+            let mut report: Box<Report> =
+                serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
+            // Other nodes identify a hub by its name, so the one that started later exits.
+            let started = self.own.lock().started;
+            if sibling.name().name == self.parts.config.name
+                && report
+                    .hub
+                    .started
+                    .is_some_and(|other| started.is_none_or(|own| other < own))
+            {
+                let name = sibling.name();
+                self.conflict.send_replace(Some(format!("site {} already has a hub {} at {address}. Give each hub its own node.name and certificate", name.region, name.name)));
+            }
+            self.parts.pause.merge(report.pause);
+            unsaved = report
+                .state
+                .take()
+                .or(unsaved)
+                .filter(|_| report.site.is_some());
+            if let Ok(_lock) = self.state_lock.try_lock()
+                && let Some(state) = unsaved.clone()
+            {
+                match self.state.import(state).await {
+                    Ok(()) => unsaved = None,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot store the elected hub's state");
+                    }
+                }
+                if let Ok(Some(record)) = self.state.record().await {
+                    self.parts.host.observe_topology(&record);
+                }
+            }
+            self.note_queried(report.site.is_some() && report.hub.has_queried_sites);
+            self.set_address_state(address, AddressState::Other(sibling.clone(), Some(report)));
+        }
+    }
+
+    fn set_address_state(&self, address: &str, found: AddressState) {
+        self.addresses.send_modify(|all| {
+            all.insert(address.to_owned(), found);
+            let other = |address: &String| match all.get(address)? {
+                AddressState::Other(sibling, _) => Some(sibling.name().name.clone()),
+                AddressState::Own | AddressState::Unreachable => None,
+            };
+            let listed: Vec<_> = self.configured().iter().filter_map(other).collect();
+            let is_missing = |name| !listed.contains(&name);
+            // In an installation, a hub that is missing from the list has been removed.
+            self.own.lock().is_unlisted = !self.parts.config.failover.sites_can_change
+                && (listed.len() == self.configured().len()
+                    || all.keys().filter_map(other).any(is_missing));
+        });
+    }
+}
+
+/// Produces the reports for one sibling.
+struct Reporter {
+    siblings: Arc<Siblings>,
+    /// When the last report was sent, with whether this hub was elected.
+    last: Option<(Instant, (HubState, bool))>,
+    /// The state directory's modification time at the last two checks. After a change, the state is sent at
+    /// two consecutive checks, because a second change may leave the modification time the same.
+    modified: [Option<SystemTime>; 2],
+}
+
+impl Reporter {
+    async fn next(&mut self) -> String {
+        let Siblings {
+            own,
+            state: dir,
+            parts,
+            ..
+        } = &*self.siblings;
+        loop {
+            if self.last.is_some() {
+                sleep(CHECK_INTERVAL).await;
+            }
+            let (hub, driver) = (*own.lock(), self.siblings.driver());
+            let is_elected = driver.is_some();
+            let modified = dir.modified().await.filter(|_| is_elected);
+            let state = match is_elected && self.modified != [modified; 2] {
+                true => dir.export().await.ok(),
+                false => None,
+            };
+            self.modified = [self.modified[1], modified];
+            if state.is_some()
+                || self.last.is_none_or(|(time, sent)| {
+                    sent != (hub, is_elected) || time.elapsed() >= REPORT_INTERVAL
+                })
+            {
+                self.last = Some((Instant::now(), (hub, is_elected)));
+                let report = Report {
+                    hub,
+                    site: driver.map(|driver| driver.status()),
+                    reach: parts.hub.reach(),
+                    pause: parts.pause.get(),
+                    state,
+                };
+                return serde_json::to_string(&report).unwrap_or_default();
+            }
+        }
+    }
+}

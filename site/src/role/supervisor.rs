@@ -1,0 +1,322 @@
+//! Takes part in the hub election, and runs the site's driver while this hub is elected.
+
+use std::{sync::Arc, time::Duration};
+
+use meridian_home::authority::Deadline;
+use meridian_revlog::Epoch;
+use meridian_runtime::TaskGroup;
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    config::Timeouts,
+    parts::Parts,
+    role::{
+        election::{Candidacy, Election, ElectionRole},
+        handle::SiteHandle,
+        machine::Stage,
+        siblings::Siblings,
+        state::StateError,
+    },
+    serve::{
+        authority::{Election as Elected, TenureHandle},
+        gate::WritePause,
+    },
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+const ETCD_FULL_PROBLEM: &str = "this site's etcd is full and cannot elect a hub, so this hub serves without an election. Compact and defragment etcd, then run `etcdctl alarm disarm`";
+
+pub(crate) struct Supervisor {
+    parts: Arc<Parts>,
+    siblings: Arc<Siblings>,
+    tasks: TaskGroup,
+    timeouts: Timeouts,
+    election: Election,
+    started: Instant,
+    /// The tenure, the driver's tasks, and its lock on the state directory.
+    driver: Option<(TenureHandle, TaskGroup, OwnedMutexGuard<()>)>,
+    /// The last epoch that this hub has applied while it was not elected.
+    epoch: Epoch,
+    /// When this hub last replaced one that nodes could not reach.
+    deposed: Option<Instant>,
+    /// Holds back new writes before the sites change, at most until this time.
+    pause: Option<(WritePause, Instant)>,
+}
+
+impl Supervisor {
+    pub(crate) fn new(parts: Arc<Parts>, siblings: Arc<Siblings>, tasks: TaskGroup) -> Self {
+        let timeouts = parts.config.timeouts;
+        Self {
+            election: Election::new(&parts.config.region, &parts.clusters.authority, timeouts),
+            parts,
+            siblings,
+            tasks,
+            timeouts,
+            started: Instant::now(),
+            driver: None,
+            epoch: Epoch::ZERO,
+            deposed: None,
+            pause: None,
+        }
+    }
+
+    /// Runs until its tasks stop, then resigns.
+    pub(crate) async fn run(mut self) {
+        let stop = self.tasks.token();
+        let result = match self.parts.config.is_alone() {
+            true => match self.lead(Deadline::Never).await {
+                Ok(()) => {
+                    stop.cancelled().await;
+                    Ok(())
+                }
+                failed => failed,
+            },
+            false => self.take_part().await,
+        };
+        if let Err(error) = result {
+            tracing::error!("cannot start the site: {error}");
+        }
+        self.resign().await;
+    }
+
+    async fn take_part(&mut self) -> Result<(), StateError> {
+        let (stop, mut last_read) = (self.tasks.token(), Instant::now());
+        loop {
+            self.apply_next_config().await;
+            let (listed, is_unlisted) = (
+                self.siblings.listed_instances(),
+                self.siblings.is_unlisted(),
+            );
+            if is_unlisted && !listed.is_empty() && self.driver.is_some() {
+                self.resign().await;
+            }
+            let candidacy = Candidacy {
+                delay: if is_unlisted {
+                    self.timeouts.unlisted_delay
+                } else {
+                    Duration::ZERO
+                },
+                // If etcd is too full to hold an election, the hub with the lowest instance id serves.
+                is_fallback: listed
+                    .iter()
+                    .all(|other| *other > self.parts.hub.instance()),
+                deposes: !is_unlisted && self.should_depose(),
+            };
+            let cut_off = wait_until_cut_off(
+                self.siblings.clone(),
+                self.timeouts,
+                self.driver.as_ref().map(|_| last_read),
+            );
+            let was_waiting = self.election.role() == ElectionRole::Waiting;
+            let result = tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                () = cut_off => {
+                    tracing::warn!("hub resigning: it cannot confirm its election in the site's etcd");
+                    self.resign().await;
+                    continue;
+                }
+                result = self.election.step(candidacy) => result,
+            };
+            if result.is_ok() {
+                last_read = Instant::now();
+            }
+            let role = self.election.role();
+            let is_replacing = was_waiting && role == ElectionRole::Candidate;
+            if candidacy.deposes && is_replacing && self.siblings.elected().is_some() {
+                tracing::warn!(
+                    "replacing the elected hub: more nodes reach this hub. Check the other hub's UDP port"
+                );
+            }
+            self.set_problem(match &result {
+                Err(error) if self.driver.is_none() => {
+                    Some(format!("a request to this site's etcd failed: {error}"))
+                }
+                _ => (role == ElectionRole::Fallback).then(|| ETCD_FULL_PROBLEM.to_owned()),
+            });
+            if let Some(valid_until) = self.election.valid_until() {
+                if candidacy.deposes {
+                    self.deposed = Some(Instant::now());
+                }
+                self.lead(Deadline::At(valid_until)).await?;
+            } else if self.driver.is_some() {
+                tracing::warn!(
+                    "hub lost its election: its lease in the site's etcd was revoked. If this repeats, check the hub and etcd for overload"
+                );
+                self.stop_driver().await;
+            } else if role == ElectionRole::Waiting || result.is_err() {
+                self.follow_other_hub().await;
+            }
+        }
+    }
+
+    /// Stops the driver if the sites have changed. This hub stays elected, and the next step starts a new driver.
+    async fn apply_next_config(&mut self) {
+        if self.parts.next_config.lock().is_none() {
+            return;
+        }
+        // Writes in flight may wait for a standby that restarts its own driver. The election continues meanwhile.
+        let limit = Instant::now() + self.timeouts.standby_timeout * 2;
+        let (pause, limit) = self
+            .pause
+            .take()
+            .unwrap_or_else(|| (self.parts.gate.pause_writes(), limit));
+        if pause.in_flight() > 0 && Instant::now() < limit {
+            self.pause = Some((pause, limit));
+            return;
+        }
+        let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
+            return;
+        };
+        self.drain_driver().await;
+        tracing::info!(
+            sites = config.sites.len(),
+            arbiter_members = arbiter.len(),
+            "sites changed"
+        );
+        self.parts.config.replace(config);
+        *self.parts.arbiter.lock() = arbiter;
+        self.siblings.connect_new();
+    }
+
+    /// Whether the home's elected hub reaches etcd, but fewer nodes reach it than are stranded at this one.
+    fn should_depose(&self) -> bool {
+        planted!(KeepsUnreachableHub, return false);
+        let is_home = self
+            .parts
+            .host
+            .topology()
+            .as_ref()
+            .is_some_and(|record| record.next_home() == self.parts.config.region);
+        is_home
+            && self.driver.is_none()
+            && self
+                .deposed
+                .is_none_or(|at| at.elapsed() >= self.timeouts.depose_interval)
+            && self.parts.hub.stranded(self.timeouts.stranded_after) > self.siblings.elected_reach()
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
+        let mut current = self.siblings.election_problem.lock();
+        if let (None, Some(problem)) = (&*current, &problem) {
+            tracing::warn!("{problem}");
+        }
+        *current = problem;
+    }
+
+    /// Extends the tenure, or begins one and starts the driver.
+    async fn lead(&mut self, valid_until: Deadline) -> Result<(), StateError> {
+        let (parts, siblings) = (&self.parts, &self.siblings);
+        // The driver waits `peer_wait` for the other sites before it leads. This process has been contacting
+        // them since it started, so that time counts towards the wait.
+        let mut peer_wait = self
+            .timeouts
+            .peer_wait
+            .saturating_sub(self.started.elapsed());
+        if siblings.note_queried(
+            peer_wait.is_zero()
+                || siblings
+                    .driver()
+                    .is_some_and(|driver| driver.stage() == Stage::Leading),
+        ) {
+            peer_wait = Duration::ZERO;
+        }
+        let is_fallback = self.election.role() == ElectionRole::Fallback;
+        let extend = |tenure: &TenureHandle| {
+            tenure.update(|tenure| {
+                (tenure.valid_until, tenure.is_fallback) = (valid_until, is_fallback)
+            })
+        };
+        if let Some((tenure, ..)) = &self.driver {
+            extend(tenure);
+            return Ok(());
+        }
+        let lock = siblings.state_lock.clone().lock_owned().await;
+        if !parts.config.is_alone() {
+            tracing::info!("hub elected");
+            // Earlier hubs wrote the revisions up to here.
+            parts.audit.restart(self.election.revision());
+        }
+        let (tenure, tasks) = (parts.authority.elect(), self.tasks.child("driver"));
+        extend(&tenure);
+        self.driver = Some((tenure.clone(), tasks.clone(), lock));
+        siblings.set_driver(Some(SiteHandle::start(
+            parts.clone(),
+            tenure,
+            peer_wait,
+            &tasks,
+        )?));
+        Ok(())
+    }
+
+    /// Forwards calls to another hub, and keeps this hub's log window and state file in the newest epoch.
+    async fn follow_other_hub(&mut self) {
+        self.parts
+            .authority
+            .update(|facts| facts.election = Elected::Waiting);
+        let newest = self.parts.host.topology().clone();
+        if let Some(record) = newest.filter(|record| record.epoch() > self.epoch) {
+            self.epoch = record.epoch();
+            self.parts.hub.label_log(&record);
+            let _lock = self.siblings.state_lock.lock().await;
+            if let Err(error) = self.siblings.state.save_record(record).await {
+                tracing::warn!(%error, "cannot update the state file");
+            }
+        }
+    }
+
+    async fn resign(&mut self) {
+        if self.drain_driver().await {
+            tracing::info!("hub resigned");
+        }
+        self.election.resign().await;
+    }
+
+    /// Waits for the writes in flight and stops the driver. Returns whether one was running.
+    async fn drain_driver(&mut self) -> bool {
+        let is_running = self.driver.is_some();
+        if is_running {
+            let pause = self.parts.gate.pause_writes();
+            pause
+                .drained(Instant::now() + self.timeouts.step_down)
+                .await;
+            self.stop_driver().await;
+        }
+        is_running
+    }
+
+    async fn stop_driver(&mut self) {
+        self.parts
+            .authority
+            .update(|facts| facts.election = Elected::Waiting);
+        self.siblings.set_driver(None);
+        if let Some((_, tasks, _lock)) = self.driver.take() {
+            tasks.stop(self.timeouts.step_down).await;
+        }
+        self.parts.standbys.restart(None);
+    }
+}
+
+/// Completes when this hub cannot reach etcd and another hub may have replaced it.
+///
+/// The hub must then resign, so that its nodes connect to the successor. If etcd is down for all hubs,
+/// it keeps its role and still serves snapshots and maintenance calls.
+async fn wait_until_cut_off(
+    siblings: Arc<Siblings>,
+    timeouts: Timeouts,
+    last_read: Option<Instant>,
+) {
+    let Some(last_read) = last_read else {
+        return std::future::pending().await;
+    };
+    sleep_until(last_read + timeouts.replaced_after).await;
+    let is_isolated =
+        || last_read.elapsed() > timeouts.isolated_after && siblings.unresponsive().is_some();
+    while siblings.elected().is_none() && !is_isolated() {
+        sleep(CHECK_INTERVAL).await;
+    }
+}

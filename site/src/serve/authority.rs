@@ -1,0 +1,407 @@
+//! Decides who may serve. Each state machine stores its result in [`Facts`], and [`decide`] derives the
+//! [`Authority`] from all of them. The order of the updates does not matter: a missing fact closes the hub.
+
+use std::sync::Arc;
+
+use meridian_home::{
+    VirtualCluster,
+    authority::{Authority, Deadline, History, HubState, RequiredStandbys, Validity, Writes},
+};
+use meridian_revlog::{Epoch, topology::Phase};
+use metrics::gauge;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+
+use crate::{role::machine::Role, status::metrics::HUB_SERVING};
+
+/// Everything that the authority depends on.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Facts {
+    pub(crate) election: Election,
+    /// The highest epoch of any authentic record.
+    pub(crate) newest_epoch: Epoch,
+    /// The number of [`WritePause`](crate::serve::gate::WritePause) guards.
+    pub(crate) pauses: usize,
+    /// How many of those have seen all writes finish.
+    pub(crate) drained_pauses: usize,
+    /// The process is shutting down.
+    pub(crate) is_stopping: bool,
+}
+
+/// The result of the hub election.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Election {
+    /// The process has just started.
+    #[default]
+    Undecided,
+    /// Another hub is elected, or none is.
+    Waiting,
+    Elected(Box<Tenure>),
+}
+
+/// One period in which this hub is elected, and what its driver has determined in that period.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tenure {
+    /// Distinguishes the tenures of this process.
+    number: u64,
+    /// In the past while etcd is slow.
+    pub(crate) valid_until: Deadline,
+    /// etcd is too full for an election, so another hub may serve too.
+    pub(crate) is_fallback: bool,
+    pub(crate) role: Role,
+    pub(crate) has_read_record: bool,
+    /// The arbiter's result, and the epoch that it applies to.
+    pub(crate) policy: Option<(Epoch, Policy)>,
+    /// The comparison with the standbys, and the epoch that it applies to.
+    pub(crate) history: Option<(Epoch, History)>,
+}
+
+/// What the arbiter protocol allows the home to release.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Policy {
+    /// The end of the home's lease. Without an arbiter, it has none.
+    pub(crate) lease: Deadline,
+    /// In synchronous mode, these standbys must store a revision before it is released.
+    pub(crate) standbys: RequiredStandbys,
+}
+
+impl Facts {
+    pub(crate) fn tenure(&self) -> Option<&Tenure> {
+        match &self.election {
+            Election::Elected(tenure) => Some(tenure),
+            Election::Undecided | Election::Waiting => None,
+        }
+    }
+
+    /// The hub's role as `status` shows it. `None` for a lone site that serves.
+    pub(crate) fn label(&self) -> Option<&'static str> {
+        let Some(tenure) = self.tenure() else {
+            return Some("waiting");
+        };
+        Some(match (&tenure.role, decide(self)) {
+            (Role::Alone, Authority::Serve { .. }) => return None,
+            (
+                _,
+                Authority::Serve {
+                    writes: Writes::Open,
+                    ..
+                },
+            ) => "leading",
+            (_, Authority::Serve { .. }) => "paused",
+            (_, Authority::Forward) => "standby",
+            (Role::Unknown, Authority::Closed) => "unknown",
+            (_, Authority::Closed) => "superseded",
+        })
+    }
+}
+
+/// Returns what the hub may do.
+pub(crate) fn decide(facts: &Facts) -> Authority {
+    let tenure = match &facts.election {
+        _ if facts.is_stopping => return Authority::Closed,
+        Election::Undecided => return Authority::Closed,
+        Election::Waiting => return Authority::Forward,
+        Election::Elected(tenure) => tenure,
+    };
+    let (cluster, policy, history) = match &tenure.role {
+        Role::Unknown => return Authority::Closed,
+        Role::Standby(_) => return Authority::Forward,
+        Role::Alone => {
+            let policy = Policy {
+                lease: Deadline::Never,
+                ..Policy::default()
+            };
+            (VirtualCluster::default(), policy, History::Unreplicated)
+        }
+        Role::Leading(record) | Role::Paused(record) => {
+            let (id, epoch) = (record.cluster_id, record.epoch());
+            (
+                VirtualCluster { id, epoch },
+                of_epoch(&tenure.policy, epoch),
+                of_epoch(&tenure.history, epoch),
+            )
+        }
+    };
+    if facts.newest_epoch > cluster.epoch {
+        return Authority::Closed;
+    }
+    let writes = match &tenure.role {
+        Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => Writes::Drained,
+        _ if facts.drained_pauses > 0 => Writes::Drained,
+        Role::Paused(_) => Writes::Paused,
+        _ if facts.pauses > 0 => Writes::Paused,
+        _ => Writes::Open,
+    };
+    Authority::Serve {
+        cluster,
+        validity: Validity {
+            election: tenure.valid_until,
+            lease: policy.lease,
+            history,
+        },
+        writes,
+        required: policy.standbys,
+    }
+}
+
+/// Returns a result that was determined for `epoch`, or else the default, which allows nothing.
+fn of_epoch<T: Clone + Default>(result: &Option<(Epoch, T)>, epoch: Epoch) -> T {
+    let result = result.as_ref().filter(|(of, _)| *of == epoch);
+    result.map(|(_, value)| value.clone()).unwrap_or_default()
+}
+
+/// Stores the facts, and publishes the authority that follows from them.
+pub(crate) struct Publisher {
+    facts: Mutex<(Facts, u64)>,
+    state: watch::Sender<HubState>,
+    connections: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Wakes the task that compares the cluster's history with the standbys'.
+    pub(crate) history_in_doubt: Notify,
+}
+
+impl Publisher {
+    /// `connections` counts the connections to etcd whose responses can reach clients.
+    pub(crate) fn new(connections: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
+        gauge!(HUB_SERVING).set(0.0);
+        Arc::new(Self {
+            facts: Mutex::default(),
+            state: watch::Sender::default(),
+            connections: Box::new(connections),
+            history_in_doubt: Notify::new(),
+        })
+    }
+
+    /// Receivers are not woken when a deadline is extended before it has passed.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<HubState> {
+        self.state.subscribe()
+    }
+
+    /// The current state. Updates wait until it is dropped.
+    pub(crate) fn state(&self) -> watch::Ref<'_, HubState> {
+        self.state.borrow()
+    }
+
+    /// See [`History::holds`].
+    pub(crate) fn connections(&self) -> u64 {
+        (self.connections)()
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Facts) -> T) -> T {
+        read(&self.facts.lock().0)
+    }
+
+    /// Changes the facts. The new authority applies when this returns.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Facts)) {
+        let facts = &mut self.facts.lock().0;
+        change(facts);
+        let new = HubState {
+            authority: decide(facts),
+            is_elected: facts.tenure().is_some(),
+            has_read_record: facts.tenure().is_some_and(|tenure| tenure.has_read_record),
+        };
+        self.state.send_if_modified(|old| {
+            let wakes = !extends(old, &new, Instant::now());
+            if wakes {
+                gauge!(HUB_SERVING).set(f64::from(new.authority.epoch().is_some()));
+            }
+            *old = new;
+            wakes
+        });
+    }
+
+    /// Begins a tenure, without a role.
+    pub(crate) fn elect(self: &Arc<Self>) -> TenureHandle {
+        let number = {
+            let count = &mut self.facts.lock().1;
+            *count += 1;
+            *count
+        };
+        self.update(|facts| {
+            facts.election = Election::Elected(Box::new(Tenure {
+                number,
+                ..Tenure::default()
+            }))
+        });
+        TenureHandle {
+            publisher: self.clone(),
+            number,
+            started: Instant::now(),
+        }
+    }
+}
+
+/// Whether `new` differs from `old` only in deadlines that nobody can be waiting for.
+fn extends(old: &HubState, new: &HubState, now: Instant) -> bool {
+    let mut old = old.clone();
+    if let Authority::Serve { validity, .. } = &mut old.authority {
+        let Validity {
+            election, lease, ..
+        } = new.authority.validity();
+        for (old, new) in [
+            (&mut validity.election, election),
+            (&mut validity.lease, lease),
+        ] {
+            if old.covers(now) && *old <= new {
+                *old = new;
+            }
+        }
+    }
+    old == *new
+}
+
+/// Access to one tenure. After that tenure has ended, it changes nothing, so a driver that is still stopping
+/// cannot affect the next one.
+#[derive(Clone)]
+pub(crate) struct TenureHandle {
+    publisher: Arc<Publisher>,
+    number: u64,
+    pub(crate) started: Instant,
+}
+
+impl TenureHandle {
+    /// Returns the default after the tenure has ended.
+    pub(crate) fn read<T: Default>(&self, read: impl FnOnce(&Tenure) -> T) -> T {
+        self.publisher.read(|facts| {
+            facts
+                .tenure()
+                .filter(|tenure| tenure.number == self.number)
+                .map(read)
+                .unwrap_or_default()
+        })
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Tenure)) {
+        self.publisher.update(|facts| {
+            if let Election::Elected(tenure) = &mut facts.election
+                && tenure.number == self.number
+            {
+                change(tenure);
+            }
+        });
+    }
+
+    /// Whether no other hub of the site is elected at this instant.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.read(|tenure| !tenure.is_fallback && tenure.valid_until.covers(Instant::now()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use meridian_keyspace::Revision;
+    use meridian_revlog::topology::Topology;
+
+    use super::*;
+
+    fn lets_clients_write(publisher: &Publisher) -> bool {
+        let (authority, now) = (publisher.state().authority.clone(), Instant::now());
+        let Validity {
+            election,
+            lease,
+            history,
+        } = authority.validity();
+        election.covers(now)
+            && lease.covers(now)
+            && history.holds(0)
+            && matches!(
+                authority,
+                Authority::Serve {
+                    writes: Writes::Open,
+                    ..
+                }
+            )
+    }
+
+    /// The facts that a home needs. The results of the arbiter and of the comparison are for `epoch`.
+    type Step = Box<dyn Fn(&mut Tenure)>;
+
+    fn steps(epoch: Epoch) -> [Step; 4] {
+        let record = Topology::first("us", Revision::new(1), 7, Default::default());
+        let policy = Policy {
+            lease: Deadline::Never,
+            ..Policy::default()
+        };
+        [
+            Box::new(|tenure| tenure.valid_until = Deadline::Never),
+            Box::new(move |tenure| tenure.role = Role::Leading(record.clone())),
+            Box::new(move |tenure| tenure.policy = Some((epoch, policy.clone()))),
+            Box::new(move |tenure| tenure.history = Some((epoch, History::CheckedAt(0)))),
+        ]
+    }
+
+    #[test]
+    fn hub_serves_only_with_every_fact_of_its_epoch() {
+        for (subset, epoch) in
+            (0..16).flat_map(|subset| [(subset, Epoch::FIRST), (subset, Epoch::new(2))])
+        {
+            let publisher = Publisher::new(|| 0);
+            let tenure = publisher.elect();
+            for (_, step) in steps(epoch)
+                .iter()
+                .enumerate()
+                .filter(|(n, _)| subset >> n & 1 == 1)
+            {
+                tenure.update(step);
+            }
+            assert_eq!(
+                lets_clients_write(&publisher),
+                subset == 15 && epoch == Epoch::FIRST
+            );
+        }
+    }
+
+    #[test]
+    fn newer_epoch_pause_and_shutdown_each_stop_writes() {
+        let changes: [fn(&mut Facts); 4] = [
+            |facts| facts.newest_epoch = Epoch::new(2),
+            |facts| facts.pauses = 1,
+            |facts| facts.is_stopping = true,
+            |facts| facts.election = Election::Waiting,
+        ];
+        for change in changes {
+            let publisher = Publisher::new(|| 0);
+            let tenure = publisher.elect();
+            steps(Epoch::FIRST)
+                .iter()
+                .for_each(|step| tenure.update(step));
+            publisher.update(change);
+            assert!(!lets_clients_write(&publisher));
+        }
+    }
+
+    #[test]
+    fn driver_of_an_earlier_tenure_changes_nothing() {
+        let publisher = Publisher::new(|| 0);
+        let (earlier, _current) = (publisher.elect(), publisher.elect());
+        steps(Epoch::FIRST)
+            .iter()
+            .for_each(|step| earlier.update(step));
+        assert_eq!(publisher.state().authority, Authority::Closed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewal_wakes_calls_only_after_a_lapse() {
+        let publisher = Publisher::new(|| 0);
+        let tenure = publisher.elect();
+        steps(Epoch::FIRST)
+            .iter()
+            .for_each(|step| tenure.update(step));
+        let renew = || {
+            tenure.update(|tenure| {
+                tenure.valid_until = Deadline::At(Instant::now() + Duration::from_secs(2))
+            })
+        };
+        renew();
+        for (seconds, wakes) in [(1, false), (3, true)] {
+            let changes = publisher.subscribe();
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            renew();
+            assert_eq!(changes.has_changed().unwrap(), wakes);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! What clients may do with the Cluster and Maintenance services of a managed etcd.
+//!
+//! Meridian administers that cluster over its own connections, so no call at the gate is exempt, not even root's.
+//! Every protocol and every gateway reaches etcd through the gate. etcd's own ports accept only the certificates of nodes.
+
+use bytes::Bytes;
+use meridian_etcd_api::{
+    Service,
+    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+};
+use meridian_home::{Call, CallError, Method, Outcome};
+use prost::Message;
+use tonic::Code;
+
+/// Rejects a unary call that would change the cluster, or makes it harmless.
+pub(super) fn restrict(call: &mut Call) -> Result<(), CallError> {
+    match call.method {
+        // Without a target, etcd only checks the client's permission. The gateway then changes its nominal leader.
+        Method::MaintenanceMoveLeader => call.message = Bytes::new(),
+        Method::MaintenanceAlarm if is_harmless_alarm(&call.message) => {}
+        method => check_method(method)?,
+    }
+    Ok(())
+}
+
+/// Rejects a method that can change the cluster, whatever its request.
+pub(super) fn check_method(method: Method) -> Result<(), CallError> {
+    if !matches!(method.service(), Service::Cluster | Service::Maintenance) {
+        return Ok(());
+    }
+    let advice = match method {
+        Method::ClusterMemberList
+        | Method::MaintenanceStatus
+        | Method::MaintenanceHash
+        | Method::MaintenanceHashKv
+        | Method::MaintenanceSnapshot => return Ok(()),
+        Method::MaintenanceDefragment => "It defragments each member when that frees space",
+        Method::MaintenanceAlarm => "Clients can only list alarms and disarm NOSPACE",
+        Method::MaintenanceDowngrade => "Its version is that of the installed etcd binary",
+        _ => "Use `meridian join`, `leave` or `remove` to change its members",
+    };
+    let text = format!(
+        "meridian: {} is not allowed, because Meridian manages this etcd cluster. {advice}",
+        method.name()
+    );
+    Err(CallError::new(
+        Code::PermissionDenied,
+        text,
+        Outcome::Rejected,
+    ))
+}
+
+/// etcd raises NOSPACE again if it is still full. Nothing raises CORRUPT again before the member has served wrong data.
+fn is_harmless_alarm(message: &[u8]) -> bool {
+    AlarmRequest::decode(message).is_ok_and(|request| match AlarmAction::try_from(request.action) {
+        Ok(AlarmAction::Get) => true,
+        Ok(AlarmAction::Deactivate) => request.alarm() == AlarmType::Nospace,
+        Ok(AlarmAction::Activate) | Err(_) => false,
+    })
+}

@@ -1,0 +1,552 @@
+//! Expires leases at the home, in place of etcd (decision 0019).
+//!
+//! Every site's etcd holds [extended TTLs](extension), so a lease has the same TTL in all clusters and a move need
+//! not touch it. The gate shows clients the original TTL, and [`Gate::expire_leases`] revokes a lease when that has
+//! run out. etcd still records the time of the last renewal. The table here only says when to look.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use meridian_etcd_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesResponse, LeaseRevokeRequest,
+    LeaseTimeToLiveResponse,
+};
+use meridian_home::{
+    Call, CallClass, CallError, EtcdError, Method, Outcome, Reply,
+    authority::{Authority, Deadline, Writes},
+    cluster::{Cluster, LeaseState},
+    keepalive::Renewal,
+};
+use meridian_keyspace::LeaseId;
+use meridian_standby::leases::{TTL_MAX_S, extension, override_id, override_ttl, renew_leases};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
+
+use super::{Checks, Condition, Gate, Request, Route};
+use crate::{role::record::with_timeout, serve::changed_leases::ChangedLeases};
+
+/// etcd's minimum TTL with its default election timeout.
+const TTL_MIN_S: i64 = 2;
+
+const TICK: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const CONCURRENT_CHECKS: usize = 32;
+
+/// Every lease is looked up this often, to remove from the table those that were revoked without this hub.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+/// The least time between two searches for leases whose grant the hub has not seen.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The pause after a search is at least this many times as long as the search itself.
+const SCAN_IDLE_FACTOR: u32 = 100;
+
+/// A longer gap between two ticks means that the process was frozen.
+const FROZEN_AFTER: Duration = Duration::from_secs(1);
+
+/// The time that clients get to renew their leases after the hub could not serve them.
+const RESUME_GRACE: Duration = Duration::from_secs(2);
+
+/// How long a renewal waits for the revocation of its lease, so that the keys are deleted before the response.
+const REVOCATION_WAIT: Duration = Duration::from_secs(1);
+
+/// How long after the start of an epoch responses wait for the overrides. Reading thousands takes longer than a renewal can wait.
+const OVERRIDE_WAIT: Duration = Duration::from_secs(2);
+
+/// The leases of the home's cluster.
+#[derive(Default)]
+pub(crate) struct Leases {
+    table: Mutex<Table>,
+    revoked: Notify,
+    /// Whether the table has this epoch's overrides, or [`OVERRIDE_WAIT`] has passed.
+    is_loaded: watch::Sender<bool>,
+    trackers: Mutex<Vec<Weak<Mutex<HashSet<LeaseId>>>>>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// When this hub began to serve its epoch. Renewals before that went elsewhere, so every TTL restarts there.
+    since: Option<Instant>,
+    entries: HashMap<LeaseId, Entry>,
+    checks: BTreeSet<(Instant, LeaseId)>,
+    /// The TTLs of leases that a mirror has granted with a wrong one. See [`override_id`].
+    overrides: HashMap<LeaseId, i64>,
+    /// Why etcd has last rejected a search or check, and when.
+    problem: Option<(String, Instant)>,
+}
+
+struct Entry {
+    /// The latest expiry that this hub has promised.
+    promised: Instant,
+    /// Its place in [`Table::checks`]. It is not there while it is being checked.
+    check_at: Instant,
+    /// A client has granted it directly at etcd, which therefore expires it.
+    expires_in_etcd: bool,
+    /// It has expired. No renewal succeeds any more.
+    is_revoking: bool,
+}
+
+impl Table {
+    /// Returns the TTL that applies to a lease which etcd holds with `granted`, or `None` if that is the same.
+    fn original_ttl(&self, id: LeaseId, granted: i64) -> Option<i64> {
+        let overridden = self.overrides.get(&id).copied();
+        overridden.or(extension::original(granted))
+    }
+
+    /// Returns the entry of a lease. A new one is checked at `check_at`.
+    fn entry(&mut self, id: LeaseId, check_at: Instant) -> &mut Entry {
+        self.entries.entry(id).or_insert_with(|| {
+            self.checks.insert((check_at, id));
+            Entry {
+                promised: Instant::now(),
+                check_at,
+                expires_in_etcd: false,
+                is_revoking: false,
+            }
+        })
+    }
+
+    fn schedule(&mut self, id: LeaseId, at: Instant) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            self.checks.remove(&(entry.check_at, id));
+            entry.check_at = at.min(Instant::now() + CHECK_INTERVAL_MAX);
+            self.checks.insert((entry.check_at, id));
+        }
+    }
+
+    fn remove(&mut self, id: LeaseId) {
+        if let Some(entry) = self.entries.remove(&id) {
+            self.checks.remove(&(entry.check_at, id));
+        }
+    }
+
+    fn is_revoking(&self, id: LeaseId) -> bool {
+        self.entries.get(&id).is_some_and(|entry| entry.is_revoking)
+    }
+
+    /// Records that etcd has granted or renewed a lease with `granted`. Returns the TTL for the client.
+    fn promise(&mut self, id: LeaseId, granted: i64) -> i64 {
+        let original = self.original_ttl(id, granted);
+        let (ttl, now) = (original.unwrap_or(granted), Instant::now());
+        let end = now + seconds(ttl);
+        let entry = self.entry(id, end.min(now + CHECK_INTERVAL_MAX));
+        if entry.is_revoking {
+            return 0;
+        }
+        entry.promised = entry.promised.max(end);
+        entry.expires_in_etcd = original.is_none() && granted <= extension::EXTENDED_MAX_S;
+        ttl
+    }
+
+    /// Returns how long a lease with the original `ttl` has left, if etcd has not renewed it for `idle` seconds.
+    fn remaining(&self, id: LeaseId, ttl: i64, idle: i64) -> Duration {
+        let now = Instant::now();
+        let restarted = self.since.unwrap_or(now) + seconds(ttl);
+        let promised = self.entries.get(&id).map_or(now, |entry| entry.promised);
+        (restarted.max(promised) - now).max(seconds(ttl.saturating_sub(idle)))
+    }
+
+    /// Takes the next lease that is due for a check.
+    fn pop_due(&mut self, now: Instant) -> Option<LeaseId> {
+        while self.checks.first()?.0 <= now {
+            let (_, id) = self.checks.pop_first()?;
+            match self.entries[&id].promised {
+                // Leases with very long TTLs are looked up all the same.
+                end if end > now && end - now < CHECK_INTERVAL_MAX => self.schedule(id, end),
+                _ => return Some(id),
+            }
+        }
+        None
+    }
+
+    /// Schedules the next check of a lease, or marks it as expired and returns true.
+    fn has_expired(&mut self, id: LeaseId, lease: &LeaseState) -> bool {
+        let original = self.original_ttl(id, lease.granted_ttl);
+        // etcd rounds the remaining time down, so the lease has been idle for at least this long.
+        let idle = lease.granted_ttl - lease.remaining_ttl - 1;
+        let remaining = match original {
+            Some(ttl) => self.remaining(id, ttl, idle),
+            None => seconds(lease.remaining_ttl + 2).max(RETRY_DELAY),
+        };
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return false;
+        };
+        entry.expires_in_etcd =
+            original.is_none() && lease.granted_ttl <= extension::EXTENDED_MAX_S;
+        entry.is_revoking = remaining.is_zero();
+        if !remaining.is_zero() {
+            self.schedule(id, Instant::now() + remaining);
+        }
+        remaining.is_zero()
+    }
+}
+
+impl Leases {
+    /// Notes changes until the result is dropped.
+    pub(crate) fn track_changes(&self) -> ChangedLeases {
+        let changed = Arc::default();
+        self.trackers.lock().push(Arc::downgrade(&changed));
+        ChangedLeases(changed)
+    }
+
+    /// Notes the change that a call may have made, after etcd has responded or failed to.
+    pub(super) fn note_result(&self, call: &Call, result: &Result<Reply, CallError>) {
+        let id = match (call.method, result) {
+            (Method::LeaseGrant, Ok(reply)) => {
+                LeaseGrantResponse::decode(&reply.message[..]).map(|granted| granted.id)
+            }
+            (Method::LeaseGrant, Err(_)) => {
+                LeaseGrantRequest::decode(&call.message[..]).map(|grant| grant.id)
+            }
+            (Method::LeaseRevoke, _) => {
+                LeaseRevokeRequest::decode(&call.message[..]).map(|revocation| revocation.id)
+            }
+            _ => return,
+        };
+        if let Ok(id) = id {
+            self.note_change(LeaseId::new(id));
+        }
+    }
+
+    fn note_change(&self, id: LeaseId) {
+        let note = |changed: Arc<Mutex<HashSet<LeaseId>>>| changed.lock().insert(id);
+        let mut trackers = self.trackers.lock();
+        trackers.retain(|tracker| tracker.upgrade().map(note).is_some());
+    }
+
+    /// Extends the TTL in a grant.
+    pub(super) fn rewrite_request(&self, call: &mut Call) -> Result<(), CallError> {
+        // etcd rejects a request that is malformed or above its limit.
+        if call.method == Method::LeaseGrant
+            && let Ok(LeaseGrantRequest { id, ttl }) = Message::decode(&call.message[..])
+            && ttl <= TTL_MAX_S
+        {
+            // The revocation is repeated until it is confirmed, and would end the new lease.
+            if self.table.lock().is_revoking(LeaseId::new(id)) {
+                return Err(EtcdError::LEASE_EXISTS.into());
+            }
+            let ttl = extension::extend(ttl.max(TTL_MIN_S));
+            call.message = LeaseGrantRequest { ttl, id }.encode_to_vec().into();
+        }
+        Ok(())
+    }
+
+    /// Without the overrides, a client would get a wrong TTL, and the next standby would copy it.
+    async fn wait_until_loaded(&self) {
+        if !*self.is_loaded.borrow() {
+            let mut changes = self.is_loaded.subscribe();
+            let _ = timeout(OVERRIDE_WAIT, changes.wait_for(|is_loaded| *is_loaded)).await;
+        }
+    }
+
+    /// Records the effect of a successful call, and puts the original TTLs into its response.
+    pub(super) async fn rewrite_response(&self, call: &Call, response: &mut Bytes) {
+        if matches!(call.method, Method::LeaseTimeToLive | Method::LeaseLeases) {
+            self.wait_until_loaded().await;
+        }
+        match call.method {
+            Method::LeaseGrant => rewrite(response, |granted: &mut LeaseGrantResponse| {
+                let (id, mut table) = (LeaseId::new(granted.id), self.table.lock());
+                table.remove(id);
+                // The next hub must not apply the override of an earlier lease with this id.
+                if table.overrides.remove(&id).is_some() {
+                    table.entry(override_id(id), Instant::now()).is_revoking = true;
+                }
+                granted.ttl = table.promise(id, granted.ttl);
+            }),
+            Method::LeaseRevoke => {
+                if let Ok(LeaseRevokeRequest { id }) = Message::decode(&call.message[..]) {
+                    let (id, mut table) = (LeaseId::new(id), self.table.lock());
+                    if !table.is_revoking(id) {
+                        table.remove(id);
+                    }
+                }
+            }
+            Method::LeaseTimeToLive => rewrite(response, |lease: &mut LeaseTimeToLiveResponse| {
+                let (id, table) = (LeaseId::new(lease.id), self.table.lock());
+                if lease.granted_ttl > 0
+                    && let Some(ttl) = table.original_ttl(id, lease.granted_ttl)
+                {
+                    let remaining = table.remaining(id, ttl, lease.granted_ttl - lease.ttl);
+                    let remaining = remaining.as_secs().cast_signed().min(ttl);
+                    lease.ttl = if table.is_revoking(id) { 0 } else { remaining };
+                    lease.granted_ttl = ttl;
+                }
+            }),
+            Method::LeaseLeases if self.table.lock().overrides.is_empty() => {}
+            Method::LeaseLeases => rewrite(response, |list: &mut LeaseLeasesResponse| {
+                let overrides = &self.table.lock().overrides;
+                let is_override = |id| overrides.contains_key(&override_id(LeaseId::new(id)));
+                list.leases.retain(|lease| !is_override(lease.id));
+            }),
+            _ => {}
+        }
+    }
+
+    /// Records a renewal, and gives it the original TTL.
+    pub(super) async fn rewrite_renewal(&self, renewal: &mut Renewal) {
+        if renewal.ttl <= 0 || renewal.lease.is_hub_election() {
+            return;
+        }
+        self.wait_until_loaded().await;
+        renewal.ttl = self.table.lock().promise(renewal.lease, renewal.ttl);
+        if renewal.ttl == 0 {
+            let revoked = async {
+                loop {
+                    let changed = self.revoked.notified();
+                    if !self.table.lock().is_revoking(renewal.lease) {
+                        return;
+                    }
+                    changed.await;
+                }
+            };
+            let _ = timeout(REVOCATION_WAIT, revoked).await;
+        }
+    }
+
+    /// The leases that etcd itself will expire.
+    pub(crate) fn expiring_in_etcd(&self) -> Vec<LeaseId> {
+        let table = self.table.lock();
+        let plain = table.entries.iter();
+        let plain = plain.filter(|(_, entry)| entry.expires_in_etcd);
+        plain.map(|(id, _)| *id).collect()
+    }
+
+    /// Why leases do not expire.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let (problem, at) = self.table.lock().problem.clone()?;
+        (at.elapsed() < SCAN_INTERVAL * 3).then(|| {
+            format!("leases do not expire: {problem}. Give the user in home.user the root role")
+        })
+    }
+
+    fn report<T>(&self, result: &Result<T, CallError>) {
+        if let Err(error) = result
+            && error.outcome == Outcome::Rejected
+            && !error.is_transient()
+        {
+            if self.problem().is_none() {
+                tracing::warn!(%error, "cannot expire leases");
+            }
+            self.table.lock().problem = Some((error.to_string(), Instant::now()));
+        }
+    }
+
+    /// Adds the leases that are missing from the table. Never returns.
+    async fn scan(&self, cluster: &Cluster) {
+        let mut is_first = true;
+        loop {
+            let started = Instant::now();
+            let listed = with_timeout(cluster.leases()).await;
+            let pause = SCAN_INTERVAL.max(started.elapsed() * SCAN_IDLE_FACTOR);
+            self.report(&listed);
+            let Ok((_, ids)) = listed else {
+                sleep(SCAN_INTERVAL).await;
+                continue;
+            };
+            let added = self.add_missing(cluster, ids, is_first).await;
+            self.report(&added);
+            is_first &= added.is_err();
+            sleep(pause.min(SCAN_INTERVAL * 15)).await;
+        }
+    }
+
+    async fn add_missing(
+        &self,
+        cluster: &Cluster,
+        mut ids: Vec<LeaseId>,
+        is_first: bool,
+    ) -> Result<(), CallError> {
+        let overridden = Vec::from_iter(self.table.lock().overrides.keys().copied());
+        let mut listed: HashSet<LeaseId> = ids.iter().copied().collect();
+        // Only a mirror grants overrides, so none appears while this cluster is the home.
+        let paired = ids.iter().copied().filter(|_| is_first);
+        for id in Vec::from_iter(paired.filter(|id| listed.contains(&override_id(*id)))) {
+            let lease = with_timeout(cluster.lease_time_to_live(id, false)).await?;
+            if let Some(ttl) = lease.and_then(|lease| override_ttl(lease.granted_ttl)) {
+                self.table.lock().overrides.insert(override_id(id), ttl);
+            }
+        }
+        self.is_loaded.send_replace(true);
+        for id in overridden {
+            if !listed.contains(&id)
+                && with_timeout(cluster.lease_time_to_live(id, false))
+                    .await?
+                    .is_none()
+            {
+                with_timeout(cluster.lease_revoke(override_id(id))).await?;
+                self.table.lock().overrides.remove(&id);
+                listed.remove(&override_id(id));
+            }
+        }
+        // In parts, because renewals wait for the lock.
+        let mut missing = Vec::new();
+        ids.retain(|id| listed.contains(id));
+        for ids in ids.chunks(1024) {
+            let table = self.table.lock();
+            missing.extend(ids.iter().filter(|id| {
+                !table.entries.contains_key(id) && !table.overrides.contains_key(&override_id(**id))
+            }));
+        }
+        // A renewal is the cheapest way to read many TTLs, and these restart anyway.
+        if is_first {
+            for (id, granted) in renew_leases(cluster, missing).await? {
+                self.table.lock().promise(id, granted);
+            }
+        } else {
+            for id in missing {
+                self.note_change(id);
+                self.table.lock().entry(id, Instant::now());
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Gate {
+    /// Revokes expired leases in every epoch that this hub serves. `cluster` is the site's own. Never returns.
+    pub(crate) async fn expire_leases(&self, cluster: &Cluster) {
+        let Some(leases) = &self.leases else {
+            return std::future::pending().await;
+        };
+        let gate = self.this();
+        let cluster = cluster.with_send_by(Arc::new(move || gate.send_deadline()));
+        let mut states = self.authority.subscribe();
+        loop {
+            let epoch = states.borrow_and_update().authority.epoch();
+            // A response may have passed since the epoch began. Its promise ends before a TTL that restarts now.
+            *leases.table.lock() = Table {
+                since: Some(Instant::now()),
+                ..Table::default()
+            };
+            leases.is_loaded.send_replace(false);
+            let end_wait = async {
+                sleep(OVERRIDE_WAIT).await;
+                leases.is_loaded.send_replace(true);
+            };
+            let work = async {
+                match epoch {
+                    Some(_) => {
+                        tokio::join!(
+                            leases.scan(&cluster),
+                            self.check_due(leases, &cluster),
+                            end_wait
+                        )
+                        .0
+                    }
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = work => {}
+                _ = states.wait_for(|state| state.authority.epoch() != epoch).map(drop) => {}
+            }
+        }
+    }
+
+    async fn check_due(&self, leases: &Leases, cluster: &Cluster) {
+        let (mut ticks, mut checks) = (interval(TICK), FuturesUnordered::new());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut last, mut resumed) = (Instant::now(), Instant::now());
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                Some(()) = checks.next() => {}
+            }
+            let (now, validity) = (Instant::now(), self.authority.state().authority.validity());
+            let renewal = Checks::of(Method::LeaseKeepAlive);
+            // New keepalive streams wait for the end of a switchover.
+            let is_drained = matches!(
+                self.authority.state().authority,
+                Authority::Serve {
+                    writes: Writes::Drained,
+                    ..
+                }
+            );
+            if now - std::mem::replace(&mut last, now) > FROZEN_AFTER
+                || is_drained
+                || renewal
+                    .first_failure(validity, &self.authority, now)
+                    .is_some()
+            {
+                resumed = now;
+            }
+            while now >= resumed + RESUME_GRACE
+                && checks.len() < CONCURRENT_CHECKS
+                && let Some(id) = { leases.table.lock().pop_due(now) }
+            {
+                checks.push(async move {
+                    let result = self.check(leases, cluster, id).await;
+                    leases.report(&result);
+                    if result.is_err() {
+                        sleep(RETRY_DELAY).await;
+                        leases.table.lock().schedule(id, Instant::now());
+                    }
+                });
+            }
+        }
+    }
+
+    /// Revokes a lease if it has expired. That is a write like any other, so a switchover waits for it.
+    async fn check(
+        &self,
+        leases: &Leases,
+        cluster: &Cluster,
+        id: LeaseId,
+    ) -> Result<(), CallError> {
+        let request = Request {
+            checks: Checks::ALL,
+            standbys: Some(Condition::Writable),
+            ..Request::query(CallClass::Writes, None)
+        };
+        let Ok(Route::Local(_, _write)) = self.try_admit(request) else {
+            return Err(CallError::no_connection());
+        };
+        if !leases.table.lock().is_revoking(id) {
+            let lease = with_timeout(cluster.lease_time_to_live(id, false)).await?;
+            let mut table = leases.table.lock();
+            match lease {
+                Some(lease) if table.has_expired(id, &lease) => {}
+                Some(_) => return Ok(()),
+                // If the id was granted again meanwhile, the next search finds it.
+                None => {
+                    table.remove(id);
+                    return Ok(());
+                }
+            }
+        }
+        let revoked = with_timeout(cluster.lease_revoke(id)).await;
+        leases.note_change(id);
+        revoked?;
+        leases.table.lock().remove(id);
+        leases.revoked.notify_waiters();
+        Ok(())
+    }
+
+    /// The time after which no write may be sent to the own cluster.
+    pub(super) fn send_deadline(&self) -> Deadline {
+        let validity = self.authority.state().authority.validity();
+        let election = validity.election.extended_by(self.send_grace);
+        validity.lease.min(election)
+    }
+}
+
+fn rewrite<M: Message + Default>(message: &mut Bytes, change: impl FnOnce(&mut M)) {
+    if let Ok(mut decoded) = M::decode(message.clone()) {
+        change(&mut decoded);
+        *message = decoded.encode_to_vec().into();
+    }
+}
+
+fn seconds(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.clamp(0, TTL_MAX_S).unsigned_abs())
+}

@@ -1,0 +1,191 @@
+//! The gate's last layer before etcd: it follows changes of users, notes logins, and replaces the tokens of former homes.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt};
+use meridian_home::{
+    Call, CallError, EtcdError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply,
+    ResponseHeader, StreamCall, WatchError,
+    cluster::{AuthPolicy, LOGIN_WAIT_MAX, PolicyRequest},
+    operations,
+};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_runtime::TaskGroup;
+use tokio::{sync::oneshot, time::timeout};
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+
+use crate::{
+    serve::authority::Publisher,
+    users::{
+        logins::{Presented, Replacement, TOKEN_KEYS},
+        state::{UserState, changes_users},
+    },
+};
+
+pub(crate) struct UserLayer {
+    pub(crate) etcd: Arc<dyn Home>,
+    pub(crate) users: Arc<UserState>,
+    pub(crate) authority: Arc<Publisher>,
+    pub(crate) tasks: TaskGroup,
+}
+
+impl UserLayer {
+    async fn send(&self, call: Call) -> Result<Reply, CallError> {
+        match changes_users(call.method) {
+            true => Box::pin(self.change_users(call)).await,
+            false => self.etcd.unary(call).await,
+        }
+    }
+
+    async fn change_users(&self, call: Call) -> Result<Reply, CallError> {
+        let UserState {
+            own, store, cache, ..
+        } = &*self.users;
+        own.admit(&call, &*self.etcd, store).await?;
+        cache.forward(&*self.etcd, call).await
+    }
+
+    async fn log_in(&self, call: Call) -> Result<Reply, CallError> {
+        let epoch = self.authority.state().authority.epoch();
+        let reply = self.etcd.unary(call.clone()).await?;
+        // Mirrors log in again by themselves.
+        if let Some(epoch) = epoch.filter(|_| !call.is_ungated)
+            && let Some((user, token)) = operations::login(&call, &reply)
+        {
+            self.users.logins.add(epoch, user, &call.message, token);
+        }
+        Ok(reply)
+    }
+
+    fn is_from_former_home(&self, presented: &Presented) -> bool {
+        let epoch = self.authority.state().authority.epoch();
+        epoch.is_some_and(|epoch| epoch != presented.epoch)
+    }
+
+    /// Returns a token of this home that replaces a former home's. It is not `rejected`.
+    async fn replace(
+        &self,
+        presented: &Presented,
+        rejected: Option<&AsciiMetadataValue>,
+    ) -> Result<AsciiMetadataValue, CallError> {
+        let epoch = self.authority.state().authority.epoch();
+        let epoch = epoch.ok_or_else(CallError::no_connection)?;
+        let replacing = async {
+            let logins = &self.users.logins;
+            let login = match logins.replace(presented, epoch, rejected).await? {
+                Replacement::Known(token) => return Ok(token),
+                Replacement::Needed(login) => login,
+            };
+            // etcd continues a login if its client gives up, so the next client must not send another.
+            let (sender, result) = oneshot::channel();
+            let users = self.users.clone();
+            let etcd = self.etcd.clone();
+            let stop = self.tasks.token();
+            self.tasks.spawn("login", async move {
+                let repeating = users.logins.repeat(login, &*etcd);
+                if let Some(result) = stop.run_until_cancelled(repeating).await {
+                    let _ = sender.send(result);
+                }
+            });
+            result.await.map_err(|_| CallError::no_connection())?
+        };
+        let result = timeout(LOGIN_WAIT_MAX, replacing).await;
+        result.map_err(|_| CallError::no_connection())?
+    }
+
+    /// Sends a call with the replacement of its token, and also returns that replacement.
+    async fn send_as(
+        &self,
+        presented: &Presented,
+        mut call: Call,
+    ) -> Result<(Reply, AsciiMetadataValue), CallError> {
+        let mut rejected = None;
+        loop {
+            let token = self.replace(presented, rejected.as_ref()).await?;
+            set_token(&mut call.metadata, token.clone());
+            let is_stale = |error: &CallError| {
+                error.is(EtcdError::INVALID_AUTH_TOKEN) || error.is(EtcdError::AUTH_OLD_REVISION)
+            };
+            match self.send(call.clone()).await {
+                Err(error) if is_stale(&error) && rejected.is_none() => rejected = Some(token),
+                result => return Ok((result?, token)),
+            }
+        }
+    }
+}
+
+fn set_token(metadata: &mut MetadataMap, token: AsciiMetadataValue) {
+    metadata.remove(TOKEN_KEYS[1]);
+    metadata.insert(TOKEN_KEYS[0], token);
+}
+
+#[async_trait]
+impl Home for UserLayer {
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        if call.method == Method::AuthAuthenticate {
+            return Box::pin(self.log_in(call)).await;
+        }
+        let Some(presented) = self.users.logins.find(&call.metadata) else {
+            return self.send(call).await;
+        };
+        let reply = match self.is_from_former_home(&presented) {
+            true => Box::pin(self.send_as(&presented, call)).await?.0,
+            false => self.send(call).await?,
+        };
+        self.users.logins.note_use(&presented);
+        Ok(reply)
+    }
+
+    async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
+        let Some(presented) = self.users.logins.find(&call.metadata) else {
+            return self.etcd.stream(call).await;
+        };
+        if self.is_from_former_home(&presented) {
+            // A stream cannot be repeated, so an empty transaction checks the replacement first.
+            let (_, token) = self
+                .send_as(&presented, Call::encode(Method::KvTxn, &()))
+                .await?;
+            set_token(&mut call.metadata, token);
+        }
+        let is_renewal = call.method == Method::LeaseKeepAlive;
+        let (mut replies, users) = (self.etcd.stream(call).await?, self.users.clone());
+        if is_renewal {
+            let note_use = move |_: &_| users.logins.note_use(&presented);
+            replies.messages = replies.messages.inspect_ok(note_use).boxed();
+        }
+        Ok(replies)
+    }
+
+    fn describe(&self) -> HomeStatus {
+        self.etcd.describe()
+    }
+
+    fn generation(&self) -> u64 {
+        self.etcd.generation()
+    }
+
+    fn connections(&self) -> u64 {
+        self.etcd.connections()
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.etcd.read_index(kind).await
+    }
+
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
+        self.etcd.watch_range(range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.etcd.auth_policy(request).await
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        self.etcd.auth_enabled().await
+    }
+}

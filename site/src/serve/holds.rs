@@ -1,0 +1,296 @@
+//! Which revisions the home's hub hides, so that gateways can read some prefixes without asking it (decision 0033).
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use meridian_home::{
+    CallError, Floor, Floors, Outcome,
+    cluster::{Cluster, Guard, WriteOp},
+};
+use meridian_keyspace::{Commit, LeaseId, Record, Revision};
+use meridian_revlog::Epoch;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tonic::Code;
+
+/// Each key of each revision is compared with every prefix, and every probe carries them all.
+const PREFIXES_MAX: usize = 32;
+const PREFIX_BYTES_MAX: usize = 256;
+
+/// Below [`Timeouts::release_stall`](crate::Timeouts), and far below the timeouts of clients.
+const WAIT_MS_MAX: u32 = 400;
+
+/// The share of time for which the log was held is an average over about this long.
+const AVERAGE_OVER: Duration = Duration::from_secs(30);
+
+/// The prefixes whose linearizable reads need no round trip. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalReads {
+    /// The prefixes of etcd keys.
+    pub prefixes: Vec<String>,
+    /// How long each change of those keys stays hidden.
+    pub wait_ms: u32,
+    /// The wait before the last change of this setting. Gateways may still rely on it when another hub takes over.
+    pub previous_wait_ms: u32,
+}
+
+impl LocalReads {
+    /// The limit of `wait_ms`.
+    pub const WAIT_MS_MAX: u32 = WAIT_MS_MAX;
+
+    /// The key that holds the setting, as JSON.
+    pub(crate) const KEY: &[u8] = b"meridian/v1/local-reads";
+
+    /// Parses the record of [`Self::KEY`]. A value that is not valid turns local reads off.
+    pub(crate) fn of(record: Option<&Record>) -> Self {
+        let parsed = record.and_then(|record| serde_json::from_slice(record.fields().value).ok());
+        parsed
+            .filter(|parsed: &Self| parsed.check().is_ok())
+            .unwrap_or_default()
+    }
+
+    /// Replaces the setting. `home` must be reached through a hub, with a login that may write reserved keys.
+    ///
+    /// # Errors
+    /// The setting exceeds a limit, another change was made meanwhile, or a call failed.
+    pub async fn store(
+        home: &Cluster,
+        prefixes: Vec<String>,
+        wait_ms: u32,
+    ) -> Result<(), CallError> {
+        let invalid = |text| CallError::new(Code::InvalidArgument, text, Outcome::Rejected);
+        let (key, (_, old)) = (Bytes::from_static(Self::KEY), home.get(Self::KEY).await?);
+        let setting = Self {
+            wait_ms: if prefixes.is_empty() { 0 } else { wait_ms },
+            previous_wait_ms: Self::of(old.as_ref()).wait_ms,
+            prefixes,
+        };
+        setting.check().map_err(invalid)?;
+        let mut ops = vec![WriteOp::Put {
+            key: key.clone(),
+            value: serde_json::to_vec(&setting).expect("it has no map").into(),
+            lease: LeaseId::NONE,
+        }];
+        // The put is acknowledged only when no gateway relies on the previous wait any more.
+        ops.extend(
+            setting
+                .prefixes
+                .is_empty()
+                .then(|| WriteOp::Delete { key: key.clone() }),
+        );
+        let mut revision = old.map_or(Revision::ZERO, |old| old.mod_revision());
+        for op in ops {
+            let key = key.clone();
+            let applied = home
+                .transact(&[Guard::ModifiedAt { key, revision }], &[op])
+                .await?;
+            if !applied.succeeded {
+                return Err(invalid(
+                    "the setting was changed meanwhile; try again".to_owned(),
+                ));
+            }
+            revision = applied.header.revision;
+        }
+        Ok(())
+    }
+
+    /// Checks the limits.
+    fn check(&self) -> Result<(), String> {
+        let is_valid = |prefix: &String| (1..=PREFIX_BYTES_MAX).contains(&prefix.len());
+        if self.prefixes.len() > PREFIXES_MAX || !self.prefixes.iter().all(is_valid) {
+            Err(format!(
+                "name at most {PREFIXES_MAX} prefixes of 1 to {PREFIX_BYTES_MAX} bytes"
+            ))
+        } else if self.wait_ms.max(self.previous_wait_ms) > WAIT_MS_MAX {
+            Err(format!(
+                "the wait is {} ms; set local_reads.wait to at most {WAIT_MS_MAX}ms",
+                self.wait_ms
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn longest_wait(&self) -> Duration {
+        Duration::from_millis(self.wait_ms.max(self.previous_wait_ms).into())
+    }
+
+    fn wait(&self) -> Duration {
+        Duration::from_millis(self.wait_ms.into())
+    }
+}
+
+/// The state of local reads at the home's hub.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalReadsStatus {
+    /// The setting in force.
+    #[serde(flatten)]
+    pub setting: LocalReads,
+    /// The recent share of time, from 0 to 1, during which writes to all keys were waiting.
+    pub held_share: f64,
+}
+
+/// The holds of one history of the home's log.
+pub(crate) struct Holds {
+    setting: LocalReads,
+    /// For each prefix.
+    floors: Vec<Revision>,
+    /// Later revisions are hidden, because they may change a prefix.
+    pub(crate) examined: Revision,
+    /// Each hides a revision and all later ones until a time. Both increase.
+    held: VecDeque<(Revision, Instant)>,
+    users_version: u64,
+    /// The version of the policy that `users_version` is known to cover, or zero.
+    pub(crate) policy_version: u64,
+    /// Writes that were acknowledged before this time were not held.
+    pub(crate) since: Instant,
+    held_share: (f64, Instant),
+}
+
+impl Holds {
+    /// Starts with the `setting` that was read at `revision`.
+    pub(crate) fn new(setting: LocalReads, revision: Revision) -> Self {
+        let now = Instant::now();
+        Self {
+            floors: vec![revision; setting.prefixes.len()],
+            setting,
+            examined: revision,
+            held: VecDeque::new(),
+            users_version: fastrand::u64(..),
+            policy_version: 0,
+            since: now,
+            held_share: (0.0, now),
+        }
+    }
+
+    /// Hides the whole log for as long as gateways can rely on what another hub has told them.
+    pub(crate) fn wait_for_predecessor(&mut self) {
+        planted!(NewHubReleasesAtOnce, return);
+        self.hold(Revision::ZERO.next(), self.setting.longest_wait());
+    }
+
+    /// Changes the setting as of `revision`. Any revision since the last that was examined may have changed a prefix.
+    pub(crate) fn set(&mut self, setting: LocalReads, revision: Revision) {
+        planted!(NewWaitAppliesAtOnce, self.examined = revision);
+        planted!(NewWaitAppliesAtOnce, return self.setting = setting);
+        self.hold(
+            self.examined.next(),
+            self.setting.wait().max(setting.longest_wait()),
+        );
+        self.examined = self.examined.max(revision);
+        (self.floors, self.setting) = (vec![self.examined; setting.prefixes.len()], setting);
+    }
+
+    /// Examines the next commit of the log, whatever has created it.
+    pub(crate) fn examine(&mut self, commit: &Commit) {
+        let mut records = commit.records.iter();
+        if let Some(record) = records.rfind(|record| record.key() == LocalReads::KEY) {
+            return self.set(LocalReads::of(Some(record)), commit.revision);
+        }
+        self.examined = commit.revision;
+        planted!(
+            HoldsOnlyRequests,
+            if commit.records.iter().all(Record::is_tombstone) {
+                return;
+            }
+        );
+        let mut is_held = false;
+        for (prefix, floor) in self.setting.prefixes.iter().zip(&mut self.floors) {
+            let mut keys = commit.records.iter().map(Record::key);
+            if keys.any(|key| key.starts_with(prefix.as_bytes())) {
+                is_held = true;
+                planted!(
+                    FloorIsPerKey,
+                    if commit.records[0].key() != prefix.as_bytes() {
+                        continue;
+                    }
+                );
+                *floor = commit.revision;
+            }
+        }
+        if is_held {
+            self.hold(commit.revision, self.setting.wait());
+        }
+    }
+
+    fn hold(&mut self, revision: Revision, wait: Duration) {
+        let now = Instant::now();
+        while self.held.pop_front_if(|(_, until)| *until <= now).is_some() {}
+        let added = (now + wait).saturating_duration_since(self.end().max(now));
+        if !added.is_zero() {
+            self.held.push_back((revision, now + wait));
+            self.held_share = (
+                self.held_share() + added.div_duration_f64(AVERAGE_OVER),
+                now,
+            );
+        }
+    }
+
+    fn held_share(&self) -> f64 {
+        let (share, at) = self.held_share;
+        share * (-at.elapsed().div_duration_f64(AVERAGE_OVER)).exp()
+    }
+
+    /// When the last hold ends.
+    pub(crate) fn end(&self) -> Instant {
+        self.held.back().map_or(self.since, |(_, until)| *until)
+    }
+
+    /// The first revision that is still hidden, and until when.
+    pub(crate) fn first(&self) -> Option<(Revision, Instant)> {
+        let now = Instant::now();
+        let ended = self.held.partition_point(|(_, until)| *until <= now);
+        self.held.get(ended).copied()
+    }
+
+    /// The last revision that clients may see.
+    pub(crate) fn limit(&self) -> Revision {
+        self.first()
+            .map_or(self.examined, |(revision, _)| revision.previous())
+    }
+
+    pub(crate) fn is_off(&self) -> bool {
+        self.setting.prefixes.is_empty()
+    }
+
+    /// Notes a change of users, unless they are still at `policy_version`, which is zero if unknown. Returns when
+    /// every gateway knows of it, or has stopped reading locally.
+    pub(crate) fn change_users(&mut self, policy_version: u64) -> Instant {
+        let before = std::mem::replace(&mut self.policy_version, policy_version);
+        if policy_version == 0 || policy_version != before {
+            self.users_version = self.users_version.wrapping_add(1);
+        }
+        self.end().max(Instant::now() + self.setting.wait())
+    }
+
+    pub(crate) fn floors(&self, epoch: Epoch) -> Floors {
+        let prefixes = self.setting.prefixes.iter().zip(&self.floors);
+        let floor = |(prefix, floor): (&String, &Revision)| Floor {
+            prefix: prefix.clone(),
+            revision: floor.get(),
+        };
+        let floors = Floors {
+            epoch: epoch.get(),
+            wait_ms: self.setting.wait_ms,
+            prefixes: prefixes.map(floor).collect(),
+            users_version: self.users_version,
+        };
+        planted!(
+            AgeCountsFromArrival,
+            return Floors {
+                wait_ms: floors.wait_ms + 80,
+                ..floors
+            }
+        );
+        floors
+    }
+
+    pub(crate) fn status(&self) -> LocalReadsStatus {
+        LocalReadsStatus {
+            setting: self.setting.clone(),
+            held_share: self.held_share().min(1.0),
+        }
+    }
+}

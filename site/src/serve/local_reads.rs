@@ -1,0 +1,66 @@
+//! Keeps the [`Holds`](crate::serve::holds::Holds) of the home's hub current: reads their setting, and examines the log.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, future::select_ok};
+use meridian_revlog::Log;
+use tokio::time::{sleep, sleep_until, timeout_at};
+
+use crate::{
+    role::{context::Context, record::with_timeout},
+    serve::holds::LocalReads,
+};
+
+/// How soon a hub notices that local reads were turned on. Until then it offers none, so a delay is safe.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Reads the setting from etcd, and applies it. The first call in an epoch must end before the hub serves.
+pub(crate) async fn load(cx: &Context, is_first: bool) {
+    loop {
+        // Asks all members, so that a frozen one delays nothing.
+        let members = cx.copy.members.iter();
+        let reads = members.map(|member| with_timeout(member.get(LocalReads::KEY)).boxed());
+        if let Ok(((header, record), _)) = select_ok(reads).await {
+            let setting = LocalReads::of(record.as_ref());
+            return (cx.parts.standbys).load_holds(setting, header.revision, is_first);
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Never returns.
+pub(crate) async fn run(cx: &Context) {
+    let standbys = &cx.parts.standbys;
+    loop {
+        match standbys.holds(|holds| (holds.is_off(), holds.end())) {
+            None => sleep(POLL_INTERVAL).await,
+            Some((true, end)) => {
+                sleep_until(end).await;
+                standbys.end_holds();
+            }
+            Some((false, _)) => match examine_log(cx).await {
+                Some(()) => continue,
+                None => sleep(RETRY_DELAY).await,
+            },
+        }
+        load(cx, false).await;
+    }
+}
+
+/// Examines the log until local reads are turned off. Returns `None` if it fails first.
+async fn examine_log(cx: &Context) -> Option<()> {
+    let (standbys, log) = (&cx.parts.standbys, cx.parts.hub.unreleased_log());
+    let from = standbys.holds(|holds| holds.examined)?.next();
+    let mut commits = log.follow(from, None).await.ok()?;
+    let mut first_held = standbys.examine(&[])?;
+    while !standbys.holds(|holds| holds.is_off())? {
+        let next = match first_held {
+            Some(until) => timeout_at(until, commits.next()).await.ok(),
+            None => Some(commits.next().await),
+        };
+        first_held = standbys.examine(&next.unwrap_or(Some(Ok(Vec::new())))?.ok()?)?;
+    }
+    Some(())
+}

@@ -1,0 +1,708 @@
+//! Which revisions clients may see: those that the standbys have stored (decision 0016), and that no hold hides.
+//!
+//! A position counts only once it is known to be in this cluster's history. Usually the checksums of the hub's own
+//! log show that at once. Otherwise `continuity` reads them from etcd.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_delegate::{Hub, StandbyPosition};
+use meridian_home::{
+    Floors,
+    authority::{Authority, RequiredStandbys, Writes},
+    durability::LeaseChange,
+};
+use meridian_keyspace::{Commit, Revision};
+use meridian_revlog::{Epoch, Position};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    config::{CurrentConfig, Timeouts},
+    role::peers,
+    serve::{
+        authority::Publisher,
+        holds::{Holds, LocalReads},
+        trail::{Tail, Trail, checksum},
+    },
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Revisions of the own log whose checksums are kept: about 1 MB. A standby that lags by more confirms no write.
+const TRAIL_COMMITS: usize = 1 << 15;
+
+/// Every standby has this revision, so waiting for it means waiting until a standby is connected.
+const FIRST_REVISION: Revision = Revision::new(1);
+
+const ANY_REVISION: Revision = Revision::new(i64::MAX);
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    /// Clients may see this revision.
+    Released(Revision),
+    /// A standby has this revision, even if the authority requires none.
+    Durable(Revision),
+    /// In synchronous mode, the required standbys are connected.
+    Writable,
+}
+
+impl Condition {
+    /// A standby that can satisfy [`Condition::Durable`] is connected.
+    pub(crate) const STANDBY: Self = Self::Durable(FIRST_REVISION);
+}
+
+/// How a standby's last position compares with this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    /// The standby has not read its cluster yet.
+    Unknown,
+    /// etcd's history must be read.
+    Pending,
+    /// The standby has nothing of this epoch that this cluster lacks.
+    Consistent,
+    /// The standby has stored revisions of this epoch that this cluster has lost.
+    Ahead,
+}
+
+/// The standbys of the home, as its hub sees them.
+pub(crate) struct Standbys {
+    config: CurrentConfig,
+    is_synchronous: bool,
+    timeouts: Timeouts,
+    authority: Arc<Publisher>,
+    /// Set when the hub has started, which needs the log that this type observes.
+    hub: OnceLock<Arc<Hub>>,
+    state: Mutex<State>,
+    /// Signals a new position.
+    changes: watch::Sender<()>,
+    /// Signals that the holds have examined more revisions.
+    examined: watch::Sender<()>,
+    /// Whether revisions wait for a release: in synchronous mode, and while there are holds.
+    is_gated: AtomicBool,
+    /// Whether clients write to etcd directly. No hold can hide those writes.
+    is_bypassed: AtomicBool,
+    /// A random number that changes whenever revision numbers may get other commits.
+    history: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    /// The epoch in which this hub's cluster is the home.
+    epoch: Option<Epoch>,
+    trail: Trail,
+    /// The number of connections to etcd at which `trail` was the cluster's history.
+    trail_connections: u64,
+    reports: BTreeMap<String, Report>,
+    /// The end of the released log.
+    released: Revision,
+    stalled_since: Option<Instant>,
+    /// Dropping a sender wakes the calls that wait for its revision.
+    waiters: BTreeMap<Revision, watch::Sender<()>>,
+    holds: Option<Holds>,
+}
+
+impl State {
+    /// The last revision that no hold hides.
+    fn limit(&self) -> Revision {
+        self.holds.as_ref().map_or(ANY_REVISION, Holds::limit)
+    }
+}
+
+struct Report {
+    epoch: Epoch,
+    tail: Tail,
+    is_usable: bool,
+    cannot_take_over: bool,
+    /// The standby may still release revisions of another history, beyond this position.
+    has_other_history: bool,
+    received: Instant,
+    comparison: Comparison,
+    /// The last position that was found in this cluster's history.
+    verified: Option<Tail>,
+}
+
+impl Report {
+    /// The revision up to which the standby is a usable copy, or zero.
+    fn revision(&self) -> Revision {
+        let verified = self.verified.as_ref().filter(|_| self.is_usable);
+        verified.map_or(Revision::ZERO, |tail| tail.revision)
+    }
+
+    fn settle(&mut self, is_consistent: bool) {
+        self.comparison = if is_consistent {
+            Comparison::Consistent
+        } else {
+            Comparison::Ahead
+        };
+        self.verified = is_consistent.then(|| self.tail.clone());
+    }
+}
+
+impl Standbys {
+    pub(crate) fn new(config: CurrentConfig, authority: Arc<Publisher>) -> Arc<Self> {
+        Arc::new(Self {
+            is_synchronous: config.failover.is_synchronous(),
+            is_gated: config.failover.is_synchronous().into(),
+            is_bypassed: false.into(),
+            history: 0.into(),
+            examined: watch::Sender::new(()),
+            timeouts: config.timeouts,
+            config,
+            authority,
+            hub: OnceLock::new(),
+            state: Mutex::default(),
+            changes: watch::Sender::new(()),
+        })
+    }
+
+    pub(crate) fn attach(&self, hub: Arc<Hub>) {
+        let _ = self.hub.set(hub);
+    }
+
+    /// Releases the hub's log as it grows and as the authority changes. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, hub: Arc<Hub>) {
+        let (mut log, mut states) = (hub.log_changes(), self.authority.subscribe());
+        loop {
+            let changed = async {
+                tokio::select! {
+                    _ = log.changed(), if self.is_synchronous => {}
+                    _ = states.changed() => {}
+                }
+            };
+            let _ = timeout(CHECK_INTERVAL, changed).await;
+            self.advance(&mut self.state.lock());
+        }
+    }
+
+    pub(crate) fn exist(&self) -> bool {
+        self.config.others().next().is_some()
+    }
+
+    pub(crate) fn is_synchronous(&self) -> bool {
+        self.is_synchronous
+    }
+
+    pub(crate) fn is_gated(&self) -> bool {
+        self.is_gated.load(SeqCst)
+    }
+
+    pub(crate) fn history(&self) -> u64 {
+        self.history.load(SeqCst)
+    }
+
+    pub(crate) fn released(&self) -> Revision {
+        self.state.lock().released
+    }
+
+    /// Notes commits of this hub's own cluster, before they enter the log.
+    pub(crate) fn observe(&self, commits: &[Commit]) {
+        if !self.config.is_alone() {
+            let checksums = Vec::from_iter(
+                commits
+                    .iter()
+                    .map(|commit| (commit.revision, checksum(commit))),
+            );
+            let state = &mut *self.state.lock();
+            if state.epoch.is_none() {
+                self.clear_outdated_trail(state);
+            }
+            state.trail.extend(checksums);
+            state.trail.trim(state.trail.last(), TRAIL_COMMITS);
+        }
+    }
+
+    /// A cluster that is not the home can be rebuilt at any time.
+    fn clear_outdated_trail(&self, state: &mut State) {
+        let connections = self.authority.connections();
+        if std::mem::replace(&mut state.trail_connections, connections) != connections {
+            state.trail = Trail::default();
+        }
+    }
+
+    /// Starts without positions in the `epoch` that this hub now serves, or stops if there is none.
+    pub(crate) fn restart(&self, epoch: Option<Epoch>) {
+        let state = &mut *self.state.lock();
+        self.clear_outdated_trail(state);
+        (state.epoch, state.released) = (epoch, Revision::ZERO);
+        state.reports.clear();
+        // The gate stays as it is until the holds are loaded.
+        state.holds = None;
+        self.history.store(fastrand::u64(1..), SeqCst);
+        self.hub
+            .get()
+            .inspect(|hub| hub.withhold_log(self.history()));
+        self.changes.send_replace(());
+    }
+
+    /// The end of the log that this hub has read, and the number of connections at which etcd had it.
+    pub(crate) fn own_tail(&self) -> (Tail, u64) {
+        let state = self.state.lock();
+        (
+            state.trail.tail(state.trail.last()),
+            state.trail_connections,
+        )
+    }
+
+    /// Notes that etcd still had [`Standbys::own_tail`] after this number of connections.
+    pub(crate) fn confirm_own_tail(&self, connections: u64) {
+        self.state.lock().trail_connections = connections;
+    }
+
+    /// Records the position that the elected hub of `region` has reported.
+    pub(crate) fn report(&self, region: &str, position: StandbyPosition) {
+        let state = &mut *self.state.lock();
+        let (Some(epoch), Some(hub), true) = (
+            state.epoch,
+            self.hub.get(),
+            self.config.others().any(|other| other == region),
+        ) else {
+            return;
+        };
+        let at = Position::from(position.at);
+        let previous = state
+            .reports
+            .remove(region)
+            .filter(|old| old.epoch == at.epoch);
+        let before = previous.as_ref().map(|old| old.comparison);
+        let mut report = Report {
+            epoch: at.epoch,
+            tail: Tail {
+                revision: at.revision,
+                checksums: position.checksums,
+            },
+            is_usable: position.is_usable,
+            cannot_take_over: position.cannot_take_over,
+            has_other_history: ![0, self.history()].contains(&position.history),
+            received: Instant::now(),
+            comparison: Comparison::Pending,
+            verified: None,
+        };
+        match previous {
+            _ if at.revision <= Revision::ZERO => report.comparison = Comparison::Unknown,
+            // The epochs show whether it has diverged. It confirms no write until it has entered this one.
+            _ if at.epoch != epoch => {
+                report.settle(true);
+                report.is_usable &= at.epoch < epoch && !hub.has_diverged(at, epoch);
+            }
+            Some(old) if old.tail == report.tail => {
+                (report.comparison, report.verified) = (old.comparison, old.verified)
+            }
+            previous => {
+                report.verified = previous.and_then(|old| old.verified);
+                // A standby that is catching up is compared again when it reaches the trail.
+                let is_old = report.verified.is_some()
+                    && at.revision < state.trail.last()
+                    && !state.trail.contains(at.revision);
+                if let Some(is_consistent) =
+                    state.trail.has(&report.tail).or(is_old.then_some(true))
+                {
+                    report.settle(is_consistent);
+                }
+            }
+        }
+        if before != Some(report.comparison) {
+            self.authority.history_in_doubt.notify_one();
+        }
+        state.reports.insert(region.to_owned(), report);
+        self.advance(state);
+        self.changes.send_replace(());
+    }
+
+    /// Returns how each standby that has reported compares with this cluster, and its position.
+    pub(crate) fn comparisons(&self) -> Vec<(String, Comparison, Tail)> {
+        let state = self.state.lock();
+        let reports = state.reports.iter();
+        let comparison = |report: &Report| match report.comparison {
+            Comparison::Consistent if report.has_other_history => Comparison::Unknown,
+            comparison => comparison,
+        };
+        reports
+            .map(|(region, report)| (region.clone(), comparison(report), report.tail.clone()))
+            .collect()
+    }
+
+    /// Records whether etcd has `tail`, which `region` has reported. It may have reported a later one since.
+    pub(crate) fn settle(&self, region: &str, tail: Tail, is_consistent: bool) {
+        let state = &mut *self.state.lock();
+        let Some(report) = state
+            .reports
+            .get_mut(region)
+            .filter(|report| Some(report.epoch) == state.epoch)
+        else {
+            return;
+        };
+        if is_consistent {
+            state.trail.add_tail(&tail);
+        }
+        if report.tail == tail || !is_consistent {
+            report.settle(is_consistent);
+        } else if let Some(is_consistent) = state.trail.has(&report.tail) {
+            report.settle(is_consistent);
+        } else {
+            (report.comparison, report.verified) = (Comparison::Consistent, Some(tail));
+        }
+        self.advance(state);
+        self.changes.send_replace(());
+    }
+
+    /// Subscribes to new positions.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// The revision that the standby in `region` has reached: zero if it has no usable copy, and `None` if it is
+    /// not connected.
+    pub(crate) fn position(&self, region: &str) -> Option<Revision> {
+        let state = self.state.lock();
+        state
+            .reports
+            .get(region)
+            .filter(|report| self.is_fresh(report))
+            .map(Report::revision)
+    }
+
+    /// The standbys that would refuse an automatic failover.
+    pub(crate) fn unable_to_take_over(&self) -> BTreeSet<String> {
+        let state = self.state.lock();
+        let unable = state
+            .reports
+            .iter()
+            .filter(|(_, report)| report.cannot_take_over);
+        unable.map(|(region, _)| region.clone()).collect()
+    }
+
+    fn is_fresh(&self, report: &Report) -> bool {
+        report.received.elapsed() < self.timeouts.position_validity
+    }
+
+    /// Returns the highest revision that the `required` standbys have stored.
+    fn stored(&self, state: &State, required: &RequiredStandbys) -> Revision {
+        let reports = state
+            .reports
+            .iter()
+            .filter(|(_, report)| Some(report.epoch) == state.epoch && self.is_fresh(report));
+        required.releasable_revision(
+            reports.map(|(region, report)| (region.as_str(), report.revision())),
+        )
+    }
+
+    /// Returns the highest revision that clients may see, if the hub's authority covers it.
+    fn releasable(&self, state: &State, required: &RequiredStandbys) -> Revision {
+        match self.is_synchronous {
+            true => self.stored(state, required).min(state.limit()),
+            false => state.limit(),
+        }
+    }
+
+    /// Whether a revision needs no other copy than that of `region`.
+    pub(crate) fn relies_on(&self, region: &str) -> bool {
+        planted!(VouchesForEveryStandby, return true);
+        let hub = self.authority.state();
+        let Authority::Serve { required, .. } = &hub.authority else {
+            return false;
+        };
+        self.is_synchronous
+            && self.config.others().any(|other| other == region)
+            && required.releasable_revision([(region, ANY_REVISION)].into_iter()) == ANY_REVISION
+    }
+
+    /// See [`SiteService::vouch`](meridian_delegate::SiteService::vouch), and decision 0032 for the conditions.
+    pub(crate) fn vouch(&self, region: &str, received: Position) -> Option<Position> {
+        let state = self.state.lock();
+        // Read before the authority: a standby that becomes required later must get these revisions first.
+        let (epoch, end) = (state.epoch?, self.hub.get()?.log_end());
+        let report = state
+            .reports
+            .get(region)
+            .filter(|report| report.epoch == epoch)?;
+        let (serving, validity) = {
+            let authority = &self.authority.state().authority;
+            (authority.epoch(), authority.validity())
+        };
+
+        let at = |revision| Position { epoch, revision };
+        let may_vouch = serving == Some(epoch)
+            && validity.lease.covers(Instant::now())
+            && validity.history.holds(self.authority.connections())
+            && self.relies_on(region)
+            // What it stores from now on comes from this subscription.
+            && report.revision() > Revision::ZERO
+            && at(report.revision()) >= received;
+        planted!(VouchIgnoresHolds, return may_vouch.then(|| at(end)));
+        may_vouch.then(|| at(end.min(state.limit())))
+    }
+
+    /// Moves the end of the released log, and wakes the calls that may now proceed.
+    fn advance(&self, state: &mut State) {
+        let (Some(epoch), Some(hub)) = (state.epoch, self.hub.get()) else {
+            return;
+        };
+        // Read before the authority: a standby that becomes required later needs only later revisions.
+        let (end, now) = (hub.log_end(), Instant::now());
+        let Authority::Serve {
+            cluster,
+            validity,
+            writes,
+            required,
+        } = self.authority.state().authority.clone()
+        else {
+            return;
+        };
+        let releasable = match self.is_gated() {
+            true => self.releasable(state, &required),
+            false => self.stored(state, &required),
+        };
+        if self.is_gated() {
+            let before = state.released;
+            if cluster.epoch == epoch
+                && validity.lease.covers(now)
+                && validity.history.holds(self.authority.connections())
+            {
+                state.released = end.min(releasable.max(before));
+            }
+            planted!(ReleasesLogAtOnce, state.released = end);
+            let is_waiting = state.released < end && state.released == before;
+            state.stalled_since = is_waiting.then(|| state.stalled_since.unwrap_or(now));
+            let is_stalled = state
+                .stalled_since
+                .is_some_and(|since| now - since > self.timeouts.release_stall);
+            // Normally only the required standbys get unreleased revisions. The others then cannot diverge
+            // if a required standby takes over.
+            let is_needed = |region: &&String| {
+                writes != Writes::Open || is_stalled || at_least_one(&required).includes(region)
+            };
+            let release = |revision| {
+                hub.release(
+                    Position { epoch, revision },
+                    self.config.others().filter(is_needed),
+                )
+            };
+            release(state.released);
+            planted!(HoldsOnlyResponses, release(end));
+        }
+        while let Some(first) = state.waiters.first_entry()
+            && *first.key() <= releasable.max(state.released)
+        {
+            first.remove();
+        }
+    }
+
+    pub(crate) fn allows(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::Released(Revision::ZERO) => true,
+            Condition::Released(_) if !self.is_gated() => true,
+            Condition::Writable if !self.is_synchronous => true,
+            _ => self.is_met(&self.state.lock(), condition),
+        }
+    }
+
+    fn is_met(&self, state: &State, condition: Condition) -> bool {
+        let hub = self.authority.state();
+        let Authority::Serve {
+            cluster, required, ..
+        } = &hub.authority
+        else {
+            return false;
+        };
+        state.epoch == Some(cluster.epoch)
+            && match condition {
+                Condition::Released(revision) => {
+                    revision <= state.released || revision <= self.releasable(state, required)
+                }
+                Condition::Durable(revision) => {
+                    revision
+                        <= self
+                            .stored(state, at_least_one(required))
+                            .min(state.limit())
+                }
+                Condition::Writable => FIRST_REVISION <= self.stored(state, required),
+            }
+    }
+
+    /// Waits until `condition` is met. The caller sets the timeout.
+    pub(crate) async fn wait(&self, condition: Condition) {
+        while !self.allows(condition)
+            && let Some(mut waiter) = self.enqueue(condition)
+        {
+            let _ = waiter.changed().await;
+        }
+    }
+
+    fn enqueue(&self, condition: Condition) -> Option<watch::Receiver<()>> {
+        let mut state = self.state.lock();
+        if self.is_met(&state, condition) {
+            return None;
+        }
+        // Remove the entries of calls that have timed out. Those are usually the lowest revisions.
+        while let Some((&oldest, waiters)) = state.waiters.range(FIRST_REVISION.next()..).next()
+            && waiters.is_closed()
+        {
+            state.waiters.remove(&oldest);
+        }
+        let revision = match condition {
+            Condition::Released(revision) | Condition::Durable(revision) => revision,
+            Condition::Writable => FIRST_REVISION,
+        };
+        Some(state.waiters.entry(revision).or_default().subscribe())
+    }
+
+    /// Sends the grant or revocation of an etcd lease to all standbys, and waits for the required ones. The home
+    /// made the change at or before `revision`. The caller sets the timeout.
+    pub(crate) async fn store_lease(
+        &self,
+        change: LeaseChange,
+        epoch: Epoch,
+        revision: Revision,
+        needs_standby: bool,
+    ) {
+        let store = async |region: &String| loop {
+            if let Some(hub) = self.hub.get()
+                && peers::store_lease(hub, region, change, Position { epoch, revision }).await
+            {
+                return region.clone();
+            }
+            sleep(CHECK_INTERVAL).await;
+        };
+        let (mut requests, mut stored) = (FuturesUnordered::new(), Vec::<String>::new());
+        for region in self.config.others() {
+            requests.push(store(region));
+        }
+        while !self.include_required(&stored, needs_standby) {
+            tokio::select! {
+                Some(region) = requests.next() => stored.push(region),
+                // The authority may have changed.
+                () = sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Whether `regions` include the required standbys. With `needs_standby`, there is always at least one.
+    pub(crate) fn include_required(&self, regions: &[String], needs_standby: bool) -> bool {
+        let hub = self.authority.state();
+        let Authority::Serve { required, .. } = &hub.authority else {
+            return false;
+        };
+        let required = if needs_standby {
+            at_least_one(required)
+        } else {
+            required
+        };
+        required.releasable_revision(
+            regions
+                .iter()
+                .map(|region| (region.as_str(), FIRST_REVISION)),
+        ) >= FIRST_REVISION
+    }
+}
+
+// Local reads.
+impl Standbys {
+    pub(crate) fn holds<T>(&self, read: impl FnOnce(&Holds) -> T) -> Option<T> {
+        self.state.lock().holds.as_ref().map(read)
+    }
+
+    pub(crate) fn set_bypassed(&self, is_bypassed: bool) {
+        planted!(OffersFloorsToBypassedHome, return);
+        self.is_bypassed.store(is_bypassed, SeqCst);
+    }
+
+    /// Applies the `setting` that etcd had at `revision`. If it `is_first`, another hub may have served until now.
+    pub(crate) fn load_holds(&self, setting: LocalReads, revision: Revision, is_first: bool) {
+        self.change_holds(|state| match &mut state.holds {
+            Some(holds) => holds.set(setting, revision),
+            None if is_first && setting != LocalReads::default() => {
+                (state.holds.insert(Holds::new(setting, revision))).wait_for_predecessor()
+            }
+            None if setting.prefixes.is_empty() => {}
+            None => state.holds = Some(Holds::new(setting, revision)),
+        });
+    }
+
+    pub(crate) fn end_holds(&self) {
+        self.change_holds(|state| {
+            state.holds = None;
+            state.waiters.clear();
+        });
+    }
+
+    /// Examines the next commits, and releases what is no longer held. Returns when the next hold ends, or `None`
+    /// at a gap.
+    pub(crate) fn examine(&self, commits: &[Commit]) -> Option<Option<Instant>> {
+        let result = self.change_holds(|state| {
+            let holds = state.holds.as_mut()?;
+            commits.iter().try_for_each(|commit| {
+                (commit.revision == holds.examined.next()).then(|| holds.examine(commit))
+            })?;
+            Some(holds.first().map(|(_, until)| until))
+        });
+        self.hub
+            .get()
+            .filter(|_| self.is_synchronous)
+            .inspect(|hub| hub.vouch_changed());
+        result
+    }
+
+    fn change_holds<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let state = &mut *self.state.lock();
+        let result = change(state);
+        let is_gated = self.is_synchronous || state.holds.is_some();
+        if self.is_gated.swap(is_gated, SeqCst) != is_gated {
+            self.hub.get().inspect(|hub| hub.gate_log(is_gated));
+        }
+        self.advance(state);
+        self.examined.send_replace(());
+        result
+    }
+
+    /// See [`Holds::change_users`]. Returns when the change may be acknowledged, if that is not at once.
+    pub(crate) fn change_users(&self, policy_version: u64) -> Option<Instant> {
+        let holds = &mut self.state.lock().holds;
+        Some(holds.as_mut()?.change_users(policy_version))
+    }
+
+    /// Whether gateways may read locally. Every write that is acknowledged after this call is held as they expect.
+    pub(crate) fn offers_floors(&self) -> bool {
+        !self.is_bypassed.load(SeqCst) && self.holds(|holds| !holds.is_off()) == Some(true)
+    }
+
+    /// Returns the floors for a probe that began at `started` and found etcd at `at`. The caller sets the timeout.
+    pub(crate) async fn floors(&self, started: Instant, at: Position) -> Floors {
+        let mut examined = self.examined.subscribe();
+        loop {
+            let floors = {
+                let state = self.state.lock();
+                let is_same =
+                    |holds: &&Holds| state.epoch == Some(at.epoch) && holds.since <= started;
+                match state.holds.as_ref().filter(is_same) {
+                    Some(holds) if !holds.is_off() => {
+                        (holds.examined >= at.revision).then(|| holds.floors(at.epoch))
+                    }
+                    _ => Some(Floors::default()),
+                }
+            };
+            match floors {
+                Some(floors) => return floors,
+                None => _ = examined.changed().await,
+            }
+        }
+    }
+}
+
+fn at_least_one(required: &RequiredStandbys) -> &RequiredStandbys {
+    match required {
+        RequiredStandbys::All(regions) if regions.is_empty() => &RequiredStandbys::Any,
+        required => required,
+    }
+}

@@ -1,0 +1,116 @@
+//! Access to a site's data, for whoever runs and repairs its etcd.
+
+use std::path::PathBuf;
+
+use meridian_home::{
+    CallError,
+    cluster::{Cluster, Credentials},
+};
+use meridian_keyspace::Revision;
+use meridian_revlog::Epoch;
+
+use super::Site;
+use crate::{
+    Comparison, LostTail, LostTailError, LostWrites,
+    moves::{adopt, comparison, lost, recovery},
+    role::record,
+};
+
+impl Site {
+    /// The site's own cluster.
+    pub fn cluster(&self) -> &Cluster {
+        &self.parts.clusters.replication.cluster
+    }
+
+    /// Sets the logins that clients must not end. The hub creates the built-in ones when authentication is enabled.
+    pub fn protect_logins(&self, logins: Vec<Credentials>) {
+        *self.parts.users.own.logins.lock() = logins;
+    }
+
+    /// Returns a new client of [`Site::home`], with the hub's login.
+    pub fn home_client(&self) -> Cluster {
+        Cluster::new(self.home(), self.parts.clusters.home_login.clone())
+    }
+
+    /// Returns a client whose calls wait for no standby. It works while another site is the home.
+    pub fn ungated_home_client(&self) -> Cluster {
+        self.parts.source().home
+    }
+
+    /// Sets one client for each voting member of a managed cluster.
+    pub fn set_members(&self, members: Vec<Cluster>) {
+        *self.parts.managed_members.lock() = members;
+    }
+
+    /// Estimates the epoch of this site's data if it ends at `revision`. Zero if the hub has no topology record.
+    pub fn epoch_at(&self, revision: Revision) -> Epoch {
+        let newest = self.host().topology();
+        newest.as_ref().map_or(Epoch::ZERO, |newest| {
+            recovery::epoch_at(newest, &self.config().region, revision)
+        })
+    }
+
+    /// Compares the site's cluster with the home. It makes calls only if the mirror has stopped.
+    pub async fn compare_with_home(&self) -> Result<Comparison, CallError> {
+        if let Some(driver) = self.driver() {
+            return comparison::compare(&driver.cx).await;
+        }
+        let mirror = self
+            .siblings
+            .elected()
+            .and_then(|(_, status)| status.mirror);
+        Ok(comparison::of_mirror(mirror.map(|mirror| mirror.state)))
+    }
+
+    /// Whether the site's cluster was restored from a backup, and has not started an epoch since.
+    pub async fn is_restored(&self) -> Result<bool, CallError> {
+        let config = self.config();
+        let compacted = record::with_timeout(self.cluster().compacted_revision())
+            .await?
+            .get();
+        let local = record::read(self.cluster(), &config.trust, &config.region).await?;
+        let base = local.record.map_or(0, |(record, _)| record.base);
+        if compacted - base < adopt::RESTORE_GAP {
+            return Ok(false);
+        }
+        let shared = adopt::last_shared_revision(self.cluster()).await?;
+        Ok(compacted - shared.get() >= adopt::RESTORE_GAP)
+    }
+
+    /// Waits a few seconds at most until [`Site::is_paused`] includes what the other hubs have.
+    pub async fn refresh_pause(&self) {
+        self.parts.pause.refresh().await;
+    }
+
+    /// Copies the lost revisions to a file that outlives the cluster. Fails unless that has all of them.
+    pub async fn preserve(&self, writes: LostWrites) -> Result<(), LostTailError> {
+        let dir = self.config().state_dir.as_ref();
+        let dir = dir.ok_or(LostTailError::NotSaved(writes.divergence.base))?;
+        lost::preserve(dir, &writes.divergence, writes.epoch, !writes.is_unseen).await
+    }
+
+    /// Stops collecting lost revisions, once the cluster has been replaced.
+    pub async fn archive_tail(&self, writes: LostWrites) {
+        if let Some(dir) = &self.config().state_dir {
+            lost::archive(dir, &writes.divergence).await;
+        }
+    }
+
+    /// The files of [`Site::preserve`] that no operator has acknowledged. Blocks.
+    pub fn unacknowledged_tails(&self) -> Vec<PathBuf> {
+        let dir = self.config().state_dir.as_deref();
+        dir.map(lost::unacknowledged).unwrap_or_default()
+    }
+
+    /// Opens those of `paths` that are files of [`Site::preserve`]. None while the cluster has a lost tail of its own.
+    pub fn saved_tails(&self, paths: Vec<PathBuf>) -> Vec<LostTail> {
+        if self.status().divergence.is_some() {
+            return Vec::new();
+        }
+        let home = self.home_client();
+        paths
+            .into_iter()
+            .filter_map(|path| LostTail::saved(&home, path))
+            .collect()
+    }
+}

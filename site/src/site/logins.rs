@@ -1,0 +1,52 @@
+//! Copies the elected hub's logins to the site's other hubs, so that tokens survive the loss of both it and the home.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::StreamExt;
+use tokio::time::{sleep, timeout};
+
+use super::Site;
+use crate::users::logins::{Batch, Cursor};
+
+/// A [`Cursor`] follows it. The response is a [`Batch`], or `null` while authentication is off.
+pub(super) const REQUEST: &str = "logins?";
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Site {
+    /// Never returns.
+    pub(super) async fn copy_logins(self: Arc<Self>) {
+        let logins = &self.parts.users.logins;
+        let mut cursor = Cursor::default();
+        loop {
+            match timeout(RESPONSE_TIMEOUT, self.request_logins(cursor)).await {
+                Ok(Some(Some(batch))) => {
+                    cursor = batch.end;
+                    logins.merge(batch, true);
+                }
+                Ok(Some(None)) => {
+                    cursor = Cursor::default();
+                    logins.clear();
+                }
+                Ok(None) | Err(_) => {}
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Returns nothing until this hub has seen whether authentication is enabled.
+    pub(super) fn logins_after(&self, cursor: &str) -> Option<String> {
+        let cursor = serde_json::from_str(cursor).ok()?;
+        let (version, _) = self.parts.users.of_home()?;
+        let batch = version
+            .enabled
+            .then(|| self.parts.users.logins.changes(cursor));
+        serde_json::to_string(&batch).ok()
+    }
+
+    async fn request_logins(&self, cursor: Cursor) -> Option<Option<Batch>> {
+        let request = format!("{REQUEST}{}", serde_json::to_string(&cursor).ok()?);
+        serde_json::from_str(&self.relay_command(&request)?.next().await?).ok()
+    }
+}

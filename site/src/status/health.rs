@@ -1,0 +1,390 @@
+//! Decides whether a site's cluster is healthy enough to become the home.
+//!
+//! A move is refused only for problems that would cause harm right after it. The rest are warnings.
+
+use meridian_home::cluster::RequestLimits;
+use meridian_runtime::unix_secs;
+use meridian_standby::status::VerifySummary;
+use serde::{Deserialize, Serialize};
+
+use crate::moves::progress::{REBUILD_COMMANDS, Refusal, refuse};
+
+const QUOTA_WARNING_PERCENT: u64 = 80;
+/// A new home needs free space immediately for the writes of its clients.
+const QUOTA_REFUSAL_PERCENT: u64 = 95;
+const VERIFICATION_DAYS_MAX: u64 = 7;
+const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry";
+
+/// The health of a site's cluster, as reported to the other sites.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteHealth {
+    pub(crate) members: Vec<Result<MemberHealth, String>>,
+    pub(crate) verified: Option<VerifySummary>,
+    /// Whether authentication is enabled, if known.
+    pub(crate) auth: Option<bool>,
+    /// Why the site lacks the home's users, or cannot send its own.
+    pub(crate) users_problem: Option<String>,
+    /// The lowest limits of any member, if known.
+    pub(crate) limits: Option<RequestLimits>,
+    /// Whether the hub copies the leases before a switchover. Release 0.3 does that after the hand-over.
+    #[serde(default)]
+    pub(crate) copies_leases_early: bool,
+
+    /// Why the site cannot write its state file.
+    pub(crate) disk_problem: Option<String>,
+    /// Why other nodes would reject a topology record that this hub signs.
+    pub(crate) signing_problem: Option<String>,
+    /// How many consecutive checks found the cluster unable to commit.
+    #[serde(skip)]
+    pub(crate) failed_checks: u8,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberHealth {
+    pub(crate) version: String,
+    pub(crate) db_bytes: u64,
+    pub(crate) db_in_use: u64,
+    /// etcd reports its quota since 3.6.
+    pub(crate) db_quota: Option<u64>,
+    pub(crate) errors: Vec<String>,
+}
+
+impl MemberHealth {
+    fn has_error(&self, text: &str) -> bool {
+        self.errors.iter().any(|error| error.contains(text))
+    }
+
+    /// Returns the major and minor version.
+    fn major_minor(&self) -> Option<(u64, u64)> {
+        let mut numbers = self.version.split('.').map(|part| part.parse().ok());
+        Some((numbers.next()??, numbers.next()??))
+    }
+}
+
+impl SiteHealth {
+    /// Returns the member with the lowest version, which determines the cluster's features.
+    pub(crate) fn oldest_member(&self) -> Option<&MemberHealth> {
+        self.responding().min_by_key(|member| member.major_minor())
+    }
+
+    fn responding(&self) -> impl Iterator<Item = &MemberHealth> {
+        self.members.iter().flatten()
+    }
+
+    fn has_alarm(&self, name: &str) -> bool {
+        self.responding().any(|member| member.has_error(name))
+    }
+
+    fn has_leader(&self) -> bool {
+        !self
+            .responding()
+            .all(|member| member.has_error("no leader"))
+    }
+
+    /// Stores the result of a check of all members.
+    pub(crate) fn set_members(&mut self, members: Vec<Result<MemberHealth, String>>) {
+        self.members = members;
+        let can_commit =
+            self.has_leader() && !self.has_alarm("NOSPACE") && !self.has_alarm("CORRUPT");
+        self.failed_checks = if can_commit {
+            0
+        } else {
+            self.failed_checks.saturating_add(1)
+        };
+    }
+
+    /// Whether the cluster cannot commit a write. One failed check may only have seen a leader election.
+    pub(crate) fn cannot_commit(&self) -> bool {
+        self.failed_checks >= 2
+    }
+
+    /// Checks that this site can be the target of a switchover from `home`.
+    pub(crate) fn check_target(&self, region: &str, home: &Self) -> Result<(), Refusal> {
+        if let Some(problem) = self.version_problem(region, home.oldest_member()) {
+            return refuse(problem, "Upgrade all of its members, then retry");
+        }
+        if let Some(problem) =
+            self.space_problem(region, home.oldest_member(), QUOTA_REFUSAL_PERCENT)
+        {
+            return refuse(problem, FREE_SPACE);
+        }
+        self.check_writable(region)?;
+        if self.is_different() {
+            return refuse(
+                self.describe_verification(region),
+                format!(
+                    "Verify it again. If it still differs, rebuild it there: run {REBUILD_COMMANDS}"
+                ),
+            );
+        }
+        let is_open = home.auth.and(self.auth_warning(region, home.auth));
+        match self.users_problem.clone().or(is_open) {
+            Some(problem) => refuse(
+                problem,
+                "Retry when `meridian status` shows no problem with users",
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a member has reported a leader.
+    pub(crate) fn check_leader(&self, region: &str) -> Result<(), Refusal> {
+        match self.has_leader() {
+            true => Ok(()),
+            false => refuse(
+                format!("{region}'s etcd is down or has no leader"),
+                "Restore its quorum",
+            ),
+        }
+    }
+
+    /// Whether the last verification found differences.
+    pub(crate) fn is_different(&self) -> bool {
+        self.verified
+            .as_ref()
+            .is_some_and(VerifySummary::is_different)
+    }
+
+    /// Returns why a switchover from `home` to this site would be refused.
+    pub fn switchover_problem(&self, region: &str, home: &Self) -> Option<String> {
+        self.check_target(region, home)
+            .err()
+            .map(|refusal| refusal.reason)
+    }
+
+    /// Returns why the site cannot store a write or a topology record.
+    pub fn write_problem(&self, region: &str) -> Option<String> {
+        self.check_writable(region)
+            .err()
+            .map(|refusal| refusal.reason)
+    }
+
+    /// Returns a warning if a member is close to its quota, or would be with the data of `home`.
+    pub(crate) fn quota_warning(
+        &self,
+        region: &str,
+        home: Option<&MemberHealth>,
+    ) -> Option<String> {
+        self.space_problem(region, home, QUOTA_WARNING_PERCENT)
+    }
+
+    /// Checks that the site can sign and store what a move writes.
+    pub(crate) fn check_writable(&self, region: &str) -> Result<(), Refusal> {
+        if let Some(problem) = &self.disk_problem {
+            refuse(
+                format!("the hub of {region} cannot write to {problem}"),
+                "Free space there or fix the permissions, then retry",
+            )
+        } else if let Some(problem) = &self.signing_problem {
+            refuse(
+                format!(
+                    "the hub of {region} cannot sign the topology record with its certificate: {problem}"
+                ),
+                "Install a valid hub certificate there, then retry",
+            )
+        } else if self.has_alarm("CORRUPT") {
+            refuse(
+                format!("{region}'s etcd has a CORRUPT alarm"),
+                "Replace the corrupt member, run `etcdctl alarm disarm`, then retry",
+            )
+        } else if self.has_alarm("NOSPACE") || self.space_problem(region, None, 100).is_some() {
+            refuse(
+                format!("{region}'s etcd is out of space (NOSPACE)"),
+                FREE_SPACE,
+            )
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns a summary of the members, followed by warnings.
+    pub(crate) fn describe(&self, region: &str, home: Option<&MemberHealth>) -> Vec<String> {
+        let (up, all) = (self.responding().count(), self.members.len());
+        let summary = self.oldest_member().map(|MemberHealth { version, .. }| {
+            format!("{up} of {all} members of {region}'s etcd respond (oldest version: {version})")
+        });
+        let errors = self.members.iter().flat_map(|member| match member {
+            Ok(member) => &member.errors[..],
+            Err(error) => std::slice::from_ref(error),
+        });
+        let warnings = errors
+            .map(|error| format!("a member of {region}'s etcd: {error}"))
+            .chain(self.version_problem(region, home))
+            .chain(self.quota_warning(region, home))
+            .map(|warning| format!("warning: {warning}"));
+        let mut lines = Vec::from_iter(summary.into_iter().chain(warnings));
+        lines.dedup();
+        lines
+    }
+
+    pub(crate) fn describe_verification(&self, region: &str) -> String {
+        const FIX: &str = "Run `meridian mirror verify` against its hub";
+        let Some(last) = &self.verified else {
+            return format!("warning: {region} has never been verified. {FIX}");
+        };
+        let hours = unix_secs().saturating_sub(last.at_unix) / 3600;
+        let ago = match hours / 24 {
+            0 if hours == 0 => "less than an hour ago".to_owned(),
+            0 => format!("{hours} h ago"),
+            days => format!("{days} days ago"),
+        };
+        let (revision, result) = (last.revision, &last.result);
+        if last.is_different() {
+            format!("{region} differed from the home when it was verified {ago} ({result})")
+        } else if revision == 0 {
+            format!("warning: the last verification of {region} failed {ago} ({result}). {FIX}")
+        } else if hours / 24 >= VERIFICATION_DAYS_MAX {
+            format!("warning: {region} was last verified {ago}. {FIX}")
+        } else {
+            format!("{region} was verified to equal the home at revision {revision}, {ago}")
+        }
+    }
+
+    pub(crate) fn auth_warning(&self, region: &str, home_auth: Option<bool>) -> Option<String> {
+        (self.auth == Some(false) && home_auth != Some(false)).then(|| {
+            format!("{region}'s etcd has authentication disabled, so every client could read and write every key")
+        })
+    }
+
+    /// Describes the flags that the standby in `region` lacks, if this is the home.
+    pub(crate) fn limits_warning(&self, region: &str, standby: RequestLimits) -> Option<String> {
+        let flags = standby.missing_flags(self.limits?, 0)?;
+        Some(format!(
+            "{region}'s etcd does not accept requests as large as the home's. Restart its members with {flags}"
+        ))
+    }
+
+    fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
+        let (own, home) = (self.oldest_member()?, home?);
+        let (old, new) = (&own.version, &home.version);
+        (own.major_minor() < home.major_minor())
+            .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
+    }
+
+    fn space_problem(
+        &self,
+        region: &str,
+        home: Option<&MemberHealth>,
+        percent: u64,
+    ) -> Option<String> {
+        self.responding().find_map(|member| {
+            let quota = member.db_quota?;
+            let needed = match home {
+                Some(home) if home.db_in_use > quota => home.db_in_use,
+                _ => member.db_bytes,
+            };
+            (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| {
+                let (needed, quota) = (needed >> 20, quota >> 20);
+                format!("{region}'s etcd needs {needed} MiB and has a quota of {quota} MiB")
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_standby::status::VerifyVerdict;
+
+    use super::*;
+
+    /// One member with authentication enabled. Sizes are in MiB.
+    fn site(version: &str, size: u64, quota: u64) -> SiteHealth {
+        let member = MemberHealth {
+            version: version.to_owned(),
+            db_bytes: size << 20,
+            db_in_use: size << 20,
+            db_quota: Some(quota << 20),
+            errors: Vec::new(),
+        };
+        SiteHealth {
+            members: vec![Ok(member)],
+            auth: Some(true),
+            ..SiteHealth::default()
+        }
+    }
+
+    fn healthy() -> SiteHealth {
+        site("3.6.2", 50, 100)
+    }
+
+    fn verified(days_ago: u64, verdict: VerifyVerdict) -> SiteHealth {
+        let verified = Some(VerifySummary {
+            at_unix: unix_secs() - days_ago * 86_400,
+            revision: 42,
+            differences: 0,
+            verdict,
+            result: String::new(),
+        });
+        SiteHealth {
+            verified,
+            ..healthy()
+        }
+    }
+
+    #[test]
+    fn older_full_or_different_targets_are_refused() {
+        for (target, expected) in [
+            (site("3.5.30", 50, 100), "older than the home's"),
+            (site("3.6.0", 96, 100), "needs 96 MiB"),
+            (site("3.6.0", 1, 40), "needs 50 MiB"),
+            (verified(1, VerifyVerdict::Different), "differed"),
+        ] {
+            let refused = target.check_target("eu", &healthy()).unwrap_err();
+            assert!(refused.reason.contains(expected), "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_fault_counts_as_unable_to_commit() {
+        let member = |error: &str| {
+            let mut members = healthy().members;
+            members[0].as_mut().unwrap().errors.push(error.to_owned());
+            members
+        };
+        let (down, mut health) = (vec![Err("timed out".to_owned())], SiteHealth::default());
+        for members in [
+            down,
+            member("no leader"),
+            member("alarm:NOSPACE"),
+            member("alarm:CORRUPT"),
+        ] {
+            for expected in [false, true] {
+                health.set_members(members.clone());
+                assert_eq!(health.cannot_commit(), expected, "{members:?}");
+            }
+            health.set_members([healthy().members, vec![Err(String::new())]].concat());
+            assert!(!health.cannot_commit());
+        }
+    }
+
+    #[test]
+    fn lesser_problems_are_only_warnings() {
+        let mut degraded = site("3.6.0", 50, 100);
+        degraded.members.push(Err("timed out".to_owned()));
+        for (target, expected) in [
+            (site("3.10.0", 85, 100), "needs 85 MiB"),
+            (degraded, "timed out"),
+            (healthy(), "never been verified"),
+            (
+                verified(30, VerifyVerdict::Equal),
+                "last verified 30 days ago",
+            ),
+        ] {
+            target.check_target("eu", &healthy()).unwrap();
+            let text = target.describe("eu", None).concat() + &target.describe_verification("eu");
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn switchover_must_not_turn_authentication_off() {
+        let sites = [None, Some(false), Some(true)].map(|auth| SiteHealth { auth, ..healthy() });
+        for home in &sites {
+            for target in &sites {
+                let turns_off = (home.auth, target.auth) == (Some(true), Some(false));
+                assert_eq!(target.check_target("eu", home).is_err(), turns_off);
+            }
+        }
+        assert!(sites[1].auth_warning("eu", None).is_some());
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps the result of the last `mirror verify` across restarts and moves. An I/O error loses only that
+//! result.
+
+use std::path::{Path, PathBuf};
+
+use meridian_runtime::replace_file;
+use meridian_standby::status::{Mode, StatusTracker, VerifySummary};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+pub(crate) const FILE: &str = "verified.json";
+
+#[derive(Serialize, Deserialize)]
+struct SavedVerification {
+    cluster_id: Option<u64>,
+    #[serde(flatten)]
+    verification: Option<VerifySummary>,
+}
+
+pub(crate) struct LastVerification {
+    path: Option<PathBuf>,
+    on_disk: Mutex<Option<VerifySummary>>,
+    /// Verifications record their result here.
+    pub(crate) tracker: StatusTracker,
+}
+
+impl LastVerification {
+    pub(crate) fn open(dir: Option<&Path>) -> Self {
+        let path = dir.map(|dir| dir.join(FILE));
+        let read = path.as_ref().and_then(|path| std::fs::read(path).ok());
+        let saved: Option<SavedVerification> =
+            read.and_then(|bytes| meridian_standby::versioned::decode(&bytes[..]).ok());
+        let tracker = StatusTracker::new("verification", Mode::Parity);
+        if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
+            tracker.set_standby_id(id);
+        }
+        let on_disk = saved.and_then(|saved| saved.verification);
+        if let Some(summary) = &on_disk {
+            tracker.set_last_verification(summary.clone());
+        }
+        Self {
+            path,
+            on_disk: Mutex::new(on_disk),
+            tracker,
+        }
+    }
+
+    pub(crate) fn last(&self) -> Option<VerifySummary> {
+        self.tracker.status().last_verify
+    }
+
+    /// Writes the last result to disk if it has changed.
+    pub(crate) async fn save(&self) {
+        let last = self.last();
+        let Some(path) = self.path.clone().filter(|_| last != *self.on_disk.lock()) else {
+            return;
+        };
+        let saved = SavedVerification {
+            cluster_id: self.tracker.standby_id(),
+            verification: last.clone(),
+        };
+        let bytes = meridian_standby::versioned::encode(&saved)
+            .expect("serializing plain data cannot fail");
+        let shown = path.display().to_string();
+        if let Ok(Err(error)) = spawn_blocking(move || replace_file(&path, bytes.as_bytes())).await
+        {
+            tracing::warn!(path = shown, %error, "cannot save the verification result");
+        }
+        *self.on_disk.lock() = last;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_keyspace::Revision;
+    use meridian_standby::status::VerifyVerdict;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn latest_result_survives_a_restart() {
+        let dir = TempDir::new().unwrap();
+        let store = LastVerification::open(Some(dir.path()));
+        assert_eq!(store.last(), None);
+        store.save().await;
+        store
+            .tracker
+            .record_verification(Revision::new(7), 0, VerifyVerdict::Equal, "equal");
+        let first = store.last().unwrap();
+        assert_eq!(first.revision, 7);
+        store.save().await;
+        let again = LastVerification::open(Some(dir.path()));
+        assert_eq!(again.last(), Some(first));
+        let differs = VerifyVerdict::Different;
+        again
+            .tracker
+            .record_verification(Revision::new(9), 1, differs, "1 key differs");
+        again.save().await;
+        let newest = LastVerification::open(Some(dir.path())).last().unwrap();
+        assert_eq!((newest.revision, newest.differences), (9, 1));
+        std::fs::write(dir.path().join(FILE), b"{").unwrap();
+        assert_eq!(LastVerification::open(Some(dir.path())).last(), None);
+    }
+
+    #[tokio::test]
+    async fn failed_verification_does_not_hide_an_earlier_difference() {
+        let dir = TempDir::new().unwrap();
+        let store = LastVerification::open(Some(dir.path()));
+        let differs = VerifyVerdict::Different;
+        store
+            .tracker
+            .record_verification(Revision::new(9), 12, differs, "12 keys differ");
+        store.save().await;
+        let again = LastVerification::open(Some(dir.path()));
+        for reason in ["connection refused", "timed out"] {
+            again.tracker.record_failed_verification(reason);
+            let last = again.last().unwrap();
+            assert_eq!((last.revision, last.differences), (9, 12));
+            assert_eq!(last.verdict, differs);
+            assert!(last.result.ends_with(reason), "{}", last.result);
+        }
+        let equal = VerifyVerdict::Equal;
+        again
+            .tracker
+            .record_verification(Revision::new(10), 0, equal, "equal");
+        assert_eq!(again.last().unwrap().verdict, equal);
+    }
+
+    #[tokio::test]
+    async fn a_verification_does_not_apply_to_a_rebuilt_cluster() {
+        for verdict in [VerifyVerdict::Equal, VerifyVerdict::Different] {
+            let dir = TempDir::new().unwrap();
+            let store = LastVerification::open(Some(dir.path()));
+            store.tracker.set_standby_id(u64::MAX);
+            store
+                .tracker
+                .record_verification(Revision::new(7), 0, verdict, "");
+            store.save().await;
+            for (id, applies) in [(u64::MAX, true), (2, false), (2, false)] {
+                let restarted = LastVerification::open(Some(dir.path()));
+                restarted.tracker.set_standby_id(id);
+                assert_eq!(restarted.last().is_some(), applies);
+                restarted.save().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Keeps the etcd users of an installation's own nodes working, whatever clients do (decision 0037).
+
+use meridian_home::{
+    Call, CallError, Home, Method, Outcome,
+    cluster::{Cluster, Credentials, Users},
+};
+use meridian_standby::users::{UserStore, UsersError};
+use parking_lot::Mutex;
+use tonic::Code;
+
+/// The name of etcd's administrator, and of its role.
+const ROOT: &str = "root";
+
+pub(crate) struct OwnUsers {
+    cluster: Cluster,
+    /// That of the hubs, and perhaps the built-in one of the frontends. Empty outside an installation.
+    pub(crate) logins: Mutex<Vec<Credentials>>,
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl OwnUsers {
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self {
+            cluster,
+            logins: Mutex::default(),
+            changing: Default::default(),
+        }
+    }
+
+    /// Creates or corrects the built-in users.
+    pub(crate) async fn ensure(&self, store: &UserStore) -> Result<(), UsersError> {
+        let _changing = self.changing.lock().await;
+        let logins = self.logins.lock().clone();
+        for login in logins.iter().filter(|login| login.is_builtin()) {
+            let (_, users) = store.read().await?;
+            self.cluster.ensure_builtin_user(login, &users).await?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a client's change of users. Fails if it would lock the nodes out.
+    pub(crate) async fn admit(
+        &self,
+        call: &Call,
+        etcd: &dyn Home,
+        store: &UserStore,
+    ) -> Result<(), CallError> {
+        let logins = self.logins.lock().clone();
+        let ended = logins.iter().find(|login| login.is_ended_by(call));
+        if logins.is_empty() || ended.is_none() && call.method != Method::AuthEnable {
+            return Ok(());
+        }
+        // Listing roles needs the same right as a change. Others must not learn whether they have guessed a password.
+        let listing = Call {
+            method: Method::AuthRoleList,
+            message: Default::default(),
+            ..call.clone()
+        };
+        etcd.unary(listing).await?;
+        let refusal = match ended {
+            Some(login) => store
+                .observe()
+                .await
+                .map(|known| known.version.enabled.then(|| in_use(login))),
+            None => self.prepare_enabling(&logins, store).await,
+        };
+        match refusal {
+            Ok(None) | Err(UsersError::Unsupported | UsersError::Denied(_)) => Ok(()),
+            Ok(Some(text)) => Err(CallError::new(
+                Code::InvalidArgument,
+                text,
+                Outcome::NotSent,
+            )),
+            Err(_) => Err(CallError::no_connection()),
+        }
+    }
+
+    /// Returns why authentication must not be enabled yet.
+    async fn prepare_enabling(
+        &self,
+        logins: &[Credentials],
+        store: &UserStore,
+    ) -> Result<Option<String>, UsersError> {
+        let mut users = Users::clone(&*store.read().await?.1);
+        // etcd refuses the call without this user. etcdctl grants the role when etcd asks for it.
+        let Some(roles) = users.inventory.users.get_mut(ROOT) else {
+            return Ok(None);
+        };
+        roles.insert(ROOT.to_owned());
+        for login in logins.iter().filter(|login| !login.is_builtin()) {
+            if !users.has_root_login(login).await {
+                return Ok(Some(format!(
+                    "meridian: the hubs could not log in as {:?} (home.user). Give that user the role root and the hubs' \
+                     password, or run `meridian config unset home`",
+                    login.user()
+                )));
+            }
+        }
+        self.ensure(store).await?;
+        Ok(None)
+    }
+}
+
+fn in_use(login: &Credentials) -> String {
+    let fix = match login.is_builtin() {
+        true => "Meridian manages it",
+        false => {
+            "First run `meridian config set home.user=USER home.password_file=FILE` with the new login"
+        }
+    };
+    format!(
+        "meridian: the nodes log in as {:?}, and this change would lock them out. {fix}",
+        login.user()
+    )
+}

@@ -1,0 +1,259 @@
+//! Which sites have the home's users, as one hub knows it (decision 0020). The tasks in `users` keep this current.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use meridian_home::{
+    Method, Service,
+    cluster::{AuthVersion, Cluster, KnownUsers, UserCache, Users},
+};
+use meridian_revlog::Epoch;
+use meridian_standby::users::{UserStore, UsersError};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::users::{logins::Logins, own::OwnUsers};
+
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A standby stays in sync while it receives a change, if it had the latest users this recently. A problem is
+/// reported after the same time.
+const LAG_MAX: Duration = Duration::from_secs(2);
+
+/// A standby ignores an earlier version for this long after a later one, because it may come from a replaced hub.
+const REORDERING_MAX: Duration = Duration::from_secs(10);
+
+pub(crate) fn changes_users(method: Method) -> bool {
+    method.service() == Service::Auth && method.is_write()
+}
+
+/// The home's current users.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Update {
+    pub(crate) epoch: Epoch,
+    pub(crate) version: AuthVersion,
+    /// `None` if the standby has confirmed this version, or the home is still reading it.
+    pub(crate) users: Option<Users>,
+}
+
+/// The state of a hub while it serves.
+#[derive(Default)]
+pub(crate) struct AtHome {
+    /// Whether the cache has been compared with etcd since this hub serves.
+    pub(crate) has_observed: bool,
+    pub(crate) is_unsupported: bool,
+    /// What each standby has confirmed, and when that was the home's latest state.
+    pub(crate) confirmed: BTreeMap<String, (KnownUsers, Instant)>,
+    /// The last version that was acknowledged to a client as durable.
+    acknowledged: AuthVersion,
+}
+
+impl AtHome {
+    fn has(&self, region: &str, known: &KnownUsers) -> bool {
+        self.confirmed.get(region).is_some_and(|(theirs, _)| {
+            theirs.version >= known.version
+                || (known.users.is_some() && theirs.users == known.users)
+        })
+    }
+}
+
+/// What the home has last sent to this standby.
+pub(crate) struct Received {
+    epoch: Epoch,
+    pub(crate) version: AuthVersion,
+    pub(crate) users: Option<Arc<Users>>,
+    at: Instant,
+    pub(crate) progress: Progress,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// This hub has only a version, and nothing to compare it with.
+    Unknown,
+    Copying,
+    Current,
+    Lacking(String),
+}
+
+pub(crate) struct UserState {
+    pub(crate) cache: Arc<UserCache>,
+    /// The site's own cluster.
+    pub(crate) store: UserStore,
+    pub(crate) logins: Logins,
+    pub(crate) own: OwnUsers,
+    pub(crate) home: watch::Sender<AtHome>,
+    pub(crate) received: watch::Sender<Option<Received>>,
+    /// Wakes the task that reads the home's users, or copies them.
+    pub(crate) wake: Notify,
+    /// What is wrong, and since when anything has been.
+    problem: Mutex<Option<(String, Instant)>>,
+}
+
+impl UserState {
+    pub(crate) fn new(cluster: &Cluster) -> Arc<Self> {
+        Arc::new(Self {
+            cache: cluster.users().clone(),
+            store: UserStore::new(cluster.clone()),
+            logins: Logins::new(cluster.users().clone()),
+            own: OwnUsers::new(cluster.clone()),
+            home: watch::Sender::default(),
+            received: watch::Sender::default(),
+            wake: Notify::new(),
+            problem: Mutex::default(),
+        })
+    }
+
+    /// Drops what was known in the hub's previous role.
+    pub(crate) fn restart(&self) {
+        self.home.send_replace(AtHome::default());
+        self.received.send_replace(None);
+        self.set_problem(None);
+    }
+
+    pub(crate) fn set_problem(&self, text: Option<String>) {
+        let problem = &mut *self.problem.lock();
+        let since = problem
+            .as_ref()
+            .map_or_else(Instant::now, |(_, since)| *since);
+        *problem = text.map(|text| (text, since));
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let (text, since) = self.problem.lock().clone()?;
+        (since.elapsed() >= LAG_MAX).then_some(text)
+    }
+
+    /// Whether the standby in `region` may be recorded as in sync.
+    pub(crate) fn is_in_sync(&self, region: &str) -> bool {
+        let (known, home) = (self.cache.known(), self.home.borrow());
+        let keeps_up = home.confirmed.get(region).is_some_and(|(theirs, at)| {
+            theirs.version >= home.acknowledged && at.elapsed() < LAG_MAX
+        });
+        home.is_unsupported
+            || home.has_observed
+                && (known.version.is_initial() || keeps_up || home.has(region, &known))
+    }
+
+    /// Waits until the regions that have the cluster's current users are `enough`. If etcd cannot mirror users, that
+    /// is all it takes unless a standby `is_demanded`. The caller sets the timeout.
+    pub(crate) async fn wait_until_stored(
+        &self,
+        enough: impl Fn(&[String]) -> bool,
+        is_demanded: bool,
+    ) {
+        let known = loop {
+            match self.store.observe().await {
+                Ok(known) if known.version.is_initial() => return,
+                Ok(known) => break known,
+                Err(UsersError::Unsupported) if !is_demanded => return,
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        };
+        self.wake.notify_one();
+        let (mut changes, mut is_stored) = (self.home.subscribe(), false);
+        loop {
+            // Under one lock, so that no other standby gets in sync without this version.
+            self.home.send_if_modified(|home| {
+                let regions = home
+                    .confirmed
+                    .keys()
+                    .filter(|region| home.has(region, &known));
+                is_stored = enough(&Vec::from_iter(regions.cloned()));
+                if is_stored {
+                    home.acknowledged = home.acknowledged.max(known.version);
+                }
+                false
+            });
+            if is_stored {
+                return;
+            }
+            // The required standbys may change too.
+            let _ = timeout(RETRY_DELAY, changes.changed()).await;
+        }
+    }
+
+    /// Handles an update from the home. Returns whether this site's cluster has those users.
+    pub(crate) async fn receive(&self, update: Update) -> bool {
+        let Update {
+            epoch,
+            version,
+            users,
+        } = update;
+        let mut is_outdated = false;
+        self.received.send_modify(|received| {
+            let last = received.as_mut().filter(|last| last.epoch == epoch);
+            let (users, progress) = match (last, users.map(Arc::new)) {
+                (Some(last), _) if version < last.version && last.at.elapsed() < REORDERING_MAX => {
+                    is_outdated = true;
+                    return;
+                }
+                (Some(last), None) if version == last.version => {
+                    (last.users.take(), last.progress.clone())
+                }
+                (Some(last), Some(users)) if last.users.as_ref() == Some(&users) => {
+                    (last.users.take(), last.progress.clone())
+                }
+                (_, Some(users)) => {
+                    self.wake.notify_one();
+                    (Some(users), Progress::Copying)
+                }
+                (Some(_), None) => {
+                    let reason =
+                        "they were changed directly at the home's etcd, and have not arrived";
+                    (None, Progress::Lacking(reason.to_owned()))
+                }
+                (None, None) => (None, Progress::Unknown),
+            };
+            let at = Instant::now();
+            *received = Some(Received {
+                epoch,
+                version,
+                users,
+                at,
+                progress,
+            });
+        });
+        let mut states = self.received.subscribe();
+        let is_copying = |received: &Received| received.progress == Progress::Copying;
+        let settled =
+            states.wait_for(|received| is_outdated || !received.as_ref().is_some_and(is_copying));
+        settled.await.is_ok_and(|received| {
+            received.as_ref().is_some_and(|received| {
+                (received.version, &received.progress) == (version, &Progress::Current)
+            })
+        })
+    }
+
+    /// The home's users, if this hub is the home's or receives them. They are `None` while the home reads them.
+    pub(crate) fn of_home(&self) -> Option<(AuthVersion, Option<Users>)> {
+        let (version, users) = match (&*self.received.borrow(), self.cache.known()) {
+            (Some(received), _) => (received.version, received.users.clone()),
+            (None, known) if self.home.borrow().has_observed => (known.version, known.users),
+            (None, _) => return None,
+        };
+        Some((version, users.map(Arc::unwrap_or_clone)))
+    }
+
+    /// Whether this standby has the users that the home has last announced.
+    pub(crate) fn is_current(&self) -> bool {
+        let received = self.received.borrow();
+        received
+            .as_ref()
+            .is_some_and(|received| received.progress == Progress::Current)
+    }
+
+    /// Returns why this standby, in `region`, lacks users that the home has announced.
+    pub(crate) fn lacking(&self, region: &str) -> Option<String> {
+        let reason = match &self.received.borrow().as_ref()?.progress {
+            Progress::Unknown | Progress::Current => return None,
+            Progress::Copying => "they are being copied".to_owned(),
+            Progress::Lacking(reason) => reason.clone(),
+        };
+        Some(format!(
+            "{region} lacks the home's latest users, passwords or roles: {reason}"
+        ))
+    }
+}

@@ -1,0 +1,140 @@
+//! What must work while faults last, and the operator who is needed otherwise.
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use meridian_gateway_zookeeper::proto::Request;
+use meridian_tests::{
+    installation::{Machine, Role},
+    wait::{poll, within},
+};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::{
+    log,
+    world::{CALL_TIMEOUT, Roles, SAMPLE_INTERVAL, World},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    HomeStays,
+    /// Writes continue, after an automatic failover if the home cannot serve.
+    MayFailOver,
+    NeedsOperator,
+}
+
+/// Returns what the installation promises while it has only the machines in `available`.
+pub(super) fn predict(world: &World, roles: &Roles, available: &[usize]) -> Outcome {
+    let machines = world.installation.machines();
+    let has_most =
+        |group: &[usize]| 2 * group.iter().filter(|n| available.contains(n)).count() > group.len();
+    let has_site = |region: &str| {
+        has_most(&Vec::from_iter(
+            (0..machines.len()).filter(|n| machines[*n].region == region),
+        ))
+    };
+    let has_all_sites = machines
+        .iter()
+        .all(|one| one.role != Role::Site || has_site(&one.region));
+    let has_arbiter = has_most(&roles.seats);
+    if has_site(&roles.home) && (has_arbiter || has_all_sites) {
+        Outcome::HomeStays
+    } else if has_site(&roles.successor) && has_arbiter {
+        Outcome::MayFailOver
+    } else {
+        Outcome::NeedsOperator
+    }
+}
+
+/// Waits until all `gateways` serve every protocol, and the last one's verdict no longer asks to wait. Returns the epoch.
+pub(super) async fn wait_for_service(world: &World, gateways: &[usize]) -> Result<u64> {
+    try_join_all(gateways.iter().map(|n| serves(world, *n))).await?;
+    let observer = world.machine(*gateways.last().context("no gateway is left")?);
+    let what = format!("the verdict of {} shows a working home", observer.id);
+    poll(&what, || async {
+        let overview = observer.overview().await?;
+        let verdict = &overview["verdict"];
+        ensure!(
+            verdict["transient"] == false && verdict["answer"] != "home-down",
+            "{verdict}"
+        );
+        overview["epoch"].as_u64().context("no epoch")
+    })
+    .await
+}
+
+/// Fails when `observer` advises to replace the home. Otherwise it never returns.
+pub(super) async fn forbid_advice<T>(observer: &Machine) -> Result<T> {
+    loop {
+        let overview = observer.overview().await.unwrap_or_default();
+        if let Some(advice) = advice(&overview) {
+            bail!(
+                "{} needlessly advises {advice}: {}",
+                observer.id,
+                overview["verdict"]
+            );
+        }
+        sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+/// Waits until `observer` advises a command that replaces the home, runs it where it says, and confirms it.
+pub(super) async fn follow_advice(world: &World, observer: &Machine) -> Result<()> {
+    let advice = poll("the status advises how to get a home", || async {
+        let overview = observer.overview().await?;
+        let explain = || format!("{} {}", overview["verdict"], overview["attention"]);
+        advice(&overview).cloned().with_context(explain)
+    })
+    .await?;
+    let machine = advice["run_on"]
+        .as_str()
+        .map_or(observer, |id| world.installation.machine(id));
+    let advised = advice["command"].as_str().context("no command")?;
+    for command in [advised, &advised.replace("--dry-run", "--yes")] {
+        log(&format!("  {}: {command}", machine.id));
+        let output = machine
+            .run(&Vec::from_iter(command.split(' ').skip(1)))
+            .await?;
+        output.lines().for_each(|line| log(&format!("    {line}")));
+    }
+    Ok(())
+}
+
+fn advice(overview: &Value) -> Option<&Value> {
+    let found = overview["attention"].as_array()?.iter().find(|finding| {
+        let command = finding["command"].as_str().unwrap_or_default();
+        command.starts_with("meridian recover") || command.starts_with("meridian move failover")
+    });
+    found.filter(|_| overview["verdict"]["answer"] == "home-down")
+}
+
+async fn serves(world: &World, n: usize) -> Result<()> {
+    world.write(n, "local/probe").await?;
+    let ports = &world.ports[n];
+    let calls = async || {
+        ports
+            .consul
+            .put("/v1/kv/probe", "")
+            .await
+            .context("Consul")?;
+        ports
+            .hostile
+            .resolve("consul.service.consul.")
+            .await
+            .context("DNS")?;
+        let mut session = ports.hostile.open_session().await.context("ZooKeeper")?;
+        let set = Request::SetData {
+            path: "/hostile".into(),
+            data: None,
+            version: -1,
+        };
+        let error = session.call(set).await.context("ZooKeeper")?.header.error;
+        ensure!(error == 0, "ZooKeeper error {error}");
+        Ok(())
+    };
+    let what = format!("{} serves the other protocols", world.machine(n).id);
+    poll(&what, async || {
+        within(CALL_TIMEOUT, "the calls", calls()).await?
+    })
+    .await
+}
