@@ -1,9 +1,9 @@
 //! Metrics and trace spans of links and the log. Labels never contain node names or addresses.
 
-use std::{fmt::Display, sync::LazyLock};
+use std::sync::LazyLock;
 
 use meridian_revlog::Batch;
-use meridian_runtime::trace::Span;
+use meridian_runtime::trace::{Sender, Span};
 use metrics::{Counter, counter};
 
 meridian_runtime::declare_metrics! {
@@ -54,9 +54,9 @@ meridian_runtime::declare_metrics! {
     Counter DIALS_FAILED = "meridian_link_dials_failed_total";
 }
 
-/// Starts this node's span in the trace of a log batch. `source` is `None` at the hub that encoded it.
-pub(crate) fn batch_span(batch: &Batch, source: Option<&dyn Display>) -> Span {
-    let name = source.map_or("publish log batch", |_| "receive log batch");
+/// Starts this node's span in the trace of a log batch. `sender` is `None` at the hub that encoded it.
+pub(crate) fn batch_span(batch: &Batch, sender: Option<Sender<'_>>) -> Span {
+    let name = sender.map_or("publish log batch", |_| "receive log batch");
     // Two installations can use the same revision numbers. Including the size usually keeps their traces apart.
     let key = || {
         format!(
@@ -67,7 +67,7 @@ pub(crate) fn batch_span(batch: &Batch, source: Option<&dyn Display>) -> Span {
             batch.frame().len()
         )
     };
-    Span::relayed(name, source, key)
+    Span::relayed(name, sender, key)
         .with("meridian.first_revision", batch.first())
         .with("meridian.revision", batch.last())
 }

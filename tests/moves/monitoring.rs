@@ -113,14 +113,15 @@ async fn collect(listener: TcpListener, spans: Arc<Mutex<Vec<Value>>>) -> Result
 
 /// Returns the names of a span's ancestors and its own, after the id of the first ancestor's parent.
 fn path(span: &Value, all: &[Value]) -> String {
-    let parent = all.iter().find(|other| {
-        other["spanId"] == span["parentSpanId"] && other["traceId"] == span["traceId"]
-    });
-    let start = parent.map_or_else(
-        || span["parentSpanId"].to_string(),
-        |parent| path(parent, all),
-    );
-    format!("{start} > {}", span["name"]).replace('"', "")
+    let mut chain = vec![span];
+    while let Some(parent) = all.iter().find(|other| {
+        other["spanId"] == chain[0]["parentSpanId"] && other["traceId"] == span["traceId"]
+    }) {
+        assert!(!chain.contains(&parent), "spans form a cycle: {chain:?}");
+        chain.insert(0, parent);
+    }
+    let names = Vec::from_iter(chain.iter().map(|span| span["name"].to_string()));
+    format!("{} > {}", chain[0]["parentSpanId"], names.join(" > ")).replace('"', "")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -88,6 +88,15 @@ pub struct SpanData {
     started: Instant,
 }
 
+/// The node from which a relayed message came.
+#[derive(Clone, Copy)]
+pub struct Sender<'a> {
+    /// Its `region/name`.
+    pub node: &'a dyn Display,
+    /// The number of links between the message's producer and this sender.
+    pub hops: u8,
+}
+
 /// A span that ends when it is dropped. It does nothing unless its trace is sampled.
 #[must_use]
 pub struct Span(Option<Box<SpanData>>);
@@ -130,22 +139,18 @@ impl Span {
         }))
     }
 
-    /// Starts this node's span for a message that nodes relay unchanged. `source` is the node that sent it.
+    /// Starts this node's span for a message that nodes relay unchanged. Its producer has no `sender`.
     ///
     /// The message carries no context. All nodes derive the same ids and sampling decision from its `key`.
     #[inline]
     pub fn relayed(
         name: &'static str,
-        source: Option<&dyn Display>,
+        sender: Option<Sender<'_>>,
         key: impl FnOnce() -> String,
     ) -> Self {
         Self(TRACER.get().and_then(|tracer| {
             let trace = Some(hash(&key())).filter(|trace| tracer.samples(*trace as u32))?;
-            let id = |node: &dyn Display| hash(&format!("{trace} {node}")) as u64;
-            let kind = source.map_or(SpanKind::Producer, |_| SpanKind::Consumer);
-            let mut data = tracer.start(name, kind, trace, source.map(id))?;
-            data.context.span = id(&tracer.node);
-            Some(data)
+            tracer.start_relayed(name, trace, sender)
         }))
     }
 
@@ -243,6 +248,23 @@ impl Tracer {
         }))
     }
 
+    fn start_relayed(
+        &self,
+        name: &'static str,
+        trace: u128,
+        sender: Option<Sender<'_>>,
+    ) -> Option<Box<SpanData>> {
+        // A node that restarts can receive a message back from a node to which it has relayed it. Without the hops,
+        // each of their spans would be the parent of the other.
+        let id = |node: &dyn Display, hops: u16| hash(&format!("{trace} {node} {hops}")) as u64;
+        let parent = sender.map(|sender| id(sender.node, sender.hops.into()));
+        let hops = sender.map_or(0, |sender| u16::from(sender.hops) + 1);
+        let kind = sender.map_or(SpanKind::Producer, |_| SpanKind::Consumer);
+        let mut data = self.start(name, kind, trace, parent)?;
+        data.context.span = id(&self.node, hops);
+        Some(data)
+    }
+
     fn finish(&self, mut data: Box<SpanData>) {
         data.duration = data.started.elapsed();
         if self.finished.try_send(data).is_err() {
@@ -308,6 +330,28 @@ mod tests {
                 None
             );
         }
+    }
+
+    #[test]
+    fn a_message_that_returns_to_a_node_makes_no_cycle_of_spans() {
+        let (finished, _queue) = mpsc::channel(1);
+        let span = |node: &str, sender| {
+            let tracer = Tracer {
+                node: node.to_owned(),
+                samples_per_million: 1_000_000,
+                finished: finished.clone(),
+            };
+            tracer.start_relayed("test", 1, sender).unwrap()
+        };
+        let from = |node, hops| Some(Sender { node, hops });
+        let hub = span("us/hub", None);
+        let delegate = span("eu/a", from(&"us/hub", 0));
+        let neighbour = span("eu/b", from(&"eu/a", 1));
+        let restarted = span("eu/a", from(&"eu/b", 1));
+        assert_eq!(hub.parent, None);
+        assert_eq!(delegate.parent, Some(hub.context.span));
+        assert_eq!(neighbour.parent, Some(delegate.context.span));
+        assert_ne!(neighbour.parent, Some(restarted.context.span));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::Revision;
 use meridian_revlog::{BatchReader, Commits, Decoder, Epoch, LogError, LogSnapshot, Position};
+use meridian_runtime::trace::Sender;
 
 use super::{
     snapshot,
@@ -71,7 +72,7 @@ pub(super) async fn run(
             if !was_empty {
                 report(StreamEvent::Up).await;
             }
-            let Err(error) = fill_relay(&node, &link, recv, accepted).await;
+            let Err(error) = fill_relay(&node, &link, is_from_hub, recv, accepted).await;
             error.to_string()
         }
         Ok((Err(rejection), _)) => match rejection.reason() {
@@ -156,6 +157,7 @@ impl Drop for Subscribed<'_> {
 async fn fill_relay(
     node: &NodeState,
     source: &Link,
+    is_from_hub: bool,
     mut recv: RecvStream,
     head: SubscriptionHead,
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
@@ -174,7 +176,11 @@ async fn fill_relay(
             .inspect(|at| node.vouches.extend((*at).into()));
         frames.push(chunk.data);
         while let Some(batch) = frames.next()? {
-            let _span = metrics::batch_span(&batch, Some(&source.peer()));
+            let sender = Sender {
+                node: source.peer(),
+                hops: if is_from_hub { 0 } else { 1 },
+            };
+            let _span = metrics::batch_span(&batch, Some(sender));
             let bytes = batch.frame().len() as u64;
             let end = Position {
                 epoch: batch.epoch(),
