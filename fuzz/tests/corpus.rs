@@ -1,4 +1,4 @@
-//! The short fuzzing run of CI: each target gets its corpus and seeded mutations of it.
+//! The short fuzzing run of `test-all`: each target gets its corpus and seeded mutations of it.
 
 use std::{
     fs, panic,

@@ -24,7 +24,7 @@ use self::{
     trial::Trial,
 };
 
-/// The scenarios that CI runs.
+/// The scenarios that `cargo xtask test-all` runs.
 const IN_CI: &str = "home/restore-ahead,move/failover-with-loss,standby/no-quorum,mirror/promote";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

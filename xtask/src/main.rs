@@ -41,9 +41,11 @@ enum Command {
     Setup(setup::Options),
     /// Run the tests of changed crates that need no server, the simulations and one installation.
     Check(check::Options),
-    /// Run the linters and tests, as CI does.
+    /// Run the linters, the unit tests, the simulations and a sample of the tests on real processes, as CI does.
     Test,
-    /// Run `test` with older etcd releases too, and test the fault campaigns, the alerts and Kubernetes.
+    /// Run every test with a new seed and with older etcd releases too, and check the docs and dependencies.
+    TestAll(test::AllOptions),
+    /// Run `test-all`, and test the fault campaigns, the alerts and Kubernetes.
     TestRelease,
     /// Build the binaries, packages, image and Helm chart of a release.
     Dist(dist::Options),
@@ -81,6 +83,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Setup(options) => setup::run(&workspace, &options),
         Command::Check(options) => check::run(&workspace, &options),
         Command::Test => test::run(&workspace),
+        Command::TestAll(options) => test::run_all(&workspace, &options),
         Command::TestRelease => test::run_release(&workspace),
         Command::Dist(options) => dist::run(&workspace, &options),
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),

@@ -1,16 +1,15 @@
 //! Runs tests with cargo-nextest. `.config/nextest.toml` selects and schedules them.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
 use anyhow::{Context, Result};
 use meridian_testkit::prerequisite::SKIPPED_FILE_VARIABLE;
 use tempfile::TempDir;
 
-use crate::{build::BINARY_VARIABLE, process, setup, workspace::Workspace};
+use crate::{build::BINARY_VARIABLE, setup, workspace::Workspace};
 
 const VERSION: &str = "0.9.132";
 
@@ -19,8 +18,8 @@ const VERSION: &str = "0.9.132";
 const RAM_DISK: &str = "/dev/shm";
 const RAM_DISK_BYTES_MIN: u64 = 8 << 30;
 
-const BINARIES_FILE: &str = "binaries.json";
-const METADATA_FILE: &str = "metadata.json";
+/// The variable that seeds property tests. Unlike our own random tests, they have no default seed.
+pub(crate) const PROPTEST_SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 
 /// The built tests, and a directory for their data.
 pub(crate) struct Nextest<'a> {
@@ -31,58 +30,32 @@ pub(crate) struct Nextest<'a> {
 }
 
 impl<'a> Nextest<'a> {
-    /// Records what cargo has built. The tests then start without cargo, whose lock the linters hold for minutes.
+    /// Installs cargo-nextest if necessary.
     ///
     /// Tests that lack a prerequisite add a line to the file `skipped`.
     pub(crate) fn prepare(workspace: &'a Workspace, skipped: &'a Path) -> Result<Self> {
-        let program = install(workspace)?;
-        let scratch = scratch_dir()?;
-        let mut list = workspace.program(&program);
-        list.args([
-            "nextest",
-            "list",
-            "--workspace",
-            "--locked",
-            "--cargo-quiet",
-        ])
-        .args(["--list-type=binaries-only", "--message-format=json"]);
-        let metadata = workspace.cargo([
-            "metadata",
-            "--locked",
-            "--format-version=1",
-            "--filter-platform=host-tuple",
-        ]);
-        for (file, mut command) in [(BINARIES_FILE, list), (METADATA_FILE, metadata)] {
-            let json = process::output(command.stderr(Stdio::inherit()))?;
-            fs::write(scratch.path().join(file), json)?;
-        }
         Ok(Self {
             workspace,
-            program,
-            scratch,
+            program: setup::cargo_tool(workspace, "cargo-nextest", VERSION)?,
+            scratch: scratch_dir()?,
             skipped,
         })
     }
 
-    /// Returns the command that runs the tests of a profile.
+    /// Returns the command that runs the tests of a profile with fixed seeds. It fails if no test is selected.
     pub(crate) fn command(&self, profile: &str) -> Command {
         let mut command = self.workspace.program(&self.program);
         command
-            .args(["nextest", "run", "--profile", profile])
-            .arg("--binaries-metadata")
-            .arg(self.scratch.path().join(BINARIES_FILE))
-            .arg("--cargo-metadata")
-            .arg(self.scratch.path().join(METADATA_FILE))
+            .args(["nextest", "run", "--workspace", "--locked"])
+            .args(["--no-tests=fail", "--profile", profile])
+            .env(PROPTEST_SEED_VARIABLE, "1")
+            // The stack of a test that returns an error shows only the runtime, and hides the message.
+            .env("RUST_LIB_BACKTRACE", "0")
             .env("TMPDIR", self.scratch.path())
             .env(SKIPPED_FILE_VARIABLE, self.skipped)
             .env(BINARY_VARIABLE, self.workspace.binary("debug", "meridian"));
         command
     }
-}
-
-/// Installs cargo-nextest if necessary, and returns its path.
-pub(crate) fn install(workspace: &Workspace) -> Result<PathBuf> {
-    setup::cargo_tool(workspace, "cargo-nextest", VERSION)
 }
 
 fn scratch_dir() -> Result<TempDir> {

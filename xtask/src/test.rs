@@ -1,14 +1,11 @@
-//! `cargo xtask test`, which is everything that CI runs, and `cargo xtask test-release`.
-//!
-//! Most tests wait for timers and other processes, so the linters run meanwhile, at the lowest priority.
+//! `cargo xtask test`, `test-all` and `test-release`. `docs/testing.md` says what each covers.
 
 use std::{
     fs::{self, File},
     io::Write,
     path::Path,
-    process::Command,
     thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::{Context, Result, anyhow};
@@ -20,33 +17,46 @@ use crate::{
     campaign::{Campaign, Options},
     deny,
     nextest::{self, Nextest},
-    process::{self, OnTimeout},
-    setup, tidy,
+    process, setup, tidy,
     workspace::Workspace,
 };
 
+/// The number of random sequences that are compared with ZooKeeper.
+const ZOOKEEPER_SEQUENCES: u64 = 32;
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct AllOptions {
+    /// Use the seed that an earlier run printed. Defaults to a new one.
+    #[arg(long)]
+    seed: Option<u32>,
+    /// Run only the tests whose name contains one of these words.
+    names: Vec<String>,
+}
+
+/// Runs the linters, the selection of `.config/nextest.toml` and conformance behind a hub, with fixed seeds.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(|skipped| {
+        lint(workspace)?;
         let tests = prepare(workspace, skipped)?;
-        concurrently(
-            || stage("test", || process::run(&mut tests.command("default"))),
-            || lint(workspace),
-        )
+        stage("test", || process::run(&mut tests.command("default")))?;
+        stage("conformance", || {
+            process::run(&mut tests.command("conformance"))
+        })
     })
 }
 
-/// Runs every test with every installed etcd release, a short round of each campaign, the alerts and Kubernetes.
+/// Runs all linters, and every test with every installed etcd release and a new seed.
+pub(crate) fn run_all(workspace: &Workspace, options: &AllOptions) -> Result<()> {
+    report(|skipped| test_all(workspace, skipped, options))
+}
+
+/// Runs `test-all`, every case of the installation's simulation, and a short round of the main campaigns.
 pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
     report(|skipped| {
-        let tests = prepare(workspace, skipped)?;
         setup::prometheus()?;
-        let mut command = tests.command("release");
-        command.env(ALL_RELEASES_VARIABLE, "1");
-        command.env("MERIDIAN_EVERY_CASE", "1");
-        concurrently(
-            || stage("test", || process::run(&mut command)),
-            || lint(workspace),
-        )?;
+        test_all(workspace, skipped, &AllOptions::default())?;
+        let simulation = Campaign::InstallationSim { seeds: 5, seed: 1 };
+        stage("installation-sim", || simulation.run(workspace))?;
         stage("alerts", || Campaign::Alerts.run(workspace))?;
         let faults = Campaign::Faults {
             options: Options {
@@ -91,31 +101,67 @@ pub(crate) fn report(stages: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-/// Checks the sources and dependencies, installs the tools and builds the tests.
-fn prepare<'a>(workspace: &'a Workspace, skipped: &'a Path) -> Result<Nextest<'a>> {
+fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Result<()> {
+    if options.names.is_empty() {
+        lint(workspace)?;
+        check_dependencies_and_docs(workspace, skipped)?;
+    }
+    let tests = prepare(workspace, skipped)?;
+    let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
+    let mut command = tests.command("all");
+    command
+        .args(&options.names)
+        .env(ALL_RELEASES_VARIABLE, "1")
+        .env(nextest::PROPTEST_SEED_VARIABLE, seed.to_string())
+        .env("MERIDIAN_SEED", seed.to_string())
+        .env(
+            "MERIDIAN_ZOOKEEPER_SEEDS",
+            format!("{seed}..{}", seed + ZOOKEEPER_SEQUENCES),
+        );
+    println!("seed {seed}");
+    stage("test", || process::run(&mut command))
+        .with_context(|| format!("to repeat a test, run `cargo xtask test-all --seed {seed} NAME`"))
+}
+
+fn lint(workspace: &Workspace) -> Result<()> {
     stage("fmt", || {
         process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
             .context("run `cargo fmt --all`")
     })?;
     stage("tidy", || tidy::run(workspace))?;
+    stage("clippy", || {
+        let args = "clippy --workspace --all-targets --locked -- -D warnings";
+        process::run(&mut workspace.cargo(args.split(' ')))
+    })
+}
+
+fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<()> {
+    stage("deny", || {
+        // Licences and sources can be checked without the advisory database.
+        deny::run(workspace, |error| {
+            let mut file = File::options().append(true).open(skipped)?;
+            Ok(writeln!(file, "advisories (`cargo xtask deny`): {error}")?)
+        })
+    })?;
+    for (name, args) in [
+        ("doc", "doc --workspace --no-deps --locked"),
+        ("doctest", "test --workspace --doc --locked"),
+    ] {
+        let mut command = workspace.cargo(args.split(' '));
+        command.env("RUSTDOCFLAGS", "-D warnings");
+        stage(name, || process::run(&mut command))?;
+    }
+    Ok(())
+}
+
+/// Installs the tools and builds the tests.
+fn prepare<'a>(workspace: &'a Workspace, skipped: &'a Path) -> Result<Nextest<'a>> {
     let tools = setup::Options {
         required_only: false,
     };
     concurrently(
         || stage("build", || build::run(workspace)),
-        || {
-            stage("deny", || {
-                // Advisories change without a change to the code, so they are no prerequisite even in CI.
-                deny::run(workspace, |error| {
-                    let mut file = File::options().append(true).open(skipped)?;
-                    Ok(writeln!(file, "advisories (`cargo xtask deny`): {error}")?)
-                })
-            })?;
-            stage("setup", || {
-                nextest::install(workspace)?;
-                setup::run(workspace, &tools)
-            })
-        },
+        || stage("setup", || setup::run(workspace, &tools)),
     )?;
     Nextest::prepare(workspace, skipped)
 }
@@ -141,40 +187,4 @@ fn concurrently(
             (first, second) => first.and(second),
         }
     })
-}
-
-fn lint(workspace: &Workspace) -> Result<()> {
-    for (name, args) in [
-        (
-            "clippy",
-            "clippy --workspace --all-targets --locked -- -D warnings",
-        ),
-        ("doc", "doc --workspace --no-deps --locked"),
-        ("doctest", "test --workspace --doc --locked"),
-    ] {
-        let mut command = workspace.program("nice");
-        command.args(["-n", "19", "cargo"]).args(args.split(' '));
-        stage(name, || {
-            run_buffered(
-                name,
-                command.env("RUSTDOCFLAGS", "-D warnings"),
-                Duration::from_hours(1),
-            )
-        })?;
-    }
-    Ok(())
-}
-
-/// Prints the command's output in one piece when it ends, so that concurrent commands do not interleave.
-fn run_buffered(title: &str, command: &mut Command, timeout: Duration) -> Result<()> {
-    let log = NamedTempFile::new()?;
-    command
-        .stdout(log.as_file().try_clone()?)
-        .stderr(log.as_file().try_clone()?);
-    let result = process::run_within(command, timeout, OnTimeout::Kill);
-    println!(
-        "     Running {title}\n{}",
-        String::from_utf8_lossy(&fs::read(&log)?)
-    );
-    result
 }
