@@ -99,6 +99,12 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .run_move(&failover)
         .await?
         .expect_success()?;
+    let eu = sites.site("eu").site_etcd()?;
+    let kept = eu.range(request::get(format!("{PREFIX}key"))).await?;
+    ensure!(
+        kept.kvs.iter().any(|kv| kv.mod_revision == last),
+        "the acknowledged revision {last} was lost: {kept:?}"
+    );
     // The new home waits for a standby too.
     sites.site("us").process.thaw()?;
 
@@ -106,7 +112,6 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
         .write_marker("ap")
         .await
         .with_context(|| sites.log_tails())?;
-    let eu = sites.site("eu").site_etcd()?;
     ensure!(
         has_lease(&eu, granted).await? && !has_lease(&eu, lease).await?,
         "a grant or revocation was lost"
