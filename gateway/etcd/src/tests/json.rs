@@ -8,9 +8,14 @@ use tokio::{
 
 use super::harness::{TestGateway, put, with_timeout};
 
-/// Sends a request and returns the response's head and body. Reads until the body contains `until` or, if
-/// that is empty, is complete.
-async fn exchange(gateway: &TestGateway, head: &str, body: &str, until: &str) -> (String, String) {
+/// Sends a request and returns the response's head and body. Reads until the body contains all of `until` and
+/// ends with a whole line or, if `until` is empty, is complete.
+async fn exchange(
+    gateway: &TestGateway,
+    head: &str,
+    body: &str,
+    until: &[&str],
+) -> (String, String) {
     let mut socket = TcpStream::connect(gateway.address).await.unwrap();
     let len = body.len();
     let request = format!("{head} HTTP/1.1\r\nHost: x\r\nContent-Length: {len}\r\n\r\n{body}");
@@ -31,12 +36,12 @@ async fn exchange(gateway: &TestGateway, head: &str, body: &str, until: &str) ->
     (head.to_owned(), body.to_owned())
 }
 
-fn is_complete(text: &str, until: &str) -> bool {
+fn is_complete(text: &str, until: &[&str]) -> bool {
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;
     };
     if !until.is_empty() {
-        return body.contains(until);
+        return body.ends_with('\n') && until.iter().all(|part| body.contains(part));
     }
     let len = head
         .lines()
@@ -45,11 +50,11 @@ fn is_complete(text: &str, until: &str) -> bool {
 }
 
 async fn post(gateway: &TestGateway, route: &str, body: &str) -> (String, String) {
-    exchange(gateway, &format!("POST {route}"), body, "").await
+    exchange(gateway, &format!("POST {route}"), body, &[]).await
 }
 
 async fn fetch(gateway: &TestGateway, path: &str) -> (String, String) {
-    exchange(gateway, &format!("GET {path}"), "", "").await
+    exchange(gateway, &format!("GET {path}"), "", &[]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,7 +97,9 @@ async fn watch_sends_one_result_per_line() {
     let gateway = TestGateway::start().await;
     put(&mut gateway.kv().await, "foo", "1").await;
     let body = r#"{"create_request":{"key":"Zm9v","start_revision":"2"}} {"create_request":{"key":"YQ==","watch_id":7}}"#;
-    let (head, body) = exchange(&gateway, "POST /v3/watch", body, "events").await;
+    // The event of the first watch and the creation of the second arrive in either order.
+    let until = ["events", r#""watch_id":"7""#];
+    let (head, body) = exchange(&gateway, "POST /v3/watch", body, &until).await;
     assert!(head.starts_with("HTTP/1.1 200 OK"), "{head}");
     assert!(head.contains("Transfer-Encoding: chunked"), "{head}");
     let lines: Vec<_> = body.lines().filter(|line| line.starts_with('{')).collect();
@@ -113,7 +120,7 @@ async fn keepalive_accepts_concatenated_requests() {
     let gateway = TestGateway::start().await;
     post(&gateway, "/v3/lease/grant", r#"{"TTL":60,"ID":5}"#).await;
     let body = r#"{"ID":5}{"ID":6}"#;
-    let (_, body) = exchange(&gateway, "POST /v3/lease/keepalive", body, r#""ID":"6""#).await;
+    let (_, body) = exchange(&gateway, "POST /v3/lease/keepalive", body, &[r#""ID":"6""#]).await;
     assert!(body.contains(r#""ID":"5","TTL":"60"}}"#), "{body}");
     gateway.stop().await;
 }
@@ -121,7 +128,7 @@ async fn keepalive_accepts_concatenated_requests() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn early_stream_error_sets_the_http_status() {
     let gateway = TestGateway::start().await;
-    let (head, body) = exchange(&gateway, "POST /v3/watch", "bad", "}").await;
+    let (head, body) = exchange(&gateway, "POST /v3/watch", "bad", &["}"]).await;
     assert!(head.starts_with("HTTP/1.1 400"), "{head}");
     assert!(body.contains(r#"{"error":{"code":3,"message":""#), "{body}");
     gateway.stop().await;
@@ -164,7 +171,7 @@ async fn version_and_health_reflect_the_home() {
 async fn quiet_watch_ends_when_its_client_disconnects() {
     let gateway = TestGateway::start().await;
     let body = r#"{"create_request":{"key":"Zm9v"}}"#;
-    exchange(&gateway, "POST /v3/watch", body, "created").await;
+    exchange(&gateway, "POST /v3/watch", body, &["created"]).await;
     with_timeout(async {
         while gateway.frontend.status().connections > 0
             || gateway.frontend.status().figures["watch_streams"] > 0
