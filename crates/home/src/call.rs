@@ -257,11 +257,10 @@ pub const NO_CONNECTION: &str = "there is no connection available";
 
 impl From<NoTurn> for CallError {
     fn from(reason: NoTurn) -> Self {
-        let error = match reason {
-            NoTurn::Overloaded => EtcdError::TOO_MANY_REQUESTS,
-            NoTurn::Stalled => EtcdError::TIMEOUT,
-        };
-        Self::etcd(error, Outcome::NotSent)
+        match reason {
+            NoTurn::Expired => Self::deadline_exceeded(Outcome::NotSent),
+            NoTurn::Stalled => Self::etcd(EtcdError::TIMEOUT, Outcome::NotSent),
+        }
     }
 }
 

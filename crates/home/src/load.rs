@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    Call, CallClass, CallError, Method, Outcome, Reply,
+    Call, CallClass, CallError, Method, Reply,
     operations::{self, bytes, number},
 };
 
@@ -98,7 +98,8 @@ pub struct Load {
     lanes: [Arc<FairQueue>; 4],
     capacities: [u64; 4],
     backlog: Mutex<Backlog>,
-    backlog_step_cost: u64,
+    /// [`LINK_FACTOR`] towards a hub, or else one.
+    factor: u64,
     /// For each lane, until when its call explains a slow etcd.
     explained: Mutex<[Option<Instant>; 4]>,
     hasher: RandomState,
@@ -126,6 +127,11 @@ fn duration(cost: u64) -> Duration {
     Duration::from_nanos(cost.saturating_mul(10))
 }
 
+/// How long etcd is likely to work on a call at most.
+fn linger(cost: u64) -> Duration {
+    LINGER_MIN + 2 * duration(cost)
+}
+
 impl Load {
     /// Creates the queues.
     pub fn new(destination: Destination, tasks: TaskGroup) -> Self {
@@ -149,7 +155,7 @@ impl Load {
             lanes: std::array::from_fn(|lane| FairQueue::new(names[lane], capacities[lane])),
             capacities,
             backlog: Mutex::default(),
-            backlog_step_cost: BACKLOG_STEP_COST * factor,
+            factor,
             explained: Mutex::default(),
             hasher: RandomState::new(),
             fingerprints: table(),
@@ -162,7 +168,7 @@ impl Load {
     /// Waits until `call` may be sent. `replica` shows how much it will read.
     ///
     /// # Errors
-    /// The call is too expensive, or it has waited too long. It must not be sent.
+    /// The call is too expensive, its deadline has passed, or etcd responds to nobody. It must not be sent.
     pub async fn admit(
         &self,
         call: &Call,
@@ -190,7 +196,7 @@ impl Load {
     async fn wait_for_replica(&self, replica: &SharedKeyspace, cost: u64) {
         let required = {
             let backlog = &mut *self.backlog.lock();
-            if backlog.cost >= self.backlog_step_cost {
+            if backlog.cost >= BACKLOG_STEP_COST * self.factor {
                 (backlog.starts, backlog.cost) = ((backlog.starts.1, backlog.written), 0);
             }
             backlog.cost = backlog.cost.saturating_add(cost);
@@ -237,20 +243,28 @@ impl Load {
         } else {
             (call.origin, cost)
         };
-        let turn = tokio::select! {
-            biased;
-            turn = self.lanes[lane as usize].acquire(origin, cost, share) => turn?,
-            () = async { sleep_until(call.deadline.unwrap_or_else(Instant::now)).await }, if call.deadline.is_some() => {
-                return Err(CallError::deadline_exceeded(Outcome::NotSent));
-            }
-        };
+        let last_start = call
+            .deadline
+            .map(|deadline| self.last_start(deadline, cost));
+        let queue = &self.lanes[lane as usize];
+        let turn = queue.acquire(origin, cost, share, last_start).await;
+        if let Some(deadline) = call.deadline.filter(|_| turn.is_err()) {
+            sleep_until(deadline).await;
+        }
         Ok(Admitted {
             load: self,
-            turn: Some(turn),
+            turn: Some(turn?),
             lane,
             cost,
             sent: None,
         })
+    }
+
+    /// Returns when a call leaves its queue because etcd could no longer finish it. Otherwise a long queue would
+    /// give every turn to a call that is about to expire, and no client would get a response.
+    fn last_start(&self, deadline: Instant, cost: u64) -> Instant {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        deadline - (linger(cost) * self.factor as u32).min(remaining / 2)
     }
 
     /// Holds back calls until the result is dropped, so that etcd can finish what it has.
@@ -384,7 +398,7 @@ impl Admitted<'_> {
                     self.finish();
                     return result;
                 }
-                () = sleep(LINGER_MIN + 2 * expected) => self.finish(),
+                () = sleep(linger(self.cost)) => self.finish(),
             }
             return response.await;
         }
@@ -419,7 +433,7 @@ impl Drop for Admitted<'_> {
         if let Some(sent) = self.sent {
             let (turn, end, stop) = (
                 self.turn.take(),
-                sent + LINGER_MIN + 2 * duration(self.cost),
+                sent + linger(self.cost),
                 self.load.tasks.token(),
             );
             self.load.tasks.spawn("cancelled-call", async move {
@@ -523,6 +537,65 @@ mod tests {
                 "{case:?}: {waited:?}"
             );
         }
+    }
+
+    /// Sends `call` to an etcd that responds after `latency`.
+    async fn send(load: &Load, call: Call, latency: Duration) -> Result<Reply, CallError> {
+        let etcd = async {
+            sleep(latency).await;
+            Ok(Reply {
+                metadata: Default::default(),
+                message: Default::default(),
+            })
+        };
+        load.admit(&call, None).await?.send(&call, etcd).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_queue_serves_a_burst_that_takes_minutes() {
+        for (method, clients, latency) in [
+            (Method::AuthAuthenticate, 2000, BCRYPT),
+            (Method::KvPut, 10_000, Duration::from_secs(6)),
+            (Method::LeaseLeases, 1000, Duration::from_secs(4)),
+            (Method::MaintenanceHashKv, 6, Duration::from_secs(20)),
+        ] {
+            for timeout in [None, Some(Duration::from_secs(180))] {
+                let load = &load();
+                let calls = FuturesUnordered::from_iter((1..=clients).map(|connection| {
+                    let mut call = Call::encode(method, &());
+                    call.origin.connection = connection;
+                    call.deadline = timeout.map(|timeout| Instant::now() + timeout);
+                    send(load, call, latency)
+                }));
+                let results: Vec<_> = calls.collect().await;
+                let error = results.into_iter().find_map(Result::err);
+                assert!(error.is_none(), "{method:?}, {timeout:?}: {error:?}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_time_out_and_retry_do_not_waste_the_turns() {
+        const CLIENTS: u32 = 1000;
+        const TIMEOUT: Duration = Duration::from_secs(5);
+        let load = &load();
+        let log_in = async |n| {
+            sleep(TIMEOUT * n / CLIENTS).await;
+            loop {
+                let deadline = Instant::now() + TIMEOUT;
+                let mut call = Call::encode(Method::AuthAuthenticate, &());
+                call.deadline = Some(deadline);
+                let attempt = tokio::time::timeout_at(deadline, send(load, call, BCRYPT));
+                if matches!(attempt.await, Ok(Ok(_))) {
+                    break;
+                }
+            }
+        };
+        let clients = FuturesUnordered::from_iter((0..CLIENTS).map(log_in));
+        let admitted = clients
+            .take_until(sleep(BCRYPT * CLIENTS + TIMEOUT))
+            .count();
+        assert_eq!(admitted.await, CLIENTS as usize);
     }
 
     #[tokio::test(start_paused = true)]

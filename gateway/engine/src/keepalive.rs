@@ -82,7 +82,7 @@ impl KeepAlives {
     pub async fn renew(&self, lease: LeaseId, origin: Origin) -> Result<Renewal, CallError> {
         HANDLES.keepalives.increment(1);
         let turn = match &self.turns {
-            Some(turns) => Some(turns.acquire(origin, 1, 1).await?),
+            Some(turns) => Some(turns.acquire(origin, 1, 1, None).await?),
             None => None,
         };
         let queue = &self.streams[lease.get().rem_euclid(self.streams.len() as i64) as usize];

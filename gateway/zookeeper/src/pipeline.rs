@@ -264,16 +264,6 @@ impl<'a> Pipeline<'a> {
             Ok(Request::GetRequestLimit) => {
                 Ok((self.frontend.config.max_request_bytes as i32).to_bytes())
             }
-            // Clients ignore the reply to these, so an error would lose their watches silently.
-            Ok(request)
-                if conn.account.is_overdue()
-                    && !matches!(
-                        request,
-                        Request::SetWatches { .. } | Request::SetWatches2 { .. }
-                    ) =>
-            {
-                Err(Error::Throttled)
-            }
             Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
             Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
             Ok(Request::Sync { .. }) => return Err(WaitReason::Sync),

@@ -28,6 +28,7 @@ pub(crate) mod load;
 pub(crate) mod permit;
 mod tokens;
 pub(crate) mod users;
+mod waiting;
 
 use std::{
     sync::{
@@ -59,7 +60,7 @@ use meridian_home::{
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::Position;
 use meridian_runtime::TaskGroup;
-use metrics::{counter, gauge};
+use metrics::counter;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -73,6 +74,7 @@ use self::{
     load::ClusterLoad,
     permit::{Checks, Failure, Permit},
     tokens::TokenChecker,
+    waiting::WaitingCalls,
 };
 use crate::{
     config::SiteConfig,
@@ -80,15 +82,9 @@ use crate::{
         authority::Publisher,
         standbys::{Condition, Standbys},
     },
-    status::metrics::{CALLS_FORWARDED, CALLS_WAITING},
+    status::metrics::CALLS_FORWARDED,
     users::state::{UserState, changes_users},
 };
-
-/// Ten seconds at 1,000 writes per second.
-const WAITING_MAX: usize = 10_000;
-
-/// About forty requests of etcd's maximum size.
-const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Limits the total size of held responses. One response counts as at most half of this.
 const HELD_BYTES_MAX: usize = 512 << 20;
@@ -148,8 +144,7 @@ pub(crate) struct Gate {
     has_cancelled_lock: AtomicBool,
     /// When the pause of the last switchover ends at the latest.
     pause_ends: Mutex<Instant>,
-    waiting: AtomicUsize,
-    waiting_bytes: AtomicUsize,
+    waiting: WaitingCalls,
     held_bytes: Semaphore,
     tasks: TaskGroup,
 }
@@ -227,8 +222,7 @@ impl Gate {
             writes_in_flight: watch::Sender::new(0),
             has_cancelled_lock: AtomicBool::new(false),
             pause_ends: Mutex::new(Instant::now()),
-            waiting: AtomicUsize::new(0),
-            waiting_bytes: AtomicUsize::new(0),
+            waiting: WaitingCalls::default(),
             held_bytes: Semaphore::new(HELD_BYTES_MAX),
             tasks,
         })
@@ -421,7 +415,7 @@ impl Gate {
         request: Request<'_>,
         mut obstacle: Obstacle,
     ) -> Result<Route<'_>, CallError> {
-        let _waiting = Waiting::begin(self, request.call.map_or(0, |call| call.message.len()))?;
+        let _waiting = self.waiting.add(request.call)?;
         let (mut states, mut uplink) =
             (self.authority.subscribe(), self.uplink.is_connected.clone());
         let (started, mut since) = (Instant::now(), Instant::now());
@@ -1061,7 +1055,7 @@ impl WritePause {
 
     /// The number of waiting calls.
     pub(crate) fn waiting(&self) -> usize {
-        self.gate.waiting.load(Ordering::Relaxed)
+        self.gate.waiting.count()
     }
 }
 
@@ -1093,37 +1087,5 @@ impl Drop for WriteInFlight<'_> {
             *count -= 1;
             *count == 0
         });
-    }
-}
-
-/// Counts a waiting call until it is dropped.
-struct Waiting<'g> {
-    gate: &'g Gate,
-    bytes: usize,
-}
-
-impl<'g> Waiting<'g> {
-    fn begin(gate: &'g Gate, bytes: usize) -> Result<Self, CallError> {
-        let calls = gate.waiting.fetch_add(1, Ordering::Relaxed) + 1;
-        let total_bytes = gate.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        gauge!(CALLS_WAITING).set(calls as f64);
-        let waiting = Self { gate, bytes };
-        if calls > WAITING_MAX || total_bytes > WAITING_BYTES_MAX {
-            return Err(CallError::etcd(
-                EtcdError::TOO_MANY_REQUESTS,
-                Outcome::NotSent,
-            ));
-        }
-        Ok(waiting)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let calls = self.gate.waiting.fetch_sub(1, Ordering::Relaxed) - 1;
-        self.gate
-            .waiting_bytes
-            .fetch_sub(self.bytes, Ordering::Relaxed);
-        gauge!(CALLS_WAITING).set(calls as f64);
     }
 }

@@ -11,7 +11,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::{Duration, Instant},
@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     Account, Resource,
-    queue::{FairQueue, Turn, WAIT_MAX},
+    queue::{FairQueue, Turn},
 };
 
 pub use executor::Executor;
@@ -104,8 +104,6 @@ pub(super) struct PollHistory {
     polls: AtomicU64,
     /// See [`LONG_POLL_SCORE`].
     long_score: AtomicU64,
-    /// Whether the last turn took longer than [`WAIT_MAX`] to come.
-    is_overdue: AtomicBool,
 }
 
 pin_project_lite::pin_project! {
@@ -125,7 +123,6 @@ struct Waiting {
     turn: Turn,
     lane: Lane,
     cost: u64,
-    since: Instant,
     has_yielded: bool,
 }
 
@@ -211,11 +208,6 @@ impl Account {
         }
     }
 
-    /// Whether the connection is so far over its share of the CPU that new requests must be refused.
-    pub fn is_overdue(&self) -> bool {
-        self.polls.is_overdue.load(Relaxed) && self.client.limiter.cpu.is_contended(Instant::now())
-    }
-
     fn estimate_nanos(&self) -> u64 {
         match self.polls.polls.load(Relaxed) {
             0 => self.client.first_poll_nanos.load(Relaxed),
@@ -291,10 +283,7 @@ impl<F: Future> Metered<F> {
             _ => Lane::Suspected,
         };
         // The connection's other tasks may have turned out to be expensive while this one was waiting.
-        let moved = this
-            .waiting
-            .take_if(|waiting| waiting.lane < lane)
-            .map(|waiting| waiting.since);
+        this.waiting.take_if(|waiting| waiting.lane < lane);
         let waiting = this.waiting.get_or_insert_with(|| {
             let turn =
                 account.client.limiter.cpu.lanes[lane as usize].enter(account.origin(), 1, cost);
@@ -302,7 +291,6 @@ impl<F: Future> Metered<F> {
                 turn,
                 lane,
                 cost,
-                since: moved.unwrap_or(now),
                 has_yielded: false,
             })
         });
@@ -311,10 +299,6 @@ impl<F: Future> Metered<F> {
             // Keep the turn while the runtime polls its sockets and its ready tasks, which then line up here.
             ready!(pin!(yield_now()).poll(cx));
         }
-        account
-            .polls
-            .is_overdue
-            .store(now - waiting.since > WAIT_MAX, Relaxed);
         let (before, runtime) = (thread_time(), Handle::current());
         let polled = account.measure(now, || {
             if waiting.lane < Lane::Suspected

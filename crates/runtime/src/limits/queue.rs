@@ -3,6 +3,8 @@
 //! Each connection has its own line. The next turn goes to the line whose first request would finish first if the
 //! capacity were divided evenly at every level of the origin. A connection with few and cheap requests therefore
 //! passes any number of waiting requests of other connections, also of those from its own address.
+//!
+//! A queue refuses nothing because it is long. The limits on each client's requests bound its memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -13,16 +15,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use super::LimitExceeded;
 
-/// How long work waits while others are served. Less than the 7 s after which etcd's own requests time out.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// A period counts towards [`WAIT_MAX`] only if other work was served in it. Otherwise the cause is not the load.
-const PERIOD: Duration = Duration::from_secs(1);
-
-/// How long work waits in any case. Longer than a failover.
+/// Work without a deadline gives up after a period of this length in which nothing was served. Longer than a failover.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The lines of connections that no longer wait are kept until there are this many more than after the last cleanup.
@@ -105,9 +102,9 @@ struct Waiter {
 /// Why work did not get a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoTurn {
-    /// Others were served instead for five seconds.
-    Overloaded,
-    /// Hardly any work was served for 30 seconds.
+    /// Its deadline has passed.
+    Expired,
+    /// It has no deadline, and no work was served for 30 seconds.
     Stalled,
 }
 
@@ -122,7 +119,7 @@ pub struct Turn {
 }
 
 impl FairQueue {
-    /// Creates a queue. `name` appears in errors, and as the label `limit` in metrics.
+    /// Creates a queue. `name` is the label `limit` in metrics.
     pub fn new(name: &'static str, capacity: u64) -> Arc<Self> {
         let state = Mutex::new(State {
             capacity,
@@ -141,32 +138,35 @@ impl FairQueue {
     /// Waits for a turn. `weight` counts towards the capacity, and `cost` towards the share of `origin`.
     ///
     /// # Errors
-    /// The turn did not come in time.
+    /// The turn did not come before `deadline`. Without one, work waits for as long as the queue advances.
     pub async fn acquire(
         self: &Arc<Self>,
         origin: Origin,
         weight: u64,
         cost: u64,
+        deadline: Option<Instant>,
     ) -> Result<Turn, NoTurn> {
         let mut turn = self.enter(origin, weight, cost);
         if turn.ticket.is_none() {
             return Ok(turn);
         }
-        let mut passed_over = Duration::ZERO;
-        for _ in 0..STALL_MAX.as_secs() / PERIOD.as_secs() {
+        loop {
             let served = self.state.lock().served;
-            if tokio::time::timeout(PERIOD, &mut turn).await.is_ok() {
+            let until = deadline.unwrap_or_else(|| Instant::now() + STALL_MAX);
+            if timeout_at(until, &mut turn).await.is_ok() {
                 return Ok(turn);
             }
-            if self.state.lock().served != served {
-                passed_over += PERIOD;
-            }
-            if passed_over >= WAIT_MAX {
+            // Otherwise the cause of the wait is an outage, and not the load.
+            let has_advanced = self.state.lock().served != served;
+            if has_advanced {
                 LimitExceeded::of_share(self.name).counted();
-                return Err(NoTurn::Overloaded);
+            }
+            if deadline.is_some() {
+                return Err(NoTurn::Expired);
+            } else if !has_advanced {
+                return Err(NoTurn::Stalled);
             }
         }
-        Err(NoTurn::Stalled)
     }
 
     pub(super) fn enter(self: &Arc<Self>, origin: Origin, weight: u64, cost: u64) -> Turn {
@@ -281,7 +281,7 @@ impl State {
 }
 
 impl Turn {
-    /// Records that the work got its response. Work that ends in an outage is no reason to refuse other work.
+    /// Records that the work got its response. Work that ends in an outage does not advance the queue.
     pub fn note_served(&self) {
         self.queue.state.lock().served += 1;
     }
@@ -397,28 +397,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn work_is_refused_only_if_others_were_served_meanwhile() {
-        for (is_served, expected, limit) in [
-            (true, NoTurn::Overloaded, WAIT_MAX),
-            (false, NoTurn::Stalled, STALL_MAX),
+    async fn work_waits_until_its_deadline_or_else_while_the_queue_advances() {
+        let blocked = 10 * STALL_MAX + Duration::from_secs(1);
+        for (is_served, timeout, expected, waited) in [
+            (true, None, None, blocked),
+            (false, None, Some(NoTurn::Stalled), STALL_MAX),
+            (true, Some(blocked / 2), Some(NoTurn::Expired), blocked / 2),
+            (false, Some(blocked / 2), Some(NoTurn::Expired), blocked / 2),
+            (false, Some(blocked * 2), None, blocked),
         ] {
-            let queue = FairQueue::new("test", 10);
-            let started = tokio::time::Instant::now();
-            let _blocking = queue.enter(origin(0, 1, 1), 5, 1);
+            let queue = FairQueue::new("test", 1);
+            let started = Instant::now();
+            let earlier = (0..blocked.as_secs()).map(|_| queue.enter(Origin::default(), 1, 1));
+            let earlier = Vec::from_iter(earlier);
             let others = async {
-                loop {
-                    let turn = queue.acquire(origin(0, 1, 2), 1, 1).await.unwrap();
-                    tokio::time::sleep(PERIOD / 3).await;
+                for mut turn in earlier {
+                    (&mut turn).await;
+                    tokio::time::sleep(Duration::from_secs(1)).await;
                     if is_served {
                         turn.note_served();
                     }
                 }
             };
-            tokio::select! {
-                heavy = queue.acquire(origin(0, 1, 1), 10, 1000) => assert_eq!(heavy.err(), Some(expected)),
-                () = others => {}
-            }
-            assert_eq!(started.elapsed(), limit);
+            let last = async {
+                let deadline = timeout.map(|timeout| started + timeout);
+                let turn = queue.acquire(Origin::default(), 1, 1, deadline).await;
+                assert_eq!(turn.err(), expected);
+                assert_eq!(started.elapsed(), waited);
+            };
+            tokio::join!(others, last);
         }
     }
 }

@@ -89,8 +89,6 @@ impl Usage {
     fn admit<B>(account: &Arc<Account>, request: &Request<B>) -> Result<Self, LimitExceeded> {
         if let Some(exceeded) = account.rejected {
             return Err(exceeded);
-        } else if account.is_overdue() {
-            return Err(account.client.report(LimitExceeded::of_share("cpu")));
         }
         let mut usage = Self::new(account.charge(Resource::Streams, 1)?);
         let uri = request.uri();

@@ -354,7 +354,7 @@ async fn serve_connection(shared: Arc<Shared>, connection: Connection) -> Option
             .await
             .ok()?
             .ok()?;
-        if connection.account.is_rejected() || connection.account.is_overdue() {
+        if connection.account.is_rejected() {
             reply = empty_response(packet, ResponseCode::Refused)?;
         } else if let Some(pending) =
             shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply)

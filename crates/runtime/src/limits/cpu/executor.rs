@@ -136,7 +136,7 @@ mod tests {
             let account = limiter.account([127, 0, 0, 1].into());
             let executor = Executor::new(Arc::clone(&account));
             let connection = async move {
-                let (sender, mut inline) = mpsc::unbounded_channel();
+                let (sender, mut inline) = mpsc::channel(3);
                 let (id, accepting, mut count) = (task::id(), executor.clone(), 0);
                 let accept = async {
                     accepting.expect_short(true);
@@ -147,7 +147,7 @@ mod tests {
                                 "panics" => panic!("expected in this test"),
                                 _ => std::thread::sleep(super::super::SLICE),
                             }
-                            sender.send(task::id() == id).unwrap();
+                            sender.try_send(task::id() == id).unwrap();
                         });
                     }
                     while let Some(is_inline) = inline.recv().await {
