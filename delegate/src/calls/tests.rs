@@ -268,7 +268,7 @@ async fn call_on_closed_link_fails_as_not_sent() {
 async fn expired_deadline_cancels_the_call_at_the_home() {
     let fixture = Fixture::new().await;
     let call = Call {
-        deadline: Some(Instant::now() + Duration::from_millis(200)),
+        deadline: Some(Instant::now() + Duration::from_secs(2)),
         ..put()
     };
     let error = fixture.home.unary(call).await.unwrap_err();

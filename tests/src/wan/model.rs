@@ -230,6 +230,17 @@ mod tests {
     }
 
     #[test]
+    fn packets_and_batches_are_due_after_half_the_round_trip() {
+        let conditions = Conditions::half_of(Duration::from_millis(40));
+        let now = Instant::now();
+        let expected = now + Duration::from_millis(20);
+        let mut path = PathModel::new(1);
+        let delivery = path.schedule(now, 100, &conditions);
+        assert!(matches!(delivery, Delivery::Once(due) if due == expected));
+        assert_eq!(path.arrival(now, &conditions), expected);
+    }
+
+    #[test]
     fn jitter_delays_and_keeps_order() {
         let conditions = Conditions {
             delay: Duration::from_millis(10),

@@ -114,8 +114,9 @@ impl Queue {
             if is_cut() {
                 counters.lost(packet.packets, packet.bytes.len());
             } else {
-                packet.socket.send(&packet);
+                // In this order, the counters include every packet that has been received.
                 counters.delivered(packet.packets, packet.bytes.len());
+                packet.socket.send(&packet);
             }
         }
     }
