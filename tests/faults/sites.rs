@@ -1,7 +1,7 @@
 //! `cargo xtask faults`: an installation from `init` and `join` stays consistent, works while faults last, and protects
 //! itself again after them.
 //!
-//! `docs/testing-faults.md` describes the rounds and the checks.
+//! `docs/testing.md` describes the rounds and the checks.
 
 mod clients;
 mod disk;
@@ -72,8 +72,10 @@ async fn installation_survives_every_fault() -> Result<()> {
     let _exclusive = crate::EXCLUSIVE.lock().await;
     let campaign = Campaign::from_env();
     Network::check_support().context("install iproute2, and run as root")?;
-    // The checker is downloaded first, while the network is reachable.
-    ensure!(linearize::can_check()?, "install Go");
+    ensure!(
+        linearize::can_check()?,
+        "install Go, and run `cargo xtask setup`"
+    );
     let Some(network) = Network::isolate_test(NAME, ROUND_TRIP, campaign.seed)? else {
         return Ok(());
     };

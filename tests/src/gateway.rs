@@ -30,7 +30,7 @@ pub fn binary() -> PathBuf {
     let path = env::var_os("MERIDIAN_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
-        "{} does not exist. Run `cargo build -p meridian-cli` or set MERIDIAN_BIN.",
+        "{} does not exist. Run `cargo build --workspace --bins --tests` or set MERIDIAN_BIN.",
         path.display()
     );
     path

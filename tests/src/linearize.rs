@@ -41,7 +41,7 @@ pub struct Operation {
 /// The operations of all clients, by register. Each register is empty at first.
 pub type Histories = BTreeMap<u64, Vec<Operation>>;
 
-/// Builds the checker, and looks for an etcd that is linearizable itself. Returns `false` if the test is skipped.
+/// Tries the checker, and looks for an etcd that is linearizable itself. Returns `false` if the test is skipped.
 pub fn can_check() -> Result<bool> {
     let etcd = crate::release::Release::linearizable();
     let file = tempfile::NamedTempFile::new()?;
@@ -56,8 +56,9 @@ pub fn violations(histories: &Histories, file: &Path) -> Result<Vec<String>> {
         .iter()
         .map(|(n, history)| (n.to_string(), encode(history)));
     fs::write(file, serde_json::Value::from_iter(encoded).to_string())?;
-    let report =
-        stdout_of(porcupine().arg(file)).context("the linearizability checker needs Go")?;
+    let report = stdout_of(porcupine().arg(file)).context(
+        "cannot run the linearizability checker. Install Go, and run `cargo xtask setup`",
+    )?;
     Ok(report.lines().map(str::to_owned).collect())
 }
 

@@ -23,10 +23,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     } else {
         "dist"
     };
-    let mut build = workspace.cargo(["build", "--profile", profile, "--locked", "--bins"]);
-    process::run(build.args(["--package", "meridian-cli", "--package", "meridian-bench"]))?;
-    let meridian = workspace.binary(profile, "meridian");
-    let mut command = workspace.program(workspace.binary(profile, "meridian-bench"));
+    let meridian = build::optimized(workspace, profile, "meridian")?;
+    let mut command = workspace.program(build::optimized(workspace, profile, "meridian-bench")?);
     command
         .current_dir(env::current_dir()?)
         .env(build::BINARY_VARIABLE, &meridian)

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-use crate::{process, workspace::Workspace};
+use crate::{build, process, workspace::Workspace};
 
 /// Options of `browser`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,15 +34,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         "--prefix",
         "tests/browser",
     ]))?;
-    process::run(&mut workspace.cargo([
-        "build",
-        "--release",
-        "--locked",
-        "--package",
-        "meridian-cli",
-    ]))?;
     process::run(
-        node.env("MERIDIAN", workspace.binary("release", "meridian"))
-            .args(["--test-reporter=spec", "tests/browser/page.test.mjs"]),
+        node.env(
+            "MERIDIAN",
+            build::optimized(workspace, "release", "meridian")?,
+        )
+        .args(["--test-reporter=spec", "tests/browser/page.test.mjs"]),
     )
 }

@@ -1,4 +1,6 @@
-//! The debug build that all tests use.
+//! The builds that all commands share. Each selects the whole workspace, because `--package` chooses other features.
+
+use std::path::PathBuf;
 
 use anyhow::Result;
 
@@ -13,4 +15,11 @@ const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--tests", "--locked
 /// Builds all binaries and tests.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     process::run(&mut workspace.cargo(BUILD))
+}
+
+/// Builds one binary with an optimizing `profile`, and returns its path.
+pub(crate) fn optimized(workspace: &Workspace, profile: &str, name: &str) -> Result<PathBuf> {
+    let mut build = workspace.cargo(["build", "--workspace", "--locked"]);
+    process::run(build.args(["--profile", profile, "--bin", name]))?;
+    Ok(workspace.binary(profile, name))
 }

@@ -11,8 +11,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{
     build,
+    nextest::Nextest,
     process::{self, OnTimeout},
-    setup,
+    setup, stages,
     workspace::Workspace,
 };
 
@@ -64,7 +65,7 @@ pub(crate) enum Campaign {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Run whole sites with seeded faults on virtual time. A seed takes a few seconds.
+    /// Run whole sites with seeded faults on virtual time.
     FailoverSim {
         /// Number of seeds.
         #[arg(long, default_value_t = 200)]
@@ -153,24 +154,18 @@ const ALERTS: &str = "--workspace --test moves monitoring::alerts";
 const KUBERNETES: &str = "--workspace --test moves kubernetes::";
 const LOSSES: &str = "--workspace --test faults losses::";
 const RECIPES: &str = "--workspace --test zookeeper recipes_never";
-const INSTALLATION_SIM: &str = "--package meridian-installation --lib";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul instances_through_cuts";
-const ARCHIVE_SIM: &str = "--release --package meridian-archive --lib simulation::";
-const FAILOVER_SIM: &str = "--release --package meridian-site --lib seeded_";
-const SIM: &str = "--release --package meridian-delegate --lib every_seed";
+
+// Filtersets of nextest, which can select the unit tests of one package without changing the features.
+const INSTALLATION_SIM: &str = "package(meridian-installation)";
+const ARCHIVE_SIM: &str = "package(meridian-archive) & test(simulation::)";
+const FAILOVER_SIM: &str = "package(meridian-site) & test(seeded_)";
+const SIM: &str = "package(meridian-delegate) & test(every_seed)";
 
 impl Campaign {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
-        if !matches!(
-            self,
-            Self::Sim { .. }
-                | Self::ArchiveSim { .. }
-                | Self::FailoverSim { .. }
-                | Self::Faults { .. }
-        ) {
-            build::run(workspace)?;
-        }
+        build::run(workspace)?;
         let once =
             |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
         match self {
@@ -185,11 +180,7 @@ impl Campaign {
             } => {
                 let binary = match binary {
                     Some(binary) => binary,
-                    None => {
-                        let build = "build --release --locked --package meridian-cli";
-                        process::run(&mut workspace.cargo(build.split(' ')))?;
-                        workspace.binary("release", "meridian")
-                    }
+                    None => build::optimized(workspace, "release", "meridian")?,
                 };
                 let settings = format!(
                     "SEED={seed} MINUTES={minutes} DURABILITY={durability} \
@@ -224,29 +215,34 @@ impl Campaign {
             }
             Self::Archive(options) => options.repeat(workspace, ARCHIVE, 10, &[""]),
             Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
-            Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
+            Self::Sim { seeds, seed } => {
+                simulate(workspace, SIM, &format!("SEEDS={seeds} SEED={seed}"))
+            }
             // A killed node's memory is not freed, so each batch gets a new process.
             Self::FailoverSim { seeds, seed, bug } => (0..seeds).step_by(50).try_for_each(|done| {
                 let bug = bug
                     .iter()
                     .map(|bug| format!("BUG={bug}"))
                     .collect::<String>();
-                once(
+                simulate(
+                    workspace,
                     FAILOVER_SIM,
-                    format!(
+                    &format!(
                         "SEEDS={} SEED={} {bug}",
                         (seeds - done).min(50),
                         seed + done
                     ),
                 )
             }),
-            Self::InstallationSim { seeds, seed } => once(
+            Self::InstallationSim { seeds, seed } => simulate(
+                workspace,
                 INSTALLATION_SIM,
-                format!("EVERY_CASE=1 SEEDS={seeds} SEED={seed}"),
+                &format!("EVERY_CASE=1 SEEDS={seeds} SEED={seed}"),
             ),
-            Self::ArchiveSim { seeds, seed } => once(
+            Self::ArchiveSim { seeds, seed } => simulate(
+                workspace,
                 ARCHIVE_SIM,
-                format!("SEEDS={seeds} SEED={seed} RETENTION_S=604800"),
+                &format!("SEEDS={seeds} SEED={seed} RETENTION_S=604800"),
             ),
             Self::Failures { names, jobs } => once(
                 FAILURES,
@@ -322,7 +318,23 @@ fn run_ignored(mut command: Command, binary: Option<PathBuf>) -> Result<()> {
     process::run(command.arg("--ignored"))
 }
 
-/// Builds a `cargo test` command. Each `NAME=value` in `settings` becomes the variable `MERIDIAN_NAME`.
+/// Runs unit tests without a time limit.
+fn simulate(workspace: &Workspace, filterset: &str, settings: &str) -> Result<()> {
+    stages::report(|skipped| {
+        let tests = Nextest::prepare(workspace, skipped)?;
+        let mut command = tests.command("campaign");
+        command.args(["--lib", "--filterset", filterset]);
+        process::run(command.envs(variables(settings)))
+    })
+}
+
+/// Turns each `NAME=value` in `settings` into the variable `MERIDIAN_NAME`.
+fn variables(settings: &str) -> impl Iterator<Item = (String, &str)> {
+    let pairs = settings.split(' ').filter_map(|pair| pair.split_once('='));
+    pairs.map(|(name, value)| (format!("MERIDIAN_{name}"), value))
+}
+
+/// Builds a `cargo test` command.
 fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command> {
     let cargo = |flag| {
         workspace.cargo(
@@ -340,8 +352,6 @@ fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command
         build::BINARY_VARIABLE,
         workspace.binary("debug", "meridian"),
     );
-    for (name, value) in settings.split(' ').filter_map(|pair| pair.split_once('=')) {
-        command.env(format!("MERIDIAN_{name}"), value);
-    }
+    command.envs(variables(settings));
     Ok(command)
 }

@@ -1,53 +1,57 @@
-//! `cargo xtask check`: the tests to run after each edit.
+//! `cargo xtask check`: what to run before a commit.
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::{build, nextest::Nextest, process, setup, test, workspace::Workspace};
-
-/// The simulations and one installation from `init` and `join`, which run whatever has changed.
-const ALWAYS: &str = "(package(meridian-site) | package(meridian-installation)) & test(/^tests::/) | test(/(^|::)sim(ulation)?::/) | binary_id(meridian-tests::it)";
+use crate::{
+    nextest::Nextest,
+    process, setup,
+    stages::{report, stage},
+    test,
+    workspace::Workspace,
+};
 
 /// The package whose tests read the documentation.
 const DOCS_PACKAGE: &str = "meridian-cli";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Test what has changed since the current branch left this branch or commit.
-    #[arg(long, default_value = "main")]
-    base: String,
+    /// Run the unit tests whose name contains this text instead, in all crates.
+    filter: Option<String>,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let files = changed_files(workspace, &options.base)?;
-    let tools = setup::Options {
-        required_only: true,
-    };
-    test::report(|skipped| {
-        setup::run(workspace, &tools)?;
-        build::run(workspace)?;
+    report(|skipped| {
+        test::lint(workspace)?;
+        let selection = match &options.filter {
+            Some(filter) => ["--".to_owned(), filter.clone()],
+            None => {
+                let files = changed_files(workspace)?;
+                if files.is_empty() {
+                    println!("no tests to run: nothing has changed since the last commit");
+                    return Ok(());
+                }
+                // A crate may have no unit tests.
+                let filterset = filterset(workspace, &files);
+                [
+                    "--no-tests=warn".to_owned(),
+                    format!("--filterset={filterset}"),
+                ]
+            }
+        };
+        stage("setup", || setup::for_unit_tests(workspace))?;
         let tests = Nextest::prepare(workspace, skipped)?;
-        process::run(
-            tests
-                .command("check")
-                .args(["--filterset", &filterset(workspace, &files)]),
-        )
+        let mut command = tests.command("default");
+        command.args(["--lib", "--bins", "--status-level=fail"]);
+        stage("test", || process::run(command.args(selection)))
     })
 }
 
-/// Returns the files that differ from `base`, committed or not, relative to the workspace.
-fn changed_files(workspace: &Workspace, base: &str) -> Result<Vec<String>> {
+/// Returns the files that differ from the last commit, relative to the workspace.
+fn changed_files(workspace: &Workspace) -> Result<Vec<String>> {
     let git = |args: &[&str]| process::output(workspace.program("git").args(args));
-    let changed = git(&[
-        "diff",
-        "-z",
-        "--name-only",
-        "--no-renames",
-        "--merge-base",
-        base,
-    ])
-    .with_context(|| format!("cannot compare with {base}. Name another branch with --base"))?;
+    let changed = git(&["diff", "-z", "--name-only", "--no-renames", "HEAD"])?;
     let new = git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
     let files = changed
         .split_terminator('\0')
@@ -55,19 +59,18 @@ fn changed_files(workspace: &Workspace, base: &str) -> Result<Vec<String>> {
     Ok(files.map(str::to_owned).collect())
 }
 
-/// Returns nextest's filter for the packages that contain `files`, and for the packages that depend on them.
+/// Returns nextest's filter for the packages that contain `files`.
 fn filterset(workspace: &Workspace, files: &[String]) -> String {
     let mut sets: Vec<_> = files
         .iter()
         .map(|file| match package_of(workspace, file) {
-            Some(package) => format!("rdeps(={package})"),
+            Some(package) => format!("package(={package})"),
             None if file.ends_with(".md") => format!("package(={DOCS_PACKAGE})"),
             None => "all()".to_owned(),
         })
         .collect();
     sets.sort();
     sets.dedup();
-    sets.push(ALWAYS.to_owned());
     sets.join(" | ")
 }
 
@@ -91,14 +94,16 @@ mod tests {
     fn a_file_selects_its_innermost_package_or_else_everything() {
         let workspace = Workspace::open().unwrap();
         for (file, selected) in [
-            ("mirror/standby/src/lib.rs", "rdeps(=meridian-standby)"),
-            ("mirror/archive/src/deleted.rs", "rdeps(=meridian-archive)"),
+            ("mirror/standby/src/lib.rs", "package(=meridian-standby)"),
+            (
+                "mirror/archive/src/deleted.rs",
+                "package(=meridian-archive)",
+            ),
             ("docs/install.md", "package(=meridian-cli)"),
             ("Cargo.lock", "all()"),
         ] {
             let filter = filterset(&workspace, &[file.to_owned()]);
-            assert_eq!(filter, format!("{selected} | {ALWAYS}"));
+            assert_eq!(filter, selected);
         }
-        assert_eq!(filterset(&workspace, &[]), ALWAYS);
     }
 }

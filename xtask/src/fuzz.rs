@@ -26,14 +26,10 @@ pub(crate) struct Options {
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let root = workspace.root().join("fuzz");
     // The development profile has overflow checks and debug assertions.
-    let mut build = workspace.cargo([
-        "build",
-        "--locked",
-        "--package",
-        "meridian-fuzz",
-        "--features",
-        "libfuzzer",
-    ]);
+    // `--examples` selects the features of the tests, so their dependencies are reused.
+    let args =
+        "build --workspace --locked --examples --bin meridian-libfuzzer --features libfuzzer";
+    let mut build = workspace.cargo(args.split(' '));
     process::run(build.env("RUSTC_WORKSPACE_WRAPPER", root.join("instrument")))?;
     let mut targets = options.targets.clone();
     if targets.is_empty() {

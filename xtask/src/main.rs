@@ -16,6 +16,7 @@ mod fuzz;
 mod nextest;
 mod process;
 mod setup;
+mod stages;
 mod test;
 mod tidy;
 mod workspace;
@@ -38,8 +39,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Install the servers and clients that the tests need.
-    Setup(setup::Options),
-    /// Run the tests of changed crates that need no server, the simulations and one installation.
+    Setup,
+    /// Run the linters, and the unit tests of the crates that have uncommitted changes.
     Check(check::Options),
     /// Run the linters, the unit tests, the simulations and a sample of the tests on real processes, as CI does.
     Test,
@@ -80,7 +81,7 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<()> {
     let workspace = Workspace::open()?;
     match cli.command {
-        Command::Setup(options) => setup::run(&workspace, &options),
+        Command::Setup => setup::for_all_tests(&workspace),
         Command::Check(options) => check::run(&workspace, &options),
         Command::Test => test::run(&workspace),
         Command::TestAll(options) => test::run_all(&workspace, &options),

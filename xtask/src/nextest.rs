@@ -6,7 +6,6 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_testkit::prerequisite::SKIPPED_FILE_VARIABLE;
 use tempfile::TempDir;
 
 use crate::{build::BINARY_VARIABLE, setup, workspace::Workspace};
@@ -20,6 +19,9 @@ const RAM_DISK_BYTES_MIN: u64 = 8 << 30;
 
 /// The variable that seeds property tests. Unlike our own random tests, they have no default seed.
 pub(crate) const PROPTEST_SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
+
+/// The variable that names the file in which `meridian-testkit` lists skipped tests.
+const SKIPPED_FILE_VARIABLE: &str = "MERIDIAN_SKIPPED_FILE";
 
 /// The built tests, and a directory for their data.
 pub(crate) struct Nextest<'a> {
@@ -47,7 +49,8 @@ impl<'a> Nextest<'a> {
         let mut command = self.workspace.program(&self.program);
         command
             .args(["nextest", "run", "--workspace", "--locked"])
-            .args(["--no-tests=fail", "--profile", profile])
+            .args(["--profile", profile])
+            .env("NEXTEST_NO_TESTS", "fail")
             .env(PROPTEST_SEED_VARIABLE, "1")
             // The stack of a test that returns an error shows only the runtime, and hides the message.
             .env("RUST_LIB_BACKTRACE", "0")

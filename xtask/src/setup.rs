@@ -6,14 +6,14 @@
 mod debian;
 
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
+    thread,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_testkit::{prerequisite::is_ci, release};
 use tempfile::TempDir;
 
 use crate::{
@@ -45,119 +45,165 @@ const PYTHON_PACKAGES: [&str; 5] = [
 /// Allows for a slow network, and for a Rust build that runs at the same time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
 
-#[derive(Clone, Copy, Debug, clap::Args)]
-pub(crate) struct Options {
-    /// Install only etcd, and only if no version is available.
-    #[arg(long)]
-    pub(crate) required_only: bool,
-}
+/// The pauses before a failed installation is tried again.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(20)];
 
-/// A program to install. Both functions take the tools directory.
+/// With the same flags for every program, Go compiles its standard library once.
+const GO_BUILD: [&str; 6] = [
+    "build",
+    "-trimpath",
+    "-buildvcs=false",
+    "-gcflags=all=-dwarf=false",
+    "-ldflags=-s -w",
+    "-o",
+];
+
+/// A program to install. `meridian-testkit` looks for it in the same places.
 struct Tool {
     name: &'static str,
-    is_installed: fn(&Path) -> bool,
-    install: fn(&Path) -> Result<()>,
+    is_installed: fn(&Workspace) -> bool,
+    install: fn(&Workspace) -> Result<()>,
 }
 
-const ETCD_RELEASES: [Tool; 2] = [
+const ETCD: Tool = Tool {
+    name: "etcd (built with Go)",
+    is_installed: |workspace| has_built_etcd(&workspace.tools()),
+    install: |workspace| etcd_for(&workspace.tools(), None).map(drop),
+};
+
+const OLDER_ETCD: Tool = Tool {
+    name: "etcd (Debian)",
+    is_installed: |_| process::on_path("etcd").is_some() && process::on_path("etcdctl").is_some(),
+    install: |_| debian::install(&["etcd-server", "etcd-client"]),
+};
+
+const PORCUPINE: Tool = Tool {
+    name: "Porcupine (built with Go)",
+    is_installed: has_current_porcupine,
+    install: |workspace| {
+        let mut go = go(&workspace.root().join("tests/porcupine"))?;
+        download(go.args(GO_BUILD).arg(workspace.tools().join("porcupine")))
+    },
+};
+
+/// What `cargo xtask test` needs beyond the unit tests.
+const TEST_TOOLS: &[Tool] = &[
     Tool {
-        name: "etcd (Debian)",
+        name: "ZooKeeper and kazoo (Debian)",
         is_installed: |_| {
-            process::on_path("etcd")
-                .and(process::on_path("etcdctl"))
-                .is_some()
+            Path::new("/usr/share/zookeeper/bin/zkCli.sh").exists()
+                && Path::new("/usr/lib/python3/dist-packages/kazoo").exists()
         },
-        install: |_| debian::install(&["etcd-server", "etcd-client"]),
+        install: |_| debian::install(&["zookeeper", "python3-kazoo"]),
     },
     Tool {
-        name: "etcd (built with Go)",
-        is_installed: has_built_etcd,
-        install: |tools| etcd_for(tools, None).map(drop),
+        name: "Python clients",
+        is_installed: |workspace| {
+            let mut python = Command::new(workspace.tools().join("venv/bin/python"));
+            process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
+        },
+        install: |workspace| install_python_clients(&workspace.tools()),
+    },
+    Tool {
+        name: "Consul (conda-forge)",
+        is_installed: |workspace| {
+            env::var_os("CONSUL_BIN").is_some() || has_program(workspace, "consul", "consul")
+        },
+        install: |workspace| {
+            conda_install(
+                &workspace.tools().join("consul"),
+                &format!("consul={CONSUL_VERSION}"),
+            )
+        },
     },
 ];
 
-const OPTIONAL_TOOLS: &[Tool] = &[
+/// What only `cargo xtask test-all` and the campaigns need.
+const OTHER_TOOLS: &[Tool] = &[
+    OLDER_ETCD,
     Tool {
         name: "iproute2 (Debian)",
         is_installed: |_| process::on_path("ip").is_some(),
         install: |_| debian::install(&["iproute2"]),
     },
     Tool {
-        name: "ZooKeeper and kazoo (Debian)",
-        is_installed: |_| {
-            [
-                "/usr/share/zookeeper/bin/zkCli.sh",
-                "/usr/lib/python3/dist-packages/kazoo",
-            ]
-            .iter()
-            .all(|path| Path::new(path).exists())
-        },
-        install: |_| debian::install(&["zookeeper", "python3-kazoo"]),
-    },
-    Tool {
         name: "Kerberos (Debian)",
         is_installed: |_| {
-            ["/usr/sbin/kadmin.local", "/usr/bin/kvno"]
-                .iter()
-                .all(|path| Path::new(path).exists())
+            Path::new("/usr/sbin/kadmin.local").exists() && Path::new("/usr/bin/kvno").exists()
         },
         install: |_| debian::install(&["krb5-kdc", "krb5-admin-server", "krb5-user"]),
     },
     Tool {
-        name: "Python clients",
-        is_installed: |_| release::python_with("etcd3, consul").is_ok(),
-        install: install_python_clients,
-    },
-    Tool {
-        name: "Consul (conda-forge)",
-        is_installed: |_| release::consul().is_ok(),
-        install: |tools| conda_install(&tools.join("consul"), &format!("consul={CONSUL_VERSION}")),
-    },
-    Tool {
         name: "SeaweedFS (conda-forge)",
-        is_installed: |_| release::seaweedfs().is_ok(),
-        install: |tools| conda_install(&tools.join("seaweedfs"), "seaweedfs=4.18"),
+        is_installed: |workspace| has_program(workspace, "seaweedfs", "weed"),
+        install: |workspace| conda_install(&workspace.tools().join("seaweedfs"), "seaweedfs=4.18"),
     },
 ];
 
-pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+/// Installs one release of etcd, and the linearizability checker.
+pub(crate) fn for_unit_tests(workspace: &Workspace) -> Result<()> {
     let tools = workspace.tools();
     fs::create_dir_all(&tools).with_context(|| format!("cannot create {}", tools.display()))?;
-    let has_etcd = || ETCD_RELEASES.iter().any(|tool| (tool.is_installed)(&tools));
-    for tool in &ETCD_RELEASES {
-        if !options.required_only || !has_etcd() {
-            tool.ensure_installed(&tools)?;
-        }
-    }
     ensure!(
-        has_etcd(),
+        ETCD.ensure_installed(workspace)? || OLDER_ETCD.ensure_installed(workspace)?,
         "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again."
     );
-    if !options.required_only {
-        OPTIONAL_TOOLS
-            .iter()
-            .try_for_each(|tool| tool.ensure_installed(&tools))?;
-    }
-    Ok(())
+    install_all(workspace, &[PORCUPINE])
+}
+
+/// Installs what `cargo xtask test` needs.
+pub(crate) fn for_test(workspace: &Workspace) -> Result<()> {
+    for_unit_tests(workspace)?;
+    install_all(workspace, TEST_TOOLS)
+}
+
+/// Installs what `cargo xtask test-all` and the campaigns need.
+pub(crate) fn for_all_tests(workspace: &Workspace) -> Result<()> {
+    for_test(workspace)?;
+    install_all(workspace, OTHER_TOOLS)
+}
+
+fn install_all(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
+    tools
+        .iter()
+        .try_for_each(|tool| tool.ensure_installed(workspace).map(drop))
 }
 
 impl Tool {
-    fn ensure_installed(&self, tools: &Path) -> Result<()> {
+    /// Returns whether the tool is available afterwards. In CI, it is an error if not.
+    fn ensure_installed(&self, workspace: &Workspace) -> Result<bool> {
         let name = self.name;
-        if !(self.is_installed)(tools) {
+        if !(self.is_installed)(workspace) {
             println!("setup: {name}: installing");
-            if let Err(error) = (self.install)(tools) {
+            if let Err(error) = (self.install)(workspace) {
                 println!("setup: {name}: {error:#}");
             }
         }
-        if (self.is_installed)(tools) {
+        let is_available = (self.is_installed)(workspace);
+        if is_available {
             println!("setup: {name}: available");
         } else {
-            ensure!(!is_ci(), "cannot install {name}");
+            let is_ci = env::var_os("CI").is_some_and(|value| value == "true");
+            ensure!(!is_ci, "cannot install {name}");
             println!("setup: {name}: NOT AVAILABLE; tests that need it will be skipped");
         }
-        Ok(())
+        Ok(is_available)
     }
+}
+
+/// Whether `program` is in PATH, or in the conda environment `prefix`.
+fn has_program(workspace: &Workspace, prefix: &str, program: &str) -> bool {
+    let installed = workspace.tools().join(prefix).join("bin").join(program);
+    installed.is_file() || process::on_path(program).is_some()
+}
+
+fn has_current_porcupine(workspace: &Workspace) -> bool {
+    let modified = |path: PathBuf| path.metadata().and_then(|file| file.modified()).ok();
+    let built = modified(workspace.tools().join("porcupine"));
+    let sources = workspace.root().join("tests/porcupine");
+    ["main.go", "go.mod"]
+        .iter()
+        .all(|name| modified(sources.join(name)) <= built)
 }
 
 /// Returns the path of a cargo subcommand, and installs it if it is not in PATH.
@@ -196,7 +242,7 @@ pub(crate) fn conda_install(prefix: &Path, package: &str) -> Result<()> {
         "conda-forge",
         "--prefix",
     ];
-    execute(Command::new(program).args(flags).arg(prefix).arg(package))
+    download(Command::new(program).args(flags).arg(prefix).arg(package))
 }
 
 fn has_built_etcd(tools: &Path) -> bool {
@@ -215,38 +261,31 @@ pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<PathBuf> {
         return Ok(tools.join(name));
     }
     std::fs::create_dir_all(tools)?;
-    let program = process::on_path("go").unwrap_or_else(|| "/usr/local/go/bin/go".into());
-    ensure!(program.is_file(), "Go is not installed");
-    let module = TempDir::with_prefix_in(".go-module-", tools)?;
-    let go = || {
-        let mut command = Command::new(&program);
-        command
-            .current_dir(&module)
-            .env("CGO_ENABLED", "0")
-            .envs(arch.map(|arch| ("GOARCH", arch)));
-        command
-    };
+    let sources = TempDir::with_prefix_in(".go-module-", tools)?;
     let package = |module| format!("go.etcd.io/etcd/{module}/v3");
-    execute(go().args(["mod", "init", "meridian.invalid/tools"]))?;
-    execute(
-        go().arg("get")
+    execute(go(sources.path())?.args(["mod", "init", "meridian.invalid/tools"]))?;
+    download(
+        go(sources.path())?
+            .arg("get")
             .args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))),
     )?;
     create_atomically(tools, &name, |dir| {
         for (name, module) in ETCD_PROGRAMS {
-            let flags = [
-                "build",
-                "-trimpath",
-                "-buildvcs=false",
-                "-gcflags=all=-dwarf=false",
-                "-ldflags=-s -w",
-                "-o",
-            ];
-            execute(go().args(flags).arg(dir.join(name)).arg(package(module)))?;
+            let mut build = go(sources.path())?;
+            build.envs(arch.map(|arch| ("GOARCH", arch))).args(GO_BUILD);
+            execute(build.arg(dir.join(name)).arg(package(module)))?;
         }
         Ok(())
     })?;
     Ok(tools.join(name))
+}
+
+fn go(module: &Path) -> Result<Command> {
+    let program = process::on_path("go").unwrap_or_else(|| "/usr/local/go/bin/go".into());
+    ensure!(program.is_file(), "Go is not installed");
+    let mut command = Command::new(program);
+    command.current_dir(module).env("CGO_ENABLED", "0");
+    Ok(command)
 }
 
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary
@@ -257,7 +296,7 @@ fn install_python_clients(tools: &Path) -> Result<()> {
             .context("cannot create a virtual environment (on Debian, install python3-venv)")?;
         let mut pip = Command::new(dir.join("bin/python"));
         pip.args(["-m", "pip", "install", "--quiet", "--no-input"]);
-        execute(pip.arg("--disable-pip-version-check").args(PYTHON_PACKAGES))
+        download(pip.arg("--disable-pip-version-check").args(PYTHON_PACKAGES))
     })
 }
 
@@ -278,4 +317,39 @@ fn create_atomically(
 
 fn execute(command: &mut Command) -> Result<()> {
     process::run_within(command, COMMAND_TIMEOUT, OnTimeout::Kill)
+}
+
+/// Runs a command that uses the network, and tries again if it fails.
+fn download(command: &mut Command) -> Result<()> {
+    retry(&RETRY_DELAYS, || execute(command))
+}
+
+fn retry(delays: &[Duration], mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+    for delay in delays {
+        match attempt() {
+            Ok(()) => return Ok(()),
+            Err(error) => println!("setup: {error:#}; trying again in {delay:?}"),
+        }
+        thread::sleep(*delay);
+    }
+    attempt()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_download_is_repeated_until_it_succeeds_or_has_no_attempts_left() {
+        for (failures, succeeds, expected_attempts) in [(0, true, 1), (2, true, 3), (9, false, 3)] {
+            let mut attempts = 0;
+            let result = retry(&[Duration::ZERO; 2], || {
+                attempts += 1;
+                ensure!(attempts > failures, "connection reset");
+                Ok(())
+            });
+            assert_eq!(result.is_ok(), succeeds);
+            assert_eq!(attempts, expected_attempts);
+        }
+    }
 }

@@ -1,25 +1,22 @@
 //! `cargo xtask test`, `test-all` and `test-release`. `docs/testing.md` says what each covers.
 
-use std::{
-    fs::{self, File},
-    io::Write,
-    path::Path,
-    thread,
-    time::Instant,
-};
+use std::{fs::File, io::Write, path::Path};
 
-use anyhow::{Context, Result, anyhow};
-use meridian_testkit::release::ALL_RELEASES_VARIABLE;
-use tempfile::NamedTempFile;
+use anyhow::{Context, Result};
 
 use crate::{
     build,
     campaign::{Campaign, Options},
     deny,
     nextest::{self, Nextest},
-    process, setup, tidy,
+    process, setup,
+    stages::{concurrently, report, stage},
+    tidy,
     workspace::Workspace,
 };
+
+/// The variable that makes `meridian-testkit` offer older etcd releases too.
+const ALL_RELEASES_VARIABLE: &str = "MERIDIAN_ALL_ETCD_RELEASES";
 
 /// The number of random sequences that are compared with ZooKeeper.
 const ZOOKEEPER_SEQUENCES: u64 = 32;
@@ -37,7 +34,7 @@ pub(crate) struct AllOptions {
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(|skipped| {
         lint(workspace)?;
-        let tests = prepare(workspace, skipped)?;
+        let tests = prepare(workspace, skipped, setup::for_test)?;
         stage("test", || process::run(&mut tests.command("default")))?;
         stage("conformance", || {
             process::run(&mut tests.command("conformance"))
@@ -85,28 +82,12 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
     })
 }
 
-/// Runs `stages` with a file in which they list everything that does not run, and prints that list.
-pub(crate) fn report(stages: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-    let started = Instant::now();
-    let skipped = NamedTempFile::new()?;
-    let result = stages(skipped.path());
-    let skipped = fs::read_to_string(skipped)?;
-    skipped.lines().for_each(|line| println!("SKIPPED {line}"));
-    result?;
-    let count = skipped.lines().count();
-    println!(
-        "all stages passed in {:.0?}, {count} skipped",
-        started.elapsed()
-    );
-    Ok(())
-}
-
 fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Result<()> {
     if options.names.is_empty() {
         lint(workspace)?;
         check_dependencies_and_docs(workspace, skipped)?;
     }
-    let tests = prepare(workspace, skipped)?;
+    let tests = prepare(workspace, skipped, setup::for_all_tests)?;
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
     let mut command = tests.command("all");
     command
@@ -123,7 +104,8 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         .with_context(|| format!("to repeat a test, run `cargo xtask test-all --seed {seed} NAME`"))
 }
 
-fn lint(workspace: &Workspace) -> Result<()> {
+/// Runs rustfmt, `tidy` and clippy.
+pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     stage("fmt", || {
         process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
             .context("run `cargo fmt --all`")
@@ -144,7 +126,11 @@ fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<
         })
     })?;
     for (name, args) in [
-        ("doc", "doc --workspace --no-deps --locked"),
+        // `--examples` selects the features of the tests, for which clippy has checked the dependencies.
+        (
+            "doc",
+            "doc --workspace --lib --bins --examples --no-deps --locked",
+        ),
         ("doctest", "test --workspace --doc --locked"),
     ] {
         let mut command = workspace.cargo(args.split(' '));
@@ -155,36 +141,14 @@ fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<
 }
 
 /// Installs the tools and builds the tests.
-fn prepare<'a>(workspace: &'a Workspace, skipped: &'a Path) -> Result<Nextest<'a>> {
-    let tools = setup::Options {
-        required_only: false,
-    };
+fn prepare<'a>(
+    workspace: &'a Workspace,
+    skipped: &'a Path,
+    install: fn(&Workspace) -> Result<()>,
+) -> Result<Nextest<'a>> {
     concurrently(
         || stage("build", || build::run(workspace)),
-        || stage("setup", || setup::run(workspace, &tools)),
+        || stage("setup", || install(workspace)),
     )?;
     Nextest::prepare(workspace, skipped)
-}
-
-fn stage(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    println!("==> {name}");
-    let started = Instant::now();
-    let result = work();
-    let verdict = if result.is_ok() { "passed" } else { "FAILED" };
-    println!("<== {name} {verdict} in {:.1?}", started.elapsed());
-    result.with_context(|| format!("stage {name} failed"))
-}
-
-/// Runs both to completion and reports the errors of both.
-fn concurrently(
-    first: impl FnOnce() -> Result<()>,
-    second: impl FnOnce() -> Result<()> + Send,
-) -> Result<()> {
-    thread::scope(|scope| {
-        let second = scope.spawn(second);
-        match (first(), second.join().expect("stages do not panic")) {
-            (Err(first), Err(second)) => Err(anyhow!("{first:#}\n{second:#}")),
-            (first, second) => first.and(second),
-        }
-    })
 }

@@ -5,6 +5,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
+    os::unix::process::CommandExt,
     path::Path,
     process::{Child, ChildStdout, Command, Output, Stdio},
     time::{Duration, Instant},
@@ -16,6 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn meridian() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
+    command.process_group(meridian_testkit::process::server_group().unwrap());
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("MERIDIAN") {
             command.env_remove(variable);

@@ -33,7 +33,7 @@ fn explain(seed: u64, outcome: &scenario::Outcome) -> String {
     }
     format!(
         "seed {seed}: {}\n  {}\nrun it again: MERIDIAN_SEED={seed} MERIDIAN_SEEDS=1 MERIDIAN_TRACE=1 \
-         cargo test -p meridian-delegate --lib every_seed -- --nocapture",
+         cargo test --workspace --lib every_seed -- --nocapture",
         outcome.violations.join("; "),
         outcome.steps.join("\n  "),
     )

@@ -4,8 +4,11 @@ use std::{
     env,
     ffi::OsStr,
     fs::{self, File},
+    io::{self, Read},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -16,7 +19,7 @@ use crate::wait::{TIMEOUT, eventually};
 
 const LOG_TAIL_LINES: usize = 25;
 
-/// A child process that writes its output to a log file. Dropping it kills the process.
+/// A child process that writes its output to a log file. Dropping it kills the process, and so does the end of this one.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -30,6 +33,7 @@ impl Process {
         let file = File::options().create(true).append(true).open(log);
         let file = file.with_context(|| format!("cannot open {}", log.display()))?;
         let child = command
+            .process_group(server_group()?)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file)
@@ -152,6 +156,26 @@ impl Drop for Process {
     }
 }
 
+/// Returns a process group that is killed when this process ends, even if it ends without running destructors.
+pub fn server_group() -> Result<i32> {
+    // The leader waits for the end of a pipe that only this process holds. An orphaned group with a stopped member gets SIGHUP.
+    static LEADER: LazyLock<io::Result<Child>> = LazyLock::new(|| {
+        let mut leader = Command::new("/bin/sh")
+            .args(["-c", "trap '' HUP; echo; read -r _; kill -KILL 0"])
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
+        if let Some(mut ready) = leader.stdout.take() {
+            ready.read_exact(&mut [0])?;
+        }
+        Ok(leader)
+    });
+    let leader = LEADER.as_ref().context("cannot start /bin/sh")?;
+    Ok(leader.id().cast_signed())
+}
+
 /// Returns a command that inherits no etcd or Meridian settings from the environment.
 pub fn clean_command(program: &Path) -> Command {
     let mut command = Command::new(program);
@@ -179,4 +203,49 @@ pub fn stdout_of(command: &mut Command) -> Result<String> {
         output.status
     );
     Ok(stdout.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes the test act as the one that is killed. It names the directory for the files of both.
+    const DIR_VARIABLE: &str = "MERIDIAN_KILLED_TEST_DIR";
+
+    #[tokio::test]
+    async fn a_killed_test_leaves_no_server_behind() -> Result<()> {
+        if let Some(dir) = env::var_os(DIR_VARIABLE) {
+            return freeze_a_server_and_die(dir.as_ref()).await;
+        }
+        let dir = tempfile::tempdir()?;
+        let mut test = Command::new(env::current_exe()?);
+        test.arg("a_killed_test_leaves_no_server_behind");
+        let status = test.env(DIR_VARIABLE, dir.path()).output()?.status;
+        assert_eq!(status.code(), None);
+        let pids = fs::read_to_string(dir.path().join("log"))?;
+        assert_eq!(pids.split_whitespace().count(), 2, "{pids}");
+        for pid in pids.split_whitespace() {
+            eventually(TIMEOUT, "the server ends", || async {
+                let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+                ensure!(stat.is_empty() || stat.contains(") Z "), "{stat}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// The server has a child, and logs the ids of both.
+    async fn freeze_a_server_and_die(dir: &Path) -> Result<()> {
+        let args = ["-c", "trap '' HUP TERM; sleep 600 & echo $$ $!; wait"];
+        let server = Process::start("server", "sh".as_ref(), args, &[], &dir.join("log"))?;
+        eventually(TIMEOUT, "the server starts", || async {
+            ensure!(server.log().ends_with('\n'), "no output");
+            Ok(())
+        })
+        .await?;
+        server.signal(Signal::STOP)?;
+        kill_process(rustix::process::getpid(), Signal::KILL)?;
+        std::future::pending().await
+    }
 }

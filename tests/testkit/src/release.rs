@@ -131,22 +131,9 @@ pub fn python_with(module: &str) -> Result<PathBuf> {
     stdout_of(clean_command(&python).args(["-c", &format!("import {module}")])).map(|_| python)
 }
 
-/// Returns the Go command that downloads, builds and runs the linearizability checker in `tests/porcupine`.
+/// Returns the linearizability checker that `cargo xtask setup` builds from `tests/porcupine`.
 pub fn porcupine() -> std::process::Command {
-    let mut go = std::process::Command::new("go");
-    let mut path = env::var_os("PATH").unwrap_or_default();
-    path.push(":/usr/local/go/bin");
-    go.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../porcupine"));
-    // With the flags of etcd's build, Go reuses the compiled standard library.
-    go.env("PATH", path).env("CGO_ENABLED", "0");
-    go.args([
-        "run",
-        "-trimpath",
-        "-buildvcs=false",
-        "-gcflags=all=-dwarf=false",
-        ".",
-    ]);
-    go
+    clean_command(&tools_dir().join("porcupine"))
 }
 
 fn find() -> Vec<Release> {

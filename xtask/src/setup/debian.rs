@@ -4,6 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::
 
 use anyhow::{Result, ensure};
 
+use super::{RETRY_DELAYS, retry};
 use crate::process::{self, OnTimeout};
 
 const APT_TIMEOUT: Duration = Duration::from_mins(10);
@@ -23,7 +24,11 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     without_services(Path::new("/usr/sbin/policy-rc.d"), || {
         // On a new machine, the package lists are often missing or outdated.
-        apt_get(&install).or_else(|_| apt_get(&["update"]).and_then(|()| apt_get(&install)))
+        apt_get(&install).or_else(|_| {
+            retry(&RETRY_DELAYS, || {
+                apt_get(&["update"]).and_then(|()| apt_get(&install))
+            })
+        })
     })
 }
 

@@ -17,7 +17,8 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("keyspace", ""),
     ("runtime", ""),
     ("testkit", ""),
-    ("xtask", "testkit"),
+    // Our other crates use Tokio, which `cargo run` would compile without the features of the tests.
+    ("xtask", ""),
     ("etcd-api", "keyspace"),
     ("revlog", "keyspace"),
     ("home", "etcd-api keyspace revlog runtime"),

@@ -234,7 +234,7 @@ async fn key_attached_to_a_detached_lease_does_not_block_the_promotion() {
 #[tokio::test]
 async fn promoted_lease_expires_unless_a_client_renews_it() {
     const TTL: i64 = 5;
-    let each = standbys().await.into_iter().map(async |standby| {
+    let each = standbys().await.into_iter().map(|standby| async move {
         standby
             .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
             .await;
