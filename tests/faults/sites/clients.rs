@@ -302,10 +302,11 @@ async fn insert(
 
 /// Waits until a machine's etcd has `revision`, and returns the clients' keys at that revision.
 async fn keyspace(world: &World, member: usize, revision: i64) -> Result<Vec<KeyValue>> {
-    let client = Client::connect(&as_root(&world.ports[member].member))?;
     poll(
         &format!("{} reaches revision {revision}", world.machine(member).id),
         || async {
+            // A repair may replace the data meanwhile, and etcd then blocks on a token from before it.
+            let client = Client::connect(&as_root(&world.ports[member].member))?;
             let mut keys = Vec::new();
             for prefix in [CONSUL_PREFIX, "round/"] {
                 keys.extend(
