@@ -4,6 +4,7 @@
 //! instead, in one of four [`FairQueue`]s, so that a cheap call never waits for an expensive one to end.
 
 use std::{
+    collections::HashSet,
     hash::{BuildHasher, Hash, RandomState},
     sync::{
         Arc,
@@ -82,6 +83,22 @@ enum Lane {
     Maintenance,
 }
 
+/// The logins of one address have a share for each of these.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum LoginClass {
+    /// The password resembles the last correct one.
+    Likely,
+    Unknown,
+    /// The connection tries several passwords, or has another login waiting.
+    Repeated,
+}
+
+/// Marks a connection as having a login that waits, until it is dropped.
+struct FirstLogin<'a> {
+    load: &'a Load,
+    origin: Origin,
+}
+
 /// Divides the admitted writes into steps. A cancelled write counts too, once the response to another shows its revision.
 #[derive(Default)]
 struct Backlog {
@@ -102,6 +119,10 @@ pub struct Load {
     factor: u64,
     /// For each lane, until when its call explains a slow etcd.
     explained: Mutex<[Option<Instant>; 4]>,
+    /// The longest time that a recent login took. It depends on etcd's `--bcrypt-cost` and on its machine.
+    login_latency: Mutex<Duration>,
+    /// The connections that have a [`FirstLogin`].
+    logging_in: Mutex<HashSet<Origin>>,
     hasher: RandomState,
     /// Hash tables in which a collision replaces the entry, so that clients cannot make them grow.
     fingerprints: Box<[AtomicU64]>,
@@ -157,6 +178,8 @@ impl Load {
             backlog: Mutex::default(),
             factor,
             explained: Mutex::default(),
+            login_latency: Mutex::default(),
+            logging_in: Mutex::default(),
             hasher: RandomState::new(),
             fingerprints: table(),
             unsuccessful_logins: table(),
@@ -238,14 +261,16 @@ impl Load {
                 )
             }
         };
+        let first_login;
         let (origin, share) = if lane == Lane::Passwords {
-            self.rank_login(call)
+            first_login = self.first_login(call.origin);
+            self.rank_login(call, first_login.is_some())
         } else {
             (call.origin, cost)
         };
         let last_start = call
             .deadline
-            .map(|deadline| self.last_start(deadline, cost));
+            .map(|deadline| self.last_start(deadline, lane, cost));
         let queue = &self.lanes[lane as usize];
         let turn = queue.acquire(origin, cost, share, last_start).await;
         if let Some(deadline) = call.deadline.filter(|_| turn.is_err()) {
@@ -262,9 +287,13 @@ impl Load {
 
     /// Returns when a call leaves its queue because etcd could no longer finish it. Otherwise a long queue would
     /// give every turn to a call that is about to expire, and no client would get a response.
-    fn last_start(&self, deadline: Instant, cost: u64) -> Instant {
+    fn last_start(&self, deadline: Instant, lane: Lane, cost: u64) -> Instant {
+        let mut needed = linger(cost) * self.factor as u32;
+        if lane == Lane::Passwords {
+            needed = needed.max(2 * *self.login_latency.lock());
+        }
         let remaining = deadline.saturating_duration_since(Instant::now());
-        deadline - (linger(cost) * self.factor as u32).min(remaining / 2)
+        deadline - needed.min(remaining / 2)
     }
 
     /// Holds back calls until the result is dropped, so that etcd can finish what it has.
@@ -329,9 +358,14 @@ impl Load {
         )
     }
 
-    /// Returns the origin and cost with which a login waits. Addresses get equal shares, then the user names of an
-    /// address, then the passwords for a name. Connections that try several passwords count as one password.
-    fn rank_login(&self, call: &Call) -> (Origin, u64) {
+    fn first_login(&self, origin: Origin) -> Option<FirstLogin<'_>> {
+        let is_first = self.logging_in.lock().insert(origin);
+        is_first.then(|| FirstLogin { load: self, origin })
+    }
+
+    /// Returns the origin and cost with which a login waits. The share of its address and class is divided between
+    /// user names and then passwords, or for repeated logins between connections.
+    fn rank_login(&self, call: &Call, is_first: bool) -> (Origin, u64) {
         let (
             Origin {
                 node,
@@ -348,16 +382,26 @@ impl Load {
             .unsuccessful_login(call)
             .fetch_update(Relaxed, Relaxed, keep_first)
             .err();
-        let is_guessing = connection != 0 && first.is_some_and(|first| first != attempt);
+        let is_guessing = first.is_some_and(|first| first != attempt);
         let (last_correct, fingerprint) = self.fingerprint(call);
-        let is_likely = !is_guessing && last_correct.load(Relaxed) == fingerprint;
-        let origin = Origin {
-            node,
-            user: address,
-            address: self.hasher.hash_one((name, is_likely)) as u32,
-            connection: if is_guessing { 0 } else { credentials },
+        let class = if connection != 0 && (is_guessing || !is_first) {
+            LoginClass::Repeated
+        } else if last_correct.load(Relaxed) == fingerprint {
+            LoginClass::Likely
+        } else {
+            LoginClass::Unknown
         };
-        (origin, if is_likely { 1 } else { 8 })
+        let mut origin = Origin {
+            node,
+            user: self.hasher.hash_one((address, class)) as u32,
+            address: 0,
+            connection,
+        };
+        if class != LoginClass::Repeated {
+            origin.address = self.hasher.hash_one(name) as u32;
+            origin.connection = credentials;
+        }
+        (origin, if class == LoginClass::Likely { 1 } else { 8 })
     }
 
     fn record_success(&self, call: &Call, reply: &Reply) {
@@ -369,6 +413,9 @@ impl Load {
             let (last_correct, fingerprint) = self.fingerprint(call);
             last_correct.store(fingerprint, Relaxed);
             self.unsuccessful_login(call).store(0, Relaxed);
+            // Only a success lowers the estimate, because etcd refuses an unknown user at once.
+            let latency = &mut *self.login_latency.lock();
+            *latency -= *latency / 4;
         } else if let Some(cost) = self.lease_slot(call) {
             // Names are short, and etcd needs much longer for each than for its bytes.
             cost.store(16 * reply.message.len() as u64, Relaxed);
@@ -420,7 +467,15 @@ impl Admitted<'_> {
         self.lane != Lane::Passwords && self.cost > WINDOW_COST
     }
 
+    fn record_latency(&self) {
+        if let Some(sent) = self.sent.filter(|_| self.lane == Lane::Passwords) {
+            let latency = &mut *self.load.login_latency.lock();
+            *latency = sent.elapsed().max(*latency);
+        }
+    }
+
     fn finish(mut self) {
+        self.record_latency();
         if self.runs_alone() {
             self.load.explained.lock()[self.lane as usize] = None;
         }
@@ -430,6 +485,7 @@ impl Admitted<'_> {
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
+        self.record_latency();
         if let Some(sent) = self.sent {
             let (turn, end, stop) = (
                 self.turn.take(),
@@ -441,6 +497,12 @@ impl Drop for Admitted<'_> {
                 drop(turn);
             });
         }
+    }
+}
+
+impl Drop for FirstLogin<'_> {
+    fn drop(&mut self) {
+        self.load.logging_in.lock().remove(&self.origin);
     }
 }
 
@@ -539,6 +601,31 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_of_logins_does_not_lock_out_other_connections_of_its_address() {
+        // The attacker's connections, user names and password, and whether the client has logged in before.
+        let cases = [
+            (1, 1, "secret", true),
+            (10, 3000, "guess", false),
+            (3000, 3000, "guess", true),
+        ];
+        for case @ (connections, names, password, has_logged_in) in cases {
+            let load = &load();
+            let client = || login(load, (1, 9000), "user0", "secret".into());
+            if has_logged_in {
+                client().await.unwrap();
+            }
+            let hostile = async |n: u32| {
+                let name = format!("user{}", n % names);
+                login(load, (1, 1 + n % connections), &name, password.into()).await
+            };
+            let mut attack = FuturesUnordered::from_iter((0..3000).map(hostile)).count();
+            let _ = tokio::time::timeout(Duration::from_secs(1), &mut attack).await;
+            let (result, _) = tokio::join!(tokio::time::timeout(25 * BCRYPT, client()), attack);
+            assert!(matches!(result, Ok(Ok(_))), "{case:?}");
+        }
+    }
+
     /// Sends `call` to an etcd that responds after `latency`.
     async fn send(load: &Load, call: Call, latency: Duration) -> Result<Reply, CallError> {
         let etcd = async {
@@ -578,24 +665,26 @@ mod tests {
     async fn clients_that_time_out_and_retry_do_not_waste_the_turns() {
         const CLIENTS: u32 = 1000;
         const TIMEOUT: Duration = Duration::from_secs(5);
-        let load = &load();
-        let log_in = async |n| {
-            sleep(TIMEOUT * n / CLIENTS).await;
-            loop {
-                let deadline = Instant::now() + TIMEOUT;
-                let mut call = Call::encode(Method::AuthAuthenticate, &());
-                call.deadline = Some(deadline);
-                let attempt = tokio::time::timeout_at(deadline, send(load, call, BCRYPT));
-                if matches!(attempt.await, Ok(Ok(_))) {
-                    break;
+        for bcrypt in [BCRYPT, 8 * BCRYPT] {
+            let load = &load();
+            let log_in = async |n| {
+                sleep(TIMEOUT * n / CLIENTS).await;
+                loop {
+                    let deadline = Instant::now() + TIMEOUT;
+                    let mut call = Call::encode(Method::AuthAuthenticate, &());
+                    call.deadline = Some(deadline);
+                    let attempt = tokio::time::timeout_at(deadline, send(load, call, bcrypt));
+                    if matches!(attempt.await, Ok(Ok(_))) {
+                        break;
+                    }
                 }
-            }
-        };
-        let clients = FuturesUnordered::from_iter((0..CLIENTS).map(log_in));
-        let admitted = clients
-            .take_until(sleep(BCRYPT * CLIENTS + TIMEOUT))
-            .count();
-        assert_eq!(admitted.await, CLIENTS as usize);
+            };
+            let clients = FuturesUnordered::from_iter((0..CLIENTS).map(log_in));
+            let admitted = clients
+                .take_until(sleep(bcrypt * CLIENTS + TIMEOUT))
+                .count();
+            assert_eq!(admitted.await, CLIENTS as usize, "{bcrypt:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
