@@ -89,6 +89,11 @@ const PORCUPINE: Tool = Tool {
 /// What `cargo xtask test` needs beyond the unit tests.
 const TEST_TOOLS: &[Tool] = &[
     Tool {
+        name: "iproute2 (Debian)",
+        is_installed: |_| process::on_path("ip").is_some(),
+        install: |_| debian::install(&["iproute2"]),
+    },
+    Tool {
         name: "ZooKeeper and kazoo (Debian)",
         is_installed: |_| {
             Path::new("/usr/share/zookeeper/bin/zkCli.sh").exists()
@@ -121,11 +126,6 @@ const TEST_TOOLS: &[Tool] = &[
 /// What only `cargo xtask test-all` and the campaigns need.
 const OTHER_TOOLS: &[Tool] = &[
     OLDER_ETCD,
-    Tool {
-        name: "iproute2 (Debian)",
-        is_installed: |_| process::on_path("ip").is_some(),
-        install: |_| debian::install(&["iproute2"]),
-    },
     Tool {
         name: "Kerberos (Debian)",
         is_installed: |_| {
