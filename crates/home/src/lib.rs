@@ -30,4 +30,4 @@ pub use call_class::{CallClass, Inspection};
 pub use floors::{Floor, Floors};
 pub use follower::{Anomaly, Follower, Watchdog};
 pub use meridian_etcd_api::{EtcdError, Method, Service, Shape};
-pub use virtual_cluster::{EPOCH, VirtualCluster, audit, epoch_of, fuzz_header};
+pub use virtual_cluster::{EPOCH, VirtualCluster, audit, epoch_of, fuzz_header, is_after_epoch};

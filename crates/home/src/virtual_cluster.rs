@@ -42,6 +42,12 @@ pub fn epoch_of(metadata: &MetadataMap) -> Option<Epoch> {
         .map(Epoch::new)
 }
 
+/// Whether `header` comes from the home of a later epoch than `epoch`, as its raft term shows. False for epoch zero,
+/// whose terms are etcd's own.
+pub fn is_after_epoch(header: &ResponseHeader, epoch: Epoch) -> bool {
+    epoch > Epoch::ZERO && header.raft_term / TERMS_PER_EPOCH >= epoch.get()
+}
+
 /// The identity under which a hub presents its cluster. The default, for a home without a topology record,
 /// changes nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

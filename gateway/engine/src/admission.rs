@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_home::{EtcdError, ResponseHeader};
+use meridian_home::{EtcdError, ResponseHeader, is_after_epoch};
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{Epoch, Position};
 use meridian_runtime::trace::{Span, SpanKind};
@@ -187,10 +187,13 @@ impl Engine {
         // First, so that it is never later than the keyspace.
         let epoch = self.state_epoch();
         let keyspace = self.is_readable_by(reader).then(|| self.replica())??;
-        let header = self.header_at(keyspace.revision());
-        (header.revision >= required).then(|| View {
+        let revision = keyspace.revision();
+        // Until its rollback, the replica has other changes under the new home's revision numbers.
+        let is_lost =
+            epoch < self.epoch() && self.find_lost(Position { epoch, revision }).is_some();
+        (revision >= required && !is_lost).then(|| View {
             keyspace,
-            header,
+            header: self.header_at(revision),
             epoch,
             staleness: self.staleness().unwrap_or(Duration::MAX),
         })
@@ -272,6 +275,12 @@ impl<'a> PendingRead<'a> {
 
     async fn catch_up(&self, probe: Probe) -> Admission {
         let admission = self.at_least(probe.header.revision.max(self.floor), CATCH_UP_TIMEOUT);
-        admission.await.unwrap_or(Admission::Forward)
+        match admission.await {
+            // A read index can arrive before the news of its epoch, and then says nothing about this replica.
+            Ok(Admission::Local(view)) if !is_after_epoch(&probe.header, view.epoch) => {
+                Admission::Local(view)
+            }
+            Ok(_) | Err(_) => Admission::Forward,
+        }
     }
 }

@@ -14,6 +14,7 @@ use std::{
 use meridian_home::{
     CallError, Home, ResponseHeader,
     cluster::{Cluster, Credentials},
+    is_after_epoch,
     keepalive::Renewal,
     load::{Destination, Load},
 };
@@ -375,7 +376,10 @@ impl Engine {
             );
             self.invalidate_replica();
         }
-        self.replica.freshness.record_probe(probe.sent, revision);
+        // In an unknown epoch, the revisions that the replica has may mean other changes.
+        if revision > self.revision() || !is_after_epoch(&probe.header, self.epoch()) {
+            self.replica.freshness.record_probe(probe.sent, revision);
+        }
     }
 }
 

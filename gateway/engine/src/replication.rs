@@ -160,7 +160,16 @@ impl Replicator {
         loop {
             match self.resume(state, &mut backoff).await {
                 Ok(Retry::Now) => {}
-                Ok(Retry::Later) => backoff.pause().await,
+                Ok(Retry::Later) => {
+                    let has_diverged = || {
+                        self.divergence(state.epoch, state.keyspace.revision())
+                            .is_some()
+                    };
+                    tokio::select! {
+                        () = backoff.pause() => {}
+                        () = self.engine.replica.epochs.wait_until(has_diverged) => {}
+                    }
+                }
                 Err(reason) => return reason,
             }
         }

@@ -96,6 +96,30 @@ async fn failover_rolls_back_and_cancels_only_affected_watches() {
 }
 
 #[tokio::test]
+async fn lost_revisions_are_not_read_before_their_rollback() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let kept = home.commit(&[("a", "2")]);
+    let lost = home.commit(&[("a", "lost")]);
+    wait_for_revision(&engine, lost).await;
+
+    // The new home's read index equals the replica's revision, and arrives before its epoch is announced.
+    let base = home.fail_over(2, kept);
+    let admission = engine.admit_for(Reader::Anonymous, Level::Linearizable, kept, None);
+    assert!(matches!(admission.await, Ok(Admission::Forward)));
+
+    // No other task runs before these reads.
+    announce_epoch(&engine, 2, base);
+    for level in [
+        Level::Serializable,
+        Level::Session(base),
+        Level::Bounded(Duration::MAX),
+    ] {
+        let view = engine.admit_now_for(Reader::Anonymous, &level, kept);
+        assert!(view.is_none(), "{level:?}");
+    }
+}
+
+#[tokio::test]
 async fn lost_tail_is_not_applied_again_from_an_outdated_source() {
     let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("a", "2")]);

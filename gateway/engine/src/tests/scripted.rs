@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, RangeProgress,
-    ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    ReadIndex, Replies, Reply, ResponseHeader, StreamCall, VirtualCluster, WatchError,
     keepalive::{self, Renewal},
 };
 use meridian_keyspace::{
@@ -133,11 +133,7 @@ impl ScriptedHome {
     /// Commits a topology record as the first revision of a new epoch.
     pub(crate) fn commit_record(&self, epoch: u64) -> Revision {
         let base = self.keyspace.revision().next();
-        let before = self.keyspace.read(|k| {
-            let found = k.get(KEY)?;
-            Topology::parse(found.fields().value).ok()
-        });
-        let record = match before {
+        let record = match self.topology() {
             Some(before) => before.successor("ap", base, false),
             None => Topology::first("eu", base, 1, BTreeMap::new()),
         };
@@ -149,6 +145,11 @@ impl ScriptedHome {
         let record = String::from_utf8(record.to_bytes()).expect("a record is JSON");
         let key = std::str::from_utf8(KEY).expect("its key is text");
         self.commit(&[(key, &record)])
+    }
+
+    fn topology(&self) -> Option<Topology> {
+        self.keyspace
+            .read(|k| Topology::parse(k.get(KEY)?.fields().value).ok())
     }
 
     fn check_up(&self) -> Result<(), CallError> {
@@ -168,12 +169,13 @@ impl ScriptedHome {
 
     fn header(&self) -> ResponseHeader {
         let revision = self.keyspace.revision();
-        ResponseHeader {
+        let epoch = self.topology().map_or(Epoch::ZERO, |record| record.epoch);
+        VirtualCluster { id: 0, epoch }.rewrite_header(ResponseHeader {
             cluster_id: self.cluster_id.load(Ordering::SeqCst),
             member_id: 9,
             raft_term: 3,
             revision,
-        }
+        })
     }
 
     /// Waits for changes from `from` on.
