@@ -107,6 +107,8 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     );
     // The new home waits for a standby too.
     sites.site("us").process.thaw()?;
+    // Without an arbiter, the former home executes writes until it learns of the failover, and would then need a rebuild.
+    sites.site("us").wait_for_stage("following").await?;
 
     sites
         .write_marker("ap")

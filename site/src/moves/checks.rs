@@ -9,7 +9,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::topology::{Phase, Topology};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
     moves::{
@@ -61,7 +61,8 @@ pub(crate) async fn switchover(
             format!("The sites are {sites}"),
         );
     }
-    wait_for_position(cx, to).await;
+    let position_due = Instant::now() + cx.parts.config.timeouts.peer_wait;
+    wait_for_position(cx, to, position_due).await;
     if cx.parts.config.lockout {
         if let Err(reason) = lockout::check(&cx.local.cluster).await {
             return refuse(
@@ -95,6 +96,8 @@ pub(crate) async fn switchover(
     } else {
         report.add_check(format!("warning: {to} has not reported its etcd's health"));
     }
+    // A standby that has just entered this epoch has no position until its history has been compared.
+    wait_for_position(cx, to, position_due).await;
     check_lag(cx, report, to, max_pause).await?;
 
     report.add_check(format!("writes will pause for at most {max_pause:?}"));
@@ -117,14 +120,14 @@ fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
 }
 
 /// A hub that has just started to lead has not heard from its standbys yet.
-async fn wait_for_position(cx: &Context, region: &str) {
+async fn wait_for_position(cx: &Context, region: &str, deadline: Instant) {
     let standbys = &cx.parts.standbys;
     let mut changes = standbys.changes();
     let reported = async {
         while standbys.position(region) <= Some(Revision::ZERO) && changes.changed().await.is_ok() {
         }
     };
-    let _ = timeout(cx.parts.config.timeouts.peer_wait, reported).await;
+    let _ = timeout_at(deadline, reported).await;
 }
 
 async fn check_lag(

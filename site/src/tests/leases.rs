@@ -3,6 +3,7 @@
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, stream};
+use meridian_etcd_api::fields::Fields;
 use meridian_home::{EtcdError, Method};
 use meridian_keyspace::LeaseId;
 use meridian_standby::leases::{MARKER, extension, override_id};
@@ -300,6 +301,37 @@ fn switchover_does_not_happen_unless_the_target_stores_every_lease() {
         world.settle().await?;
         world.switch_over(US, EU).await?;
         assert_eq!(leases_of(world, EU).await, [1, 2].map(LeaseId::new).into());
+        Ok(())
+    });
+}
+
+#[test]
+fn takeover_does_not_wait_for_the_ttl_of_a_lease_at_the_lost_home() {
+    const LEASE: LeaseId = LeaseId::new(77);
+    let setup = Setup {
+        has_arbiter: true,
+        ..SMALL
+    };
+    scenario(setup, async |world| {
+        *world.rebuilds.lock() = true;
+        let _slow = world.etcd[US].intercept(|call| {
+            let is_lookup = call.method == Method::LeaseTimeToLive
+                && Fields(&call.message).varint(1) == Some(LEASE.get().cast_unsigned());
+            is_lookup.then_some(Interference::Delay(TTL))
+        });
+        let client = world.client(world.gateway(US));
+        client
+            .engine()
+            .cluster()
+            .lease_grant(LEASE, 600)
+            .await
+            .unwrap();
+        client.attach("key", LEASE).await.unwrap();
+        sleep(setup.round_trip * 2).await;
+
+        let _lost = Fault::Isolate.inject(world, US).await;
+        sleep(setup.home_lease + ms(1_000)).await;
+        assert_eq!(world.home(), Some(EU));
         Ok(())
     });
 }

@@ -80,7 +80,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Runs `work`, and cancels it when the mirror drains. `work` must not write to the standby.
+    /// Runs `work`, and cancels it when the mirror drains. `work` must not create a revision on the standby.
     pub(super) async fn unless_draining<F: Future>(&self, work: F) -> Result<F::Output, Stop> {
         let result = self.drain.run_until_cancelled(work).await;
         result.ok_or(Stop::Drained)
@@ -289,7 +289,8 @@ impl<'a> Replay<'a> {
             if self.queue.revisions.is_empty() {
                 continue;
             }
-            let has_leases = self.ensure_leases().await?;
+            // This asks the home, for which a takeover must not wait.
+            let has_leases = self.context.unless_draining(self.ensure_leases()).await??;
             if self.context.drain.is_cancelled() {
                 return Err(Stop::Drained);
             }
@@ -298,7 +299,7 @@ impl<'a> Replay<'a> {
                 let _writing = self.context.leases.replay_lock.write().await;
                 self.send_next().await?;
             } else {
-                lease_backoff.pause().await;
+                self.context.unless_draining(lease_backoff.pause()).await?;
             }
         }
     }
