@@ -25,6 +25,7 @@ pub const MTU_FIX: &str =
     "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
 
 pub(super) const RESTORE: &str = "runbook.md#Restore writes";
+pub(super) const RECOVER: &str = "runbook.md#Recover";
 pub(super) const PROMOTE: &str = "runbook.md#Without sites";
 pub(super) const ARBITER: &str = "availability.md#Fail over by hand";
 pub(super) const ADD_SITE: &str = "moving.md#Add a site";

@@ -5,7 +5,7 @@
 use meridian_site::SiteStatus;
 use meridian_standby::status::State;
 
-use super::{findings::RESTORE, installation::Installation};
+use super::{findings::RECOVER, installation::Installation};
 use crate::{Check, Finding, Level, ObservedNode};
 
 type Machine<'a> = (&'a ObservedNode, &'a SiteStatus);
@@ -90,6 +90,6 @@ fn advise(text: &str, node: &ObservedNode) -> Finding {
     let found = Check::Health.found(Level::Critical, text);
     Finding {
         run_on: Some(node.name.clone()),
-        ..found.advise(Some("meridian recover --dry-run"), RESTORE)
+        ..found.advise(Some("meridian recover --dry-run"), RECOVER)
     }
 }

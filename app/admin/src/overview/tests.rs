@@ -693,7 +693,7 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
     use findings::*;
     for help in [
-        RESTORE, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
+        RESTORE, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
     ] {
         let (file, section) = help.split_once('#').unwrap();
         let mut files = crate::server::page::FILES.iter();
