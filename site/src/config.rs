@@ -36,6 +36,9 @@ pub struct SiteConfig {
     pub maintenance: bool,
     /// Whether Meridian runs the site's etcd. Clients then cannot administer it.
     pub is_managed: bool,
+    /// The size in bytes of etcd's database from which the hub lets clients only read and delete. etcd's own limit must
+    /// be higher. With `None`, only that limit applies.
+    pub space_quota: Option<u64>,
     /// Automatic failover and synchronous mode.
     pub failover: FailoverConfig,
     /// The last `meridian recover`.
@@ -59,6 +62,7 @@ impl SiteConfig {
             lockout: false,
             maintenance: false,
             is_managed: false,
+            space_quota: None,
             failover: FailoverConfig::default(),
             recovery: None,
             timeouts: Timeouts::default(),

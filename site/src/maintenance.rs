@@ -73,18 +73,26 @@ impl Maintenance {
             .map(|member| async move { timeout(STATUS_TIMEOUT, member.status()).await.ok()?.ok() });
         let statuses = join_all(statuses).await;
         let members = Vec::from_iter(statuses.iter().flatten());
+        let mut errors = members.iter().flat_map(|member| &member.errors);
+        let etcd_has_alarm = errors.any(|it| it.contains("NOSPACE"));
+        let own_quota = cx.parts.config.space_quota.map(u64::cast_signed);
+        if etcd_has_alarm && own_quota.is_some() {
+            // The alarm outlasts a restart with a higher limit, and would keep the hubs from using the reserve.
+            with_timeout(cx.copy.cluster.clear_space_alarms()).await?;
+        }
         let fullest = members.iter().max_by_key(|member| member.db_in_use);
         let (Some(fullest), Stage::Leading | Stage::Following) = (fullest, stage) else {
             return Ok(());
         };
         let largest = members.iter().map(|member| member.db_size).max();
-        let has_alarm = fullest.errors.iter().any(|it| it.contains("NOSPACE"));
+        let has_alarm = etcd_has_alarm || cx.parts.gate.space_alarm.is_raised();
         // The quota may have been raised since.
         let full_at = self.full_at.filter(|at| largest <= Some(at + at / 8));
         self.full_at = full_at.or(largest.filter(|_| has_alarm));
         let full_at = self.full_at;
         let space = |it: &MemberStatus| {
-            Space::new(it.db_size, it.db_in_use, it.db_quota.or(full_at), has_alarm)
+            let quota = own_quota.or(it.db_quota).or(full_at);
+            Space::new(it.db_size, it.db_in_use, quota, has_alarm)
         };
         if self
             .compact(cx, fullest.header.revision, space(fullest))
@@ -112,7 +120,7 @@ impl Maintenance {
                 }
             };
         }
-        if has_alarm && members.iter().all(|member| space(member).has_room()) {
+        if etcd_has_alarm && members.iter().all(|member| space(member).has_room()) {
             with_timeout(cx.copy.cluster.clear_space_alarms()).await?;
             tracing::info!("NOSPACE alarm cleared");
         }

@@ -23,6 +23,7 @@ mod moves;
 mod network;
 mod node;
 mod planted;
+mod space;
 mod world;
 
 use std::{sync::Arc, time::Duration};

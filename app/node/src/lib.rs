@@ -63,6 +63,7 @@ use meridian_site::Recovery;
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
 pub use settings::ConfiguredNode;
+pub use site::space_quota;
 pub use standby::{connect_cluster, logical_scope, site_cluster};
 use status::Components;
 pub use upstream::Upstream;

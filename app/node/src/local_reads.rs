@@ -20,7 +20,7 @@ pub(crate) async fn maintain(
     site: Arc<Site>,
     mut configured: watch::Receiver<Option<meridian_conf::LocalReads>>,
 ) {
-    let home = site.home_client();
+    let home = site.home_writer();
     loop {
         let table = configured.borrow_and_update().clone();
         if site.is_home() {

@@ -71,6 +71,7 @@ pub(super) async fn start(
         None => SiteConfig {
             maintenance: has_member(conf),
             is_managed: has_member(conf),
+            space_quota: space_quota(conf),
             ..SiteConfig::alone(&conf.node.region, &conf.node.name, trust)
         },
     };
@@ -118,6 +119,7 @@ fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         lockout: moving.lockout,
         maintenance: moving.maintenance || has_member(conf),
         is_managed: has_member(conf),
+        space_quota: space_quota(conf),
         failover: FailoverConfig {
             has_arbiter: moving.arbiter.is_some(),
             durability: durability(moving),
@@ -142,6 +144,12 @@ fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
 
 fn has_member(conf: &Conf) -> bool {
     conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some())
+}
+
+/// The quota in bytes that the hub enforces for this node's managed etcd, which itself reports a higher one.
+pub fn space_quota(conf: &Conf) -> Option<u64> {
+    let etcd = conf.etcd.as_ref().filter(|_| has_member(conf))?;
+    meridian_installation::etcd::space_quota(&etcd.flags)
 }
 
 fn durability(moving: &Move) -> Durability {

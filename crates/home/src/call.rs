@@ -44,7 +44,8 @@ pub struct Call {
     /// The least durability that the response must wait for. The hub that waits for a standby resets it.
     pub durability: Durability,
     /// Asks the hub not to hold back the response to a read or login. The response may then show unreleased
-    /// revisions, so it must not reach a client. A hub accepts this only from hub certificates.
+    /// revisions, so it must not reach a client. It also exempts a write from the space quota of a managed etcd.
+    /// A hub accepts this only from hub certificates.
     pub is_ungated: bool,
     /// When the sender's authority ends. A write that has not left the process by then fails instead.
     pub send_by: Option<Instant>,

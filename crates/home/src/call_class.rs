@@ -35,46 +35,55 @@ pub struct Inspection {
     pub changes_election: bool,
     /// The number of operations inside nested transactions.
     pub nested_ops: usize,
+    /// Whether it can put a key or grant a lease, which a full etcd refuses.
+    pub needs_space: bool,
 }
 
 impl Inspection {
     /// Scans the encoded request once, without decoding it. If a field is repeated, every occurrence counts, so
     /// the result does not depend on which one etcd uses.
     pub fn of(call: &Call) -> Result<Self, MalformedField> {
-        let (mut class, message) = (CallClass::of_method(call.method), &*call.message);
-        if call.method.latency() == Latency::Blocking {
-            class = CallClass::Waits;
-        }
-        let (mut changes_election, mut nested_ops) = (false, 0);
+        let message = &*call.message;
+        let mut found = Self {
+            class: match call.method.latency() == Latency::Blocking {
+                true => CallClass::Waits,
+                false => CallClass::of_method(call.method),
+            },
+            changes_election: false,
+            nested_ops: 0,
+            needs_space: false,
+        };
         match call.method {
             Method::KvTxn => {
-                let only_reads =
-                    scan_txn(message, DEPTH_MAX, &mut changes_election, &mut nested_ops)?;
+                let only_reads = scan_txn(message, DEPTH_MAX, &mut found)?;
                 if only_reads {
-                    class = CallClass::Reads;
+                    found.class = CallClass::Reads;
                 }
             }
-            Method::KvPut => changes_election = is_election(message, PUT_LEASE)?,
-            Method::LeaseGrant => changes_election = is_election(message, GRANT_ID)?,
-            Method::LeaseRevoke => changes_election = is_election(message, REVOKE_ID)?,
+            Method::KvPut => found.note_addition(message, PUT_LEASE)?,
+            Method::LeaseGrant => found.note_addition(message, GRANT_ID)?,
+            Method::LeaseRevoke => found.changes_election = is_election(message, REVOKE_ID)?,
             Method::LockLock | Method::ElectionCampaign => {
-                changes_election = is_election(message, LOCK_LEASE)?
+                found.note_addition(message, LOCK_LEASE)?
             }
             Method::ElectionProclaim => {
                 let mut fields = Fields(message);
                 while let Some(field) = fields.try_next()? {
                     if let (PROCLAIM_LEADER, Value::Bytes(leader)) = field {
-                        changes_election |= is_election(leader, LEADER_LEASE)?;
+                        found.note_addition(leader, LEADER_LEASE)?;
                     }
                 }
             }
             _ => {}
         }
-        Ok(Self {
-            class,
-            changes_election,
-            nested_ops,
-        })
+        Ok(found)
+    }
+
+    /// Notes a request that stores a key or a lease. Its field `lease_field` has the lease's id.
+    fn note_addition(&mut self, request: &[u8], lease_field: u32) -> Result<(), MalformedField> {
+        self.needs_space = true;
+        self.changes_election |= is_election(request, lease_field)?;
+        Ok(())
     }
 }
 
@@ -120,29 +129,24 @@ impl CallClass {
 }
 
 /// Returns whether every operation of both branches is a read.
-fn scan_txn(
-    txn: &[u8],
-    depth: u32,
-    changes_election: &mut bool,
-    nested_ops: &mut usize,
-) -> Result<bool, MalformedField> {
+fn scan_txn(txn: &[u8], depth: u32, found: &mut Inspection) -> Result<bool, MalformedField> {
     let (mut fields, mut is_read_only) = (Fields(txn), true);
     while let Some(field) = fields.try_next()? {
         let (TXN_SUCCESS | TXN_FAILURE, Value::Bytes(operation)) = field else {
             continue;
         };
-        *nested_ops += usize::from(depth < DEPTH_MAX);
+        found.nested_ops += usize::from(depth < DEPTH_MAX);
         let (mut requests, mut reads, mut writes) = (Fields(operation), false, false);
         while let Some(request) = requests.try_next()? {
             match request {
                 (OP_RANGE, _) => reads = true,
                 (OP_PUT, Value::Bytes(put)) => {
-                    *changes_election |= is_election(put, PUT_LEASE)?;
+                    found.note_addition(put, PUT_LEASE)?;
                     writes = true;
                 }
                 (OP_TXN, Value::Bytes(nested)) => {
                     let depth = depth.checked_sub(1).ok_or(MalformedField)?;
-                    writes |= !scan_txn(nested, depth, changes_election, nested_ops)?;
+                    writes |= !scan_txn(nested, depth, found)?;
                     reads = true;
                 }
                 (OP_PUT | OP_DELETE | OP_TXN, _) => writes = true,
@@ -225,6 +229,20 @@ mod tests {
             CallClass::of(&Call::new(Method::KvTxn, bytes)),
             CallClass::Writes
         );
+    }
+
+    #[test]
+    fn txn_needs_space_only_if_it_can_put() {
+        let delete = || op(Request::RequestDeleteRange(Default::default()));
+        let nested = op(Request::RequestTxn(txn(vec![put()], vec![])));
+        for (request, expected) in [
+            (txn(vec![delete()], vec![get()]), false),
+            (txn(vec![delete()], vec![put()]), true),
+            (txn(vec![nested], vec![]), true),
+        ] {
+            let found = Inspection::of(&Call::encode(Method::KvTxn, &request)).unwrap();
+            assert_eq!(found.needs_space, expected, "{request:?}");
+        }
     }
 
     #[test]

@@ -13,6 +13,36 @@ const SITE_NAME: &str = "hub.meridian.internal";
 /// The DNS name that a certificate needs to connect to a member of the arbiter.
 pub(crate) const ARBITER_NAME: &str = "arbiter.meridian.internal";
 
+const QUOTA_FLAG: &str = "--quota-backend-bytes=";
+/// The largest quota that etcd recommends.
+const DEFAULT_QUOTA: u64 = 8 << 30;
+/// What a quota of zero means to etcd.
+const ETCD_DEFAULT_QUOTA: u64 = 2 << 30;
+/// Room above the quota: for what clients write until the hub next measures the database, and for Meridian's own writes.
+const RESERVE_BYTES: u64 = 1 << 30;
+
+/// Returns the quota in bytes that the hub enforces for a site's member with these additional `flags`.
+///
+/// With `None`, the flag is left to etcd: it disables the quota, or is not a decimal number.
+pub fn space_quota(flags: &[String]) -> Option<u64> {
+    let mut values = flags
+        .iter()
+        .filter_map(|flag| flag.strip_prefix(QUOTA_FLAG));
+    let Some(value) = values.next_back() else {
+        return Some(DEFAULT_QUOTA);
+    };
+    match value.parse::<i64>().ok()? {
+        0 => Some(ETCD_DEFAULT_QUOTA),
+        bytes => bytes.try_into().ok(),
+    }
+}
+
+/// Returns the flag for etcd's own limit. A database that already exceeds the quota gets the whole reserve too.
+fn limit_flag(flags: &[String], database_bytes: u64) -> Option<String> {
+    let limit = space_quota(flags)?.max(database_bytes) + RESERVE_BYTES;
+    Some(format!("{QUOTA_FLAG}{limit}"))
+}
+
 /// The cluster that a member belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -121,15 +151,12 @@ impl Launch {
     }
 
     /// The flags for etcd 3.`minor`, apart from the data directory and the initial cluster.
-    pub(super) fn arguments(&self, minor: u32) -> Vec<String> {
+    pub(super) fn arguments(&self, minor: u32, database_bytes: u64) -> Vec<String> {
         let (Identity { cert, key }, ca) = (&self.identity, self.ca.display());
         let (cert, key) = (cert.display(), key.display());
-        let (allowed, limits) = match self.kind {
-            // etcd's default request size plus 4 KiB for the mirror's guard, and its largest recommended quota.
-            Kind::Site => (
-                SITE_NAME,
-                "--max-request-bytes=1577000 --quota-backend-bytes=8589934592",
-            ),
+        let (allowed, limit) = match self.kind {
+            // etcd's default request size plus 4 KiB for the mirror's guard.
+            Kind::Site => (SITE_NAME, "--max-request-bytes=1577000"),
             Kind::Arbiter => (ARBITER_NAME, "--auto-compaction-retention=1h"),
         };
         // Behind NAT a peer's source address is not in its certificate.
@@ -158,8 +185,12 @@ impl Launch {
             );
         }
         let fixed = ["--pre-vote", "--enable-grpc-gateway=false", "--logger=zap"];
-        flags.extend(fixed.into_iter().chain(limits.split(' ')).map(String::from));
+        flags.extend(fixed.into_iter().chain([limit]).map(String::from));
         flags.extend_from_slice(&self.flags);
+        if self.kind == Kind::Site {
+            // etcd uses the last occurrence of a flag.
+            flags.extend(limit_flag(&self.flags, database_bytes));
+        }
         flags
     }
 }
@@ -173,4 +204,23 @@ fn listen_url(address: &HostPort) -> String {
     };
     let ip = local.unwrap_or(any);
     format!("https://{}", SocketAddr::new(ip, address.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcd_starts_with_a_reserve_above_the_quota_and_above_its_data() {
+        let flag = |bytes: i64| format!("{QUOTA_FLAG}{bytes}");
+        for (flags, database_bytes, limit) in [
+            (vec![], 0, Some(9 << 30)),
+            (vec![flag(0)], 0, Some(3 << 30)),
+            (vec![flag(5), flag(4 << 30)], 0, Some(5 << 30)),
+            (vec![flag(5)], 6 << 30, Some(7 << 30)),
+            (vec![flag(-1)], 0, None),
+        ] {
+            assert_eq!(limit_flag(&flags, database_bytes), limit.map(flag));
+        }
+    }
 }

@@ -26,6 +26,8 @@ use super::{api::Etcd, config::Kind};
 use crate::disk::Disk;
 
 pub(crate) const DATA: &str = "data";
+/// The database within a data directory.
+pub(super) const DATABASE: &str = "member/snap/db";
 pub(crate) const OFFERED: &str = "offered.db";
 pub(crate) const RESTORED: &str = "restored.db";
 const PREVIOUS: &str = "previous";
@@ -116,7 +118,7 @@ impl MemberFiles {
 
     /// The database file in the data directory `name`.
     pub(crate) fn database(&self, name: &str) -> PathBuf {
-        self.path(name).join("member/snap/db")
+        self.path(name).join(DATABASE)
     }
 
     /// Reads the directory for a member of `generation`.

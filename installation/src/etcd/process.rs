@@ -31,7 +31,7 @@ use super::{
     api::{Client, Etcd, Exit, Process, Start, minor},
     client::Connection,
     config::{Access, Launch},
-    files::DATA,
+    files::{DATA, DATABASE},
 };
 use crate::disk::{Disk, LocalDisk};
 
@@ -339,6 +339,8 @@ impl ChildProcess {
             .append(true)
             .open(&log_path)?;
         let log_start = log.metadata()?.len();
+        let database = fs::metadata(dir.join(DATA).join(DATABASE));
+        let database_bytes = database.map_or(0, |file| file.len());
         // Unlike its path, this link works after an upgrade has replaced the program.
         let child = command(Path::new("/proc/self/exe"))
             .args([CHILD, &std::process::id().to_string()])
@@ -346,7 +348,7 @@ impl ChildProcess {
             .arg("--data-dir")
             .arg(dir.join(DATA))
             .args(cluster_flags)
-            .args(launch.arguments(minor(&binary.version).unwrap_or_default()))
+            .args(launch.arguments(minor(&binary.version).unwrap_or_default(), database_bytes))
             .stdin(lock)
             .stdout(Stdio::null())
             .stderr(log.try_clone()?)

@@ -55,6 +55,8 @@ pub struct SiteHub {
     site: Arc<Site>,
     /// Its calls pass the gate, like those of clients.
     home: Cluster,
+    /// Writes the record, so that machines and settings can change while the home is full.
+    writer: Cluster,
     connect: HomeConnector,
     command: Option<RepairCommand>,
     voters: Mutex<Vec<(HostPort, Connection)>>,
@@ -76,6 +78,7 @@ impl SiteHub {
             .zip(site.config().state_dir.as_ref());
         Self {
             home: site.home_client(),
+            writer: site.home_writer(),
             command: command.map(|((program, arguments), state_dir)| RepairCommand {
                 program: program.clone(),
                 arguments: arguments.to_vec(),
@@ -97,13 +100,6 @@ impl SiteHub {
             snapshots,
             _tasks: guard,
         })
-    }
-
-    fn home_for(&self, durability: Durability) -> Cluster {
-        match durability {
-            Durability::Standby => self.home.clone(),
-            Durability::Home => self.site.ungated_home_client(),
-        }
     }
 
     /// Until a recovery, the topology record does not show that a cluster was restored from a backup.
@@ -189,7 +185,11 @@ impl Hub for SiteHub {
     }
 
     async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>> {
-        let (_, stored) = self.home_for(durability).get(KEY).await?;
+        let home = match durability {
+            Durability::Standby => &self.home,
+            Durability::Home => &self.site.ungated_home_client(),
+        };
+        let (_, stored) = home.get(KEY).await?;
         Ok(stored.map(|stored| (stored.fields().value.to_vec(), stored.mod_revision())))
     }
 
@@ -208,7 +208,10 @@ impl Hub for SiteHub {
             key: KEY.into(),
             revision,
         };
-        let home = self.home_for(durability);
+        let home = match durability {
+            Durability::Standby => &self.writer,
+            Durability::Home => &self.site.ungated_home_client(),
+        };
         Ok(home.transact(&[guard], &[put]).await?.succeeded)
     }
 

@@ -156,8 +156,14 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     let members = join_all(members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     check_certificate(cx);
+    let alarm = &cx.parts.gate.space_alarm;
+    if let Some(largest) = members.iter().flatten().map(|it| it.db_bytes).max() {
+        alarm.observe(largest);
+    }
     let mut health = cx.health.lock();
     health.set_members(members);
+    health.space_quota = cx.parts.config.space_quota;
+    health.is_full = alarm.is_raised();
     health.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
         Ok(Err(_)) | Err(_) => Some("its directory: the disk does not respond".to_owned()),

@@ -11,6 +11,7 @@
 //! | admit | Reads the authority. The call goes to the own cluster, is forwarded to the hub that serves, or waits |
 //! | tokens | Rejects an auth token on which this cluster would block |
 //! | load | Waits for the call's turn at etcd, or refuses a call that is too expensive. Then it is admitted again |
+//! | space | With managed etcd, rejects a call that needs space while the database exceeds its quota |
 //! | leases | Extends the TTL in a grant, and restores the original TTLs in the response |
 //! | audit | Notes the revision that the call creates, so that writes which bypass the hub stand out |
 //! | users | Replaces a former home's token, and notes logins and changes of users |
@@ -26,6 +27,7 @@ mod keepalive;
 pub(crate) mod leases;
 pub(crate) mod load;
 pub(crate) mod permit;
+mod space;
 mod tokens;
 pub(crate) mod users;
 mod waiting;
@@ -73,6 +75,7 @@ use self::{
     leases::Leases,
     load::ClusterLoad,
     permit::{Checks, Failure, Permit},
+    space::SpaceAlarm,
     tokens::TokenChecker,
     waiting::WaitingCalls,
 };
@@ -132,6 +135,7 @@ pub(crate) struct Gate {
     tokens: TokenChecker,
     users: Arc<UserState>,
     pub(crate) load: ClusterLoad,
+    pub(crate) space_alarm: SpaceAlarm,
     /// `None` at a lone site, whose etcd expires its leases.
     pub(crate) leases: Option<Leases>,
     is_managed: bool,
@@ -210,6 +214,7 @@ impl Gate {
             tokens: TokenChecker::new(etcd.clone(), users.clone()),
             users,
             load: ClusterLoad::new(&config.timeouts, host, &tasks),
+            space_alarm: SpaceAlarm::new(config.space_quota),
             leases: (!config.is_alone()).then(Leases::default),
             etcd,
             uplink,
@@ -478,6 +483,7 @@ impl Gate {
             class,
             changes_election,
             nested_ops,
+            needs_space,
         } = Inspection::of(&call).map_err(malformed)?;
         // etcd has no permissions for leases, and the hub cannot rely on the gateways' own check.
         if changes_election {
@@ -511,6 +517,9 @@ impl Gate {
                 && mirrored_bytes > self.standby_request_bytes.load(Ordering::Relaxed)
             {
                 return Err(EtcdError::REQUEST_TOO_LARGE.into());
+            }
+            if needs_space && is_for_client && self.space_alarm.is_raised() {
+                return Err(EtcdError::NO_SPACE.into());
             }
             self.execute((permit, turn), call, request, checks).await
         };
@@ -554,6 +563,9 @@ impl Gate {
             None => self.etcd.unary(sent).await,
         };
         audited.into_iter().for_each(|write| write.finish(&result));
+        if let Ok(reply) = &mut result {
+            self.space_alarm.handle_response(call, &mut reply.message)?;
+        }
         if let Some(leases) = &self.leases {
             leases.note_result(call, &result);
             if let Ok(reply) = &mut result {

@@ -1,10 +1,11 @@
 //! Access to a site's data, for whoever runs and repairs its etcd.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 use meridian_home::{
     CallError,
     cluster::{Cluster, Credentials},
+    durability::UngatedHome,
 };
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
@@ -30,6 +31,13 @@ impl Site {
     /// Returns a new client of [`Site::home`], with the hub's login.
     pub fn home_client(&self) -> Cluster {
         Cluster::new(self.home(), self.parts.clusters.home_login.clone())
+    }
+
+    /// Like [`Site::home_client`], for Meridian's own writes: the space quota does not apply to it. Its reads can show
+    /// revisions that no standby has.
+    pub fn home_writer(&self) -> Cluster {
+        let home = Arc::new(UngatedHome(self.home()));
+        Cluster::new(home, self.parts.clusters.home_login.clone())
     }
 
     /// Returns a client whose calls wait for no standby. It works while another site is the home.

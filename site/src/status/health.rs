@@ -14,11 +14,18 @@ const QUOTA_WARNING_PERCENT: u64 = 80;
 const QUOTA_REFUSAL_PERCENT: u64 = 95;
 const VERIFICATION_DAYS_MAX: u64 = 7;
 const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry";
+const FREE_MANAGED_SPACE: &str =
+    "Delete keys, or raise --quota-backend-bytes in the setting etcd.flags";
 
 /// The health of a site's cluster, as reported to the other sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteHealth {
     pub(crate) members: Vec<Result<MemberHealth, String>>,
+    /// The quota in bytes that the hub enforces. The members then report a higher one.
+    pub(crate) space_quota: Option<u64>,
+    /// Whether clients could only read and delete here, because of that quota. Moves still work.
+    #[serde(default)]
+    pub(crate) is_full: bool,
     pub(crate) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
     pub(crate) auth: Option<bool>,
@@ -52,6 +59,10 @@ pub(crate) struct MemberHealth {
 impl MemberHealth {
     fn has_error(&self, text: &str) -> bool {
         self.errors.iter().any(|error| error.contains(text))
+    }
+
+    fn is_full(&self) -> bool {
+        self.db_quota.is_some_and(|quota| self.db_bytes >= quota)
     }
 
     /// Returns the major and minor version.
@@ -105,8 +116,10 @@ impl SiteHealth {
         }
         if let Some(problem) =
             self.space_problem(region, home.oldest_member(), QUOTA_REFUSAL_PERCENT)
+            // The clients of a full home lose nothing.
+            && !home.is_full
         {
-            return refuse(problem, FREE_SPACE);
+            return refuse(problem, self.space_advice());
         }
         self.check_writable(region)?;
         if self.is_different() {
@@ -154,6 +167,11 @@ impl SiteHealth {
 
     /// Returns why the site cannot store a write or a topology record.
     pub fn write_problem(&self, region: &str) -> Option<String> {
+        if self.is_full {
+            return Some(format!(
+                "{region}'s etcd is out of space (NOSPACE). {FREE_MANAGED_SPACE}"
+            ));
+        }
         self.check_writable(region)
             .err()
             .map(|refusal| refusal.reason)
@@ -187,10 +205,10 @@ impl SiteHealth {
                 format!("{region}'s etcd has a CORRUPT alarm"),
                 "Replace the corrupt member, run `etcdctl alarm disarm`, then retry",
             )
-        } else if self.has_alarm("NOSPACE") || self.space_problem(region, None, 100).is_some() {
+        } else if self.has_alarm("NOSPACE") || self.responding().any(MemberHealth::is_full) {
             refuse(
                 format!("{region}'s etcd is out of space (NOSPACE)"),
-                FREE_SPACE,
+                self.space_advice(),
             )
         } else {
             Ok(())
@@ -261,6 +279,13 @@ impl SiteHealth {
             .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
     }
 
+    fn space_advice(&self) -> &'static str {
+        match self.space_quota {
+            Some(_) => FREE_MANAGED_SPACE,
+            None => FREE_SPACE,
+        }
+    }
+
     fn space_problem(
         &self,
         region: &str,
@@ -268,7 +293,7 @@ impl SiteHealth {
         percent: u64,
     ) -> Option<String> {
         self.responding().find_map(|member| {
-            let quota = member.db_quota?;
+            let quota = self.space_quota.or(member.db_quota)?;
             let needed = match home {
                 Some(home) if home.db_in_use > quota => home.db_in_use,
                 _ => member.db_bytes,

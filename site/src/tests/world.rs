@@ -41,6 +41,9 @@ pub(super) const ARBITER: usize = 4;
 /// Longer than any recovery that needs no operator.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// The space quota of each site, in bytes.
+pub(super) const QUOTA: u64 = 8 << 30;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -442,6 +445,7 @@ impl Environment for World {
             lockout: false,
             maintenance: false,
             is_managed: true,
+            space_quota: Some(QUOTA),
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,
                 sites_can_change: false,

@@ -161,7 +161,8 @@ pub(super) async fn probe_clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Findin
     ];
     let probes = clusters.map(async |(check, key, settings)| {
         let mut findings = Vec::new();
-        let id = probe_cluster(check, key, settings?, &mut findings, tasks).await;
+        let quota = meridian_node::space_quota(conf).filter(|_| key == "home");
+        let id = probe_cluster(check, key, settings?, quota, &mut findings, tasks).await;
         Some((check, key, id, findings))
     });
     let (mut findings, mut ids) = (Vec::new(), Vec::new());
@@ -204,11 +205,12 @@ async fn compare_limits(home: &Cluster, standby: &Cluster, tasks: &TaskGroup) ->
     ))
 }
 
-/// Returns the cluster's id, if it serves linearizable reads.
+/// Returns the cluster's id, if it serves linearizable reads. `quota` replaces the one that its members report.
 async fn probe_cluster(
     check: Check,
     key: &str,
     settings: &Cluster,
+    quota: Option<u64>,
     findings: &mut Vec<Finding>,
     tasks: &TaskGroup,
 ) -> Result<u64> {
@@ -249,7 +251,7 @@ async fn probe_cluster(
                     "List the members of one cluster.",
                 ));
             }
-            Ok(status) => findings.extend(check_member(check, &url.to_string(), &status)),
+            Ok(status) => findings.extend(check_member(check, &url.to_string(), &status, quota)),
             Err(error) => findings.push(check.error(
                 format!("cannot query {url} ({key}.endpoints): {error}"),
                 "Check that this member is running, and check the firewall and the TLS settings.",
@@ -268,7 +270,12 @@ async fn probe_cluster(
     Ok(read?.cluster_id)
 }
 
-fn check_member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> {
+fn check_member(
+    check: Check,
+    url: &str,
+    status: &MemberStatus,
+    quota: Option<u64>,
+) -> Vec<Finding> {
     let fix = "Check the member's log and `etcdctl alarm list`.";
     let mut findings = Vec::from_iter(
         status
@@ -283,12 +290,12 @@ fn check_member(check: Check, url: &str, status: &MemberStatus) -> Vec<Finding> 
             None => Check::Versions.ok(format!("{url} runs etcd {}", status.version)),
         },
     );
-    if let Some(quota) = status.db_quota {
+    if let Some(quota) = quota.map(u64::cast_signed).or(status.db_quota) {
         let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
         findings.push(Check::Disk.finding(
             Level::Warning.when(status.db_size > quota / 5 * 4),
             format!("{url} uses {used} of its quota of {total}"),
-            "Compact and defragment the cluster, or raise --quota-backend-bytes.",
+            "Delete keys, or raise --quota-backend-bytes. Compact and defragment an etcd that you run yourself.",
         ));
     }
     findings
