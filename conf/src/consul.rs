@@ -70,7 +70,7 @@ tables! {
         /// The metadata of that catalog node, for filters and prepared queries.
         node_meta: Vec<NodeMeta> = or_empty(list(string("NAME:VALUE", meta_entry))),
         /// A Consul agent's configuration files or directories (JSON or HCL). Their services and checks are registered on
-        /// that node, at the start and on `consul reload`.
+        /// that node, at the start, on SIGHUP and on `consul reload`.
         service_files: Vec<std::path::PathBuf> = or_empty(list(crate::values::path())),
         /// Runs the script checks of those files, as the gateway's user. Clients can never register one.
         enable_local_script_checks: bool = or(false, boolean()),

@@ -119,6 +119,9 @@ pub struct MemberStatus {
     /// The last revision that the node's mirror has applied, if it runs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<i64>,
+    /// The address of another process with this name, if the hub has recently refused one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub duplicate: Option<std::net::IpAddr>,
 }
 
 /// A snapshot that is being received.

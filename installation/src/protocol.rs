@@ -9,12 +9,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use meridian_runtime::{tls::provider, unix_ms};
+use meridian_runtime::{connect, tls::provider, unix_ms};
 use rustls::{ClientConfig, ConnectionCommon, version::TLS13};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
-    net::TcpStream,
     time::{Instant, sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
@@ -385,7 +384,7 @@ async fn call(
             .with_root_certificates(root.as_root()?)
             .with_no_client_auth();
         let connect = async {
-            let stream = TcpStream::connect(address).await?;
+            let stream = connect::tcp(address).await?;
             anyhow::Ok(
                 TlsConnector::from(Arc::new(config))
                     .connect(HUB_NAME.try_into()?, stream)

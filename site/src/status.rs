@@ -252,8 +252,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
             .iter()
             .filter_map(|leases| leases.problem()),
     );
-    for (region, limits) in &*cx.standby_limits.lock() {
-        problems.extend(site.health.limits_warning(region, *limits));
+    for (region, standby) in &*cx.standby_health.lock() {
+        problems.extend(site.health.settings_warning(region, standby));
     }
     for region in cx.parts.config.others() {
         let problem = match cx.parts.standbys.position(region) {

@@ -1,5 +1,6 @@
 //! Sends the home's users and logins to the standbys, and copies the users into a standby's cluster (decision 0020).
 
+pub(crate) mod jwt;
 pub(crate) mod logins;
 pub(crate) mod own;
 pub(crate) mod state;
@@ -68,6 +69,7 @@ async fn lead(cx: &Context, epoch: Epoch) {
         read_users(cx),
         measure_token_ttl(cx),
         keep_own_users(cx),
+        join_all(regions().map(|region| jwt::monitor(cx, epoch, region))),
         join_all(regions().map(|region| send_users(cx, epoch, region))),
         join_all(regions().map(|region| exchange_logins(cx, epoch, region))),
     );

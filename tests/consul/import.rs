@@ -15,6 +15,7 @@ use meridian_tests::{
     release::{self, Release},
     wait::{TIMEOUT, eventually},
 };
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::fixture::{plan, wait_for_regions};
@@ -364,6 +365,20 @@ async fn service_files_are_loaded_at_the_start_and_on_reload() -> Result<()> {
     write("b.hcl", r#"service { name = "web" }"#)?;
     send(consul, Method::PUT, "agent/reload", "").await?;
     wait_for("api db disk web").await?;
+
+    let node = gateway.gateway.process();
+    write("broken.json", "{")?;
+    node.signal(Signal::HUP)?;
+    eventually(TIMEOUT, "the log names the invalid file", || async {
+        ensure!(node.log().contains("broken.json"));
+        Ok(())
+    })
+    .await?;
+    wait_for("api db disk web").await?;
+    write("broken.json", r#"{"service": {"name": "new"}}"#)?;
+    node.signal(Signal::HUP)?;
+    wait_for("api db disk new web").await?;
+    fs::remove_file(dir.path().join("broken.json"))?;
 
     fs::remove_file(dir.path().join("a.json"))?;
     gateway.gateway.restart()?;

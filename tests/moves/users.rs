@@ -9,6 +9,7 @@ use meridian_etcd_api::{
 };
 use meridian_tests::{
     client::Client,
+    cluster::{Cluster, EtcdConfig},
     expect,
     installation::{Installation, Machine, NODE_USER, Plan, REGIONS, Roles},
     release::Release,
@@ -49,6 +50,44 @@ async fn hubs_are_prepared_for_authentication_that_is_enabled_directly_at_etcd()
     // The hub stores a token in etcd.
     sites.site("us").run(&["token", "--gateway", "eu"]).await?;
     ensure!(root.write("after", "").await? > before + 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn verdict_names_the_homes_jwts_until_the_standby_accepts_them() -> Result<()> {
+    let _permit = permit().await;
+    let dir = tempfile::tempdir()?;
+    let flag = users::jwt_flag(dir.path(), "1h")?;
+    let mut cluster = Cluster::start(&EtcdConfig::new(Release::newest()?, 1).flag(&flag)).await?;
+    users::add(&users::enable(&cluster).await?, NODE_USER, "root").await?;
+    cluster.log_in_as_root();
+    // Only the first site has an external cluster.
+    let plan = Plan::two_sites()?.without_gateways().with_users();
+    let sites = Installation::launch(&plan, vec![cluster]).await?;
+    let wait_for = async |is_named: bool| {
+        let found = poll("the verdict changes", || async {
+            let verdict = sites.site("us").overview().await?["verdict"].to_string();
+            ensure!(
+                verdict.contains("Yes") && verdict.contains("--auth-token") == is_named,
+                "{verdict}"
+            );
+            Ok(())
+        });
+        sites.explain(found.await)
+    };
+    wait_for(true).await?;
+
+    let other_key = dir.path().join("other.key");
+    fs::write(&other_key, "another secret")?;
+    let other_flag = format!(
+        "--auth-token=jwt,sign-method=HS256,priv-key={}",
+        other_key.display()
+    );
+    for (flag, is_named) in [(flag, false), (other_flag, true)] {
+        let setting = format!("etcd.flags=['{flag}']");
+        sites.site("eu").run(&["config", "set", &setting]).await?;
+        wait_for(is_named).await?;
+    }
     Ok(())
 }
 

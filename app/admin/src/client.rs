@@ -13,6 +13,7 @@ use clap::Args;
 use http::{Method, Request, StatusCode, header};
 use hyper::body::Incoming;
 use meridian_conf::{Admin, AdminAddress, Endpoint, HostPort, Scheme};
+use meridian_runtime::connect;
 use meridian_runtime::http_client::{self, BodyLines, HttpClient};
 use meridian_runtime::tls::{
     Identity, {self},
@@ -352,7 +353,7 @@ impl AdminClient {
             use_tls || is_loopback || token.is_none(),
             "refusing to send the operator token without TLS; use https://"
         );
-        let stream = TcpStream::connect(&addresses[..])
+        let stream = connect::tcp(&addresses[..])
             .await
             .context("cannot connect")?;
         let stream = match use_tls {

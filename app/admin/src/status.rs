@@ -192,6 +192,15 @@ impl NodeStatus {
                 "this node reaches its hub only through {via}. Check the network path to the hubs"
             )
         }));
+        for region in self.link.iter().flat_map(|link| &link.regions).flatten() {
+            all.extend(region.nodes.iter().filter_map(|node| {
+                Some(format!(
+                    "two nodes have the same name, {}/{}, and the later one at {} is refused. If it is a clone, \
+                     empty its directory and join it with a name of its own",
+                    region.region, node.name, node.duplicate?
+                ))
+            }));
+        }
         if self.engine.home_has_leader {
             all.extend(member_problems("home", &self.engine.home));
         }

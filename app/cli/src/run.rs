@@ -12,7 +12,10 @@ use meridian_conf::{Conf, Roles};
 use meridian_installation::{Directory, Editor, LocalRecord};
 use meridian_node::{ConfiguredNode, Node, Ports, Witness, installation, systemd};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep},
+};
 
 use crate::{
     command::{Exit, NodeFile, Signals, block_on, read_config, show_error, with_config},
@@ -28,7 +31,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=127.0.0.1:2379. \
 MERIDIAN_LOG overrides the log level.
 
-SIGTERM or SIGINT drains and stops the node; a second signal stops it at once.")]
+SIGTERM or SIGINT drains and stops the node; a second signal stops it at once. \
+SIGHUP reloads certificates, passwords and Consul service files.")]
 pub(crate) struct Options {
     #[command(flatten)]
     node: NodeFile,
@@ -44,11 +48,15 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
             logging::install(conf.log.format, &conf.log.level)?;
             match options.dry_run {
                 true => show_startup_plan(conf, tasks).await,
-                false => run(&file, conf, None).await?.finish(),
+                false => {
+                    reload_on_hangup(&file, tasks)?;
+                    run(&file, conf, None).await?.finish()
+                }
             }
         });
     };
-    block_on(async |_| {
+    block_on(async |tasks| {
+        reload_on_hangup(&file, tasks)?;
         let dir = Directory::new(&path)?;
         let _lock = lock(&dir).await?;
         let editor = Editor::new(dir, ConfiguredNode::stopped(&file));
@@ -68,6 +76,23 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         Ok(End::Restart)
     })?
     .finish()
+}
+
+/// Makes SIGHUP reload the files that the configuration in `file` names.
+fn reload_on_hangup(file: &Path, tasks: &TaskGroup) -> Result<()> {
+    let mut hangups = signal(SignalKind::hangup()).context("cannot listen for signals")?;
+    let file = file.to_owned();
+    let at_start = std::fs::read(&file).ok();
+    tasks.spawn_until_stopped("reload", async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!(signal = "SIGHUP", "reloading files");
+            let _ = tokio::task::spawn_blocking(meridian_runtime::reload::request).await;
+            if tokio::fs::read(&file).await.ok() != at_start {
+                tracing::warn!(file = %file.display(), "the configuration has changed; restart the node to apply it");
+            }
+        }
+    });
+    Ok(())
 }
 
 /// What follows when a node has stopped.

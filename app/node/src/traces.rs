@@ -10,7 +10,7 @@ use meridian_conf::{Conf, Endpoint, Scheme, Tracing};
 use meridian_etcd_client::RemoteTls;
 use meridian_runtime::http_client::{HttpClient, secure};
 use meridian_runtime::{
-    TaskGroup,
+    TaskGroup, connect,
     tls::{
         ReloadableClient, TlsError, {self},
     },
@@ -20,7 +20,6 @@ use meridian_runtime::{
 };
 use serde_json::{Value, json};
 use tokio::{
-    net::TcpStream,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -112,7 +111,7 @@ impl Exporter {
 
     async fn post(&self, body: String) -> Result<()> {
         let host = self.endpoint.host();
-        let tcp = TcpStream::connect((host, self.endpoint.port())).await?;
+        let tcp = connect::tcp((host, self.endpoint.port())).await?;
         let mut client = match &self.tls {
             None => HttpClient::new(tcp).await?,
             Some(tls) => HttpClient::new(secure(tcp, host, tls.current()).await?).await?,

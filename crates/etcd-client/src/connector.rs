@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
 use meridian_home::{Call, Outcome};
-use meridian_runtime::Backoff;
+use meridian_runtime::{Backoff, address::Scheme};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,7 +16,7 @@ use super::{
     pool::{Endpoint, Pool},
 };
 use crate::transport::{
-    dial::Connection,
+    dial::{Connection, DialError},
     grpc::{
         Client, {self},
     },
@@ -36,30 +36,48 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) async fn run(self) {
         let mut backoff = Backoff::new(DIAL_BACKOFF.0, DIAL_BACKOFF.1);
+        let mut dialer = self.endpoint.dialer.clone();
         loop {
-            let error = match self.endpoint.dialer.dial().await {
-                Ok((connection, driver)) => tokio::select! {
-                    end = driver => end.map_or_else(|e| format!("the connection failed: {e}"), |()| "the connection closed".into()),
-                    error = self.monitor(connection, &mut backoff) => error,
-                },
+            let error = match dialer.dial().await {
+                Ok((connection, driver)) => {
+                    let mut has_responded = false;
+                    let monitor = self.monitor(connection, &mut has_responded);
+                    let error = tokio::select! {
+                        end = driver => end.map_or_else(|e| format!("the connection failed: {e}"), |()| "the connection closed".into()),
+                        error = monitor => error,
+                    };
+                    if has_responded {
+                        backoff.reset();
+                        error
+                    } else {
+                        explain_first_failure(&error, dialer.url.scheme())
+                    }
+                }
                 Err(error) => {
                     metrics::dial_failed();
-                    error.to_string()
+                    match error {
+                        DialError::Http2(_) => {
+                            explain_first_failure(&error.to_string(), dialer.url.scheme())
+                        }
+                        _ => error.to_string(),
+                    }
                 }
             };
             tracing::debug!(endpoint = %self.endpoint.url(), error, "etcd connection failed");
             self.endpoint.set_error(error);
+            // The machine of a frozen member still accepts connections.
+            dialer.skipped_addresses += 1;
             backoff.pause().await;
         }
     }
 
     /// Registers the connection for calls while the member responds on it. Returns why it stopped.
-    async fn monitor(&self, connection: Connection, backoff: &mut Backoff) -> String {
+    async fn monitor(&self, connection: Connection, has_responded: &mut bool) -> String {
         let client = connection.client.clone();
         if let Err(error) = self.check_health(&client).await {
             return format!("the first health check failed: {error}");
         }
-        backoff.reset();
+        *has_responded = true;
         let _open = OpenConnection::opened();
         self.pool.count_connection();
         let _registration = self.endpoint.register(self.index, connection);
@@ -138,4 +156,15 @@ impl Connector {
         }
         Ok(())
     }
+}
+
+/// Adds the likely causes to the error of a connection on which the member has never responded.
+///
+/// With TLS 1.3, a server refuses a client's certificate after the handshake, and a reset can overtake its alert.
+fn explain_first_failure(error: &str, scheme: Scheme) -> String {
+    let fix = match scheme {
+        Scheme::Http => "If etcd runs and uses TLS, use https://",
+        Scheme::Https => "If etcd runs, check that it accepts this node's client certificate",
+    };
+    format!("{error}. {fix}")
 }

@@ -59,7 +59,8 @@ pub async fn secure<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> io::Result<TlsStream<S>> {
     Arc::make_mut(&mut config).alpn_protocols = vec!["http/1.1".into()];
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(config).connect(name, stream).await
+    let handshake = TlsConnector::from(config).connect(name, stream).await;
+    handshake.map_err(|error| io::Error::new(error.kind(), crate::tls::describe(&error)))
 }
 
 /// Reads a whole body. Fails if it has more than `limit` bytes.

@@ -7,10 +7,12 @@ pub mod audit;
 mod backoff;
 pub mod browser;
 mod clock;
+pub mod connect;
 mod escape;
 mod file;
 pub mod http_client;
 pub mod limits;
+pub mod reload;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod tasks;

@@ -2,7 +2,9 @@
 //!
 //! All of them use the aws-lc-rs provider. If changed files are invalid, the previous ones stay in use.
 
+mod advice;
 pub mod pem;
+mod pinned;
 mod reload;
 mod server;
 
@@ -11,12 +13,18 @@ use std::{
     sync::Arc,
 };
 
-use rustls::{ClientConfig, RootCertStore, crypto::CryptoProvider};
+use rustls::{
+    ClientConfig, ConfigBuilder, RootCertStore,
+    client::{WantsClientCert, WebPkiServerVerifier},
+    crypto::CryptoProvider,
+};
 use rustls_pki_types::CertificateDer;
 
+pub use advice::describe;
+use pem::SYSTEM_AUTHORITIES;
 pub use pem::TlsError;
-use pem::{SYSTEM_AUTHORITIES, VERSION_1, VERSION_1_FIX};
-pub(crate) use reload::ExpiryMonitor;
+use pinned::Pinned;
+pub(crate) use reload::{ExpiryMonitor, reload_all};
 pub use reload::{METRICS, Reloading};
 pub use server::serve;
 pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
@@ -95,25 +103,35 @@ fn reloading_client(
     Reloading::new(files, move || read(&ca, identity.as_ref()))
 }
 
-/// Returns the text of a TLS error, with the fix if it is about the version of a certificate.
-pub fn describe(error: &impl ToString) -> String {
-    let text = error.to_string();
-    match text.contains("UnsupportedCertVersion") {
-        true => format!("the peer's certificate {VERSION_1}; {VERSION_1_FIX}"),
-        false => text,
-    }
-}
-
 /// Returns the crypto provider.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
-    let builder = ClientConfig::builder_with_provider(provider())
+/// Starts the configuration of a client that trusts the CAs in the file `ca`, and `more_authorities`.
+///
+/// A server may also present one of the file's certificates as its own.
+pub fn client_builder(
+    ca: &Path,
+    more_authorities: &[CertificateDer<'_>],
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
+    let mut roots = authorities(ca)?;
+    roots.add_parsable_certificates(more_authorities.iter().cloned());
+    let verifier = Pinned {
+        certificates: pem::certificates(ca)?,
+        inner: WebPkiServerVerifier::builder_with_provider(roots.into(), provider())
+            .build()
+            .expect("there is a CA, and no revocation list"),
+    };
+    Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("aws-lc-rs supports the default protocol versions")
-        .with_root_certificates(authorities(ca)?);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier)))
+}
+
+fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+    let builder = client_builder(ca, &[])?;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {

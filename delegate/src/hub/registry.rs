@@ -1,6 +1,6 @@
 //! The nodes that are connected to a hub: their assignments, mirror positions and client URLs.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use meridian_keyspace::Revision;
 use tokio::{sync::watch, time::Instant};
@@ -30,6 +30,12 @@ const TURNED_AWAY_MAX: usize = 1024;
 
 /// How many nodes of its region a node is introduced to. One would do, if it were reachable.
 const INTRODUCTIONS: usize = 3;
+
+/// Limits the processes that are remembered for one name.
+const INSTANCES_MAX: usize = 64;
+
+/// How long the status reports a refused process. Longer than the pause between its attempts.
+const DUPLICATE_REPORT_TIME: Duration = Duration::from_secs(30);
 
 /// A number of nodes. Other sites count first, then the nodes of other regions.
 #[derive(
@@ -91,6 +97,12 @@ struct Session {
     assignment: watch::Sender<Option<Assignment>>,
     position: Revision,
     mirror: Option<MirrorReport>,
+    last_heartbeat: Instant,
+    instance: u64,
+    /// The processes whose sessions have replaced each other under this name, in the order in which they first joined.
+    instances: Vec<u64>,
+    /// When another process with this name was last refused, and its address.
+    duplicate: Option<(Instant, SocketAddr)>,
 }
 
 #[derive(Clone, Copy)]
@@ -115,6 +127,29 @@ impl Registry {
         }
     }
 
+    /// Returns whether the sender of `hello` must be refused, because an earlier process with its name still runs.
+    ///
+    /// An unknown process may be a restart, so it replaces the session. If the replaced process then returns, both are
+    /// running, and the earlier one keeps the name. Hubs check their names among themselves.
+    pub(super) fn refuses_duplicate(&mut self, link: &Link, hello: &Hello) -> bool {
+        let Some(session) = self.sessions.get_mut(link.peer()) else {
+            return false;
+        };
+        let rank = |instance| {
+            session
+                .instances
+                .iter()
+                .position(|known| *known == instance)
+        };
+        let is_refused = !link.peer_is_hub()
+            && rank(hello.instance) > rank(session.instance)
+            && session.last_heartbeat.elapsed() < POSITION_TIMEOUT;
+        if is_refused {
+            session.duplicate = Some((Instant::now(), link.remote_address()));
+        }
+        is_refused
+    }
+
     /// Adds a session and returns its assignments. The channel closes when a newer session replaces this one.
     pub(super) fn join(
         &mut self,
@@ -125,13 +160,23 @@ impl Registry {
         let node = link.peer().clone();
         let (assignment, receiver) = watch::channel(None);
         let position = Revision::new(hello.at.unwrap_or_default().revision);
+        let old = self.sessions.get(&node);
+        let mut instances = old.map_or_else(Vec::new, |old| old.instances.clone());
+        if !instances.contains(&hello.instance) {
+            instances.truncate(INSTANCES_MAX - 1);
+            instances.push(hello.instance);
+        }
         let session = Session {
             id,
             link: link.clone(),
             address: hello.relay().to_owned(),
             assignment,
             position,
-            mirror: self.sessions.get(&node).and_then(|old| old.mirror),
+            mirror: old.and_then(|old| old.mirror),
+            last_heartbeat: Instant::now(),
+            instance: hello.instance,
+            instances,
+            duplicate: old.and_then(|old| old.duplicate),
         };
         self.sessions.insert(node.clone(), session);
         self.handle(Event::Joined {
@@ -180,6 +225,7 @@ impl Registry {
         let is_site = heartbeat.standby.is_some() && session.link.peer_is_hub();
         let is_newly_elected = is_site && session.mirror.is_none() && heartbeat.mirrored.is_some();
         session.position = position;
+        session.last_heartbeat = Instant::now();
         session.mirror = heartbeat.mirrored.map(|revision| MirrorReport {
             revision: Revision::new(revision),
             is_site,
@@ -201,6 +247,9 @@ impl Registry {
             session
                 .mirror
                 .take_if(|report| report.received.elapsed() > POSITION_TIMEOUT);
+            session
+                .duplicate
+                .take_if(|(refused, _)| refused.elapsed() > DUPLICATE_REPORT_TIME);
         }
         self.turned_away
             .retain(|_, node| node.last.elapsed() < HELLO_INTERVAL_MAX);
@@ -291,6 +340,9 @@ impl Registry {
                 name: name.clone(),
                 position: session.position.get(),
                 mirrored: session.mirror.map(|report| report.revision.get()),
+                duplicate: session
+                    .duplicate
+                    .map(|(_, address)| address.ip().to_canonical()),
             });
         }
         regions.into_values().collect()

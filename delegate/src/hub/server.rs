@@ -34,8 +34,8 @@ use crate::{
     link::{
         AcceptedStream, Link, LinkSlots, StreamError, StreamKind, tunnel,
         wire::{
-            Complaint, Control, ControlBody, GatewayList, Heartbeat, Hello, MoveNotice,
-            NeighbourAddress, PROTOCOL,
+            Complaint, Control, ControlBody, DUPLICATE_NAME, GatewayList, Heartbeat, Hello,
+            MoveNotice, NeighbourAddress, PROTOCOL,
         },
     },
     local::LocalNode,
@@ -259,7 +259,9 @@ impl HubServer {
         let ControlBody::Hello(mut hello) = control.recv(REQUEST_TIMEOUT).await? else {
             return Ok(());
         };
-        if let Err(reason) = check_hello(&hello, node) {
+        let is_duplicate = self.registry.lock().refuses_duplicate(link, &hello);
+        let problem = check_hello(&hello, node).err();
+        if let Some(reason) = problem.or(is_duplicate.then_some(DUPLICATE_NAME)) {
             tracing::warn!(%node, %address, reason, "node rejected");
             link.close(reason);
             return Ok(());

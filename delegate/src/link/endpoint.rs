@@ -6,8 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_runtime::{TaskGroup, tls::TlsError};
+use meridian_runtime::{TaskGroup, connect, tls::TlsError};
 use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
 use socket2::SockRef;
 use tokio::{
@@ -28,9 +27,6 @@ use crate::{metrics, name::NodeName, task};
 
 /// Covers DNS, two round trips of 220 ms, and two lost packets at up to a second each.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The delay between connection attempts that RFC 8305 recommends.
-const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 /// Concurrent incoming handshakes. Each costs about 0.5 ms of CPU.
 const HANDSHAKES_MAX: usize = 256;
@@ -211,26 +207,22 @@ impl Endpoint {
         .inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
     }
 
-    /// Returns the first link that is established. An address that does not respond delays the next one by
-    /// [`NEXT_ADDRESS_DELAY`]. If all fail, a failed handshake is reported rather than a timeout.
+    /// Returns the first link that is established. If all fail, a failed handshake is reported rather than a timeout.
     pub(super) async fn dial_any(
         &self,
-        mut remotes: impl Iterator<Item = SocketAddr>,
+        remotes: impl Iterator<Item = SocketAddr>,
         server_name: &str,
         deadline: Instant,
     ) -> Result<Link, LinkError> {
-        let (mut dials, mut error) = (FuturesUnordered::new(), LinkError::Timeout);
-        while Instant::now() < deadline {
-            dials.extend(remotes.next().map(|remote| self.dial(remote, server_name)));
-            let next_at = deadline.min(Instant::now() + NEXT_ADDRESS_DELAY);
-            match timeout_at(next_at, dials.next()).await {
-                Ok(Some(Ok(link))) => return Ok(link),
-                Ok(Some(Err(new))) if !matches!(error, LinkError::Handshake(_)) => error = new,
-                Ok(Some(Err(_))) | Err(_) => {}
-                Ok(None) => break,
+        let mut error = LinkError::Timeout;
+        let dial = |remote| self.dial(remote, server_name);
+        let dials = connect::first(remotes.collect(), dial, |new| {
+            if !matches!(error, LinkError::Handshake(_)) {
+                error = new;
             }
-        }
-        Err(error)
+        });
+        let link = timeout_at(deadline, dials).await;
+        link.ok().flatten().ok_or(error)
     }
 
     async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, LinkError> {

@@ -151,9 +151,7 @@ impl From<ConnectionError> for CloseReason {
             ConnectionClosed(close) if is_tls(close.error_code.into()) => {
                 Self::Tls(error.to_string())
             }
-            TransportError(cause) if is_tls(cause.code.into()) => {
-                Self::Tls(meridian_runtime::tls::describe(&error))
-            }
+            TransportError(cause) if is_tls(cause.code.into()) => Self::Tls(error.to_string()),
             ConnectionClosed(close) => Self::Remote(close.to_string()),
             _ => Self::Lost(error.to_string()),
         }

@@ -52,6 +52,9 @@ impl From<LogPosition> for Position {
     }
 }
 
+/// The reason with which a hub closes the link of a second process that uses a node's name.
+pub(crate) const DUPLICATE_NAME: &str = "another running node has the same name. If this machine is a clone, empty its directory and join it with a name of its own.";
+
 /// The first message on a control stream, sent by the node that dialled.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Hello {

@@ -145,6 +145,9 @@ pub(super) enum SessionError {
 impl SessionError {
     /// Whether the error will recur until an operator fixes its cause.
     pub(super) fn is_persistent(&self) -> bool {
+        if let Self::Stream(StreamError::Closed(CloseReason::Remote(reason))) = self {
+            return reason == crate::link::wire::DUPLICATE_NAME;
+        }
         matches!(
             self,
             Self::Link(LinkError::Handshake(CloseReason::Tls(_)))

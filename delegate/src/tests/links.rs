@@ -433,3 +433,30 @@ async fn node_with_a_rejected_certificate_backs_off() {
     assert!(started.elapsed().as_secs() >= 1);
     fixture.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clone_is_refused_and_reported_while_its_original_runs() {
+    let fixture = Fixture::new().await;
+    let hub = fixture.hub("hub-1").await;
+    let original = fixture.node("eu", "gw-1", &[&hub.address]);
+    original.loaded().await;
+    let clone = fixture.node("eu", "gw-1", &[&hub.address]);
+    eventually(
+        "only the original has a hub, which reports the clone",
+        || {
+            let regions = hub.hub.status().regions.unwrap();
+            let mut nodes = regions.iter().flat_map(|region| &region.nodes);
+            nodes.any(|node| node.duplicate.is_some())
+                && original.status().hub.is_some()
+                && clone.status().hub.is_none()
+        },
+    )
+    .await;
+    fixture.write(3).await;
+    fixture.assert_converges(&original.replica).await;
+
+    original.stop().await;
+    fixture.write(3).await;
+    fixture.assert_converges(&clone.replica).await;
+    fixture.stop().await;
+}

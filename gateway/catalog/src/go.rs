@@ -1,33 +1,10 @@
 //! The formats of Go's standard library that are part of Consul's API.
 
+mod regex;
+
 use std::time::Duration;
 
-use regex_lite::{Regex, RegexBuilder};
-
-const REGEX_SOURCE_BYTES_MAX: usize = 1024;
-const REGEX_COMPILED_BYTES_MAX: usize = 32 << 10;
-
-/// Limits capture groups, because matching needs memory proportional to groups times NFA states.
-const REGEX_GROUPS_MAX: usize = 32;
-
-/// Compiles a client's regular expression within fixed limits. As in Go, `\w`, `\d` and `\s` are ASCII only.
-pub fn compile_regex(source: &str) -> Result<Regex, String> {
-    if source.len() > REGEX_SOURCE_BYTES_MAX {
-        return Err(format!(
-            "the expression is longer than {REGEX_SOURCE_BYTES_MAX} bytes"
-        ));
-    }
-    let regex = RegexBuilder::new(source)
-        .size_limit(REGEX_COMPILED_BYTES_MAX)
-        .build()
-        .map_err(|error| error.to_string())?;
-    if regex.captures_len() > REGEX_GROUPS_MAX + 1 {
-        return Err(format!(
-            "the expression has more than {REGEX_GROUPS_MAX} groups"
-        ));
-    }
-    Ok(regex)
-}
+pub use regex::compile_regex;
 
 /// Parses a boolean like `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Option<bool> {

@@ -75,7 +75,7 @@ pub(crate) fn listen(
     // Accepted sockets inherit TCP_USER_TIMEOUT, so writes need no timer of their own.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(SEND_TIMEOUT));
-    let loading = reload::at_start(settings.clone(), store.clone(), checks.clone());
+    let loading = reload::run(settings.clone(), store.clone(), checks.clone());
     let loading = server.draining().run_until_cancelled_owned(loading);
     server
         .tasks()

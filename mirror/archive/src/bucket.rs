@@ -2,41 +2,94 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use async_trait::async_trait;
+use meridian_runtime::tls::{self, Reloading, TlsError};
 use object_store::{
-    Certificate, ClientOptions, ObjectStore, RetryConfig,
+    Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
-    client::{HttpClient, HttpConnector, ReqwestConnector},
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
+        ReqwestConnector,
+    },
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
     local::LocalFileSystem,
     path::Path,
     prefix::PrefixStore,
 };
+use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Trusts a private CA, and the system's CAs. On a system that has none, it trusts Mozilla's.
+/// Trusts the system's CAs. On a system that has none, and next to a private CA, it trusts Mozilla's.
 #[derive(Debug)]
-struct Connector(Vec<Certificate>);
+struct Connector {
+    ca: Option<PathBuf>,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let connector = ReqwestConnector::default();
-        let mut roots = self.0.clone();
-        match connector.connect(options) {
-            Ok(client) if roots.is_empty() => return Ok(client),
-            Ok(_) => {}
-            Err(_) => {
-                for root in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
-                    roots.push(Certificate::from_der(root)?);
-                }
-            }
+        if let Some(ca) = &self.ca {
+            let client = PrivateClient::new(ca.clone(), options.clone());
+            return client
+                .map(HttpClient::new)
+                .map_err(|error| object_store::Error::Generic {
+                    store: "CA",
+                    source: error.into(),
+                });
         }
-        connector.connect(
-            &roots
-                .into_iter()
-                .fold(options.clone(), ClientOptions::with_root_certificate),
-        )
+        let connector = ReqwestConnector::default();
+        connector.connect(options).or_else(|_| {
+            let mut options = options.clone();
+            for root in TLS_SERVER_ROOT_CERTS {
+                options = options.with_root_certificate(Certificate::from_der(root)?);
+            }
+            connector.connect(&options)
+        })
+    }
+}
+
+/// A client for a server with a private CA. Unlike the library's, it reloads the file and accepts a self-signed certificate.
+#[derive(Debug)]
+struct PrivateClient(Reloading<reqwest::Client>);
+
+impl PrivateClient {
+    fn new(ca: PathBuf, options: ClientOptions) -> std::result::Result<Self, TlsError> {
+        let client = Reloading::new(vec![ca.clone()], move || {
+            let config = tls::client_builder(&ca, TLS_SERVER_ROOT_CERTS)?.with_no_client_auth();
+            let builder = reqwest::Client::builder().tls_backend_preconfigured(config);
+            build_client(builder, &options).map_err(|error| {
+                TlsError::new(&ca, error, "check the bucket's settings in the environment")
+            })
+        });
+        client.map(Self)
+    }
+}
+
+fn build_client(
+    mut builder: reqwest::ClientBuilder,
+    options: &ClientOptions,
+) -> Result<reqwest::Client> {
+    let option = |key| options.get_config_value(&key);
+    if let Some(time) = option(ClientConfigKey::Timeout) {
+        builder = builder.timeout(humantime::parse_duration(&time)?);
+    }
+    if let Some(time) = option(ClientConfigKey::ConnectTimeout) {
+        builder = builder.connect_timeout(humantime::parse_duration(&time)?);
+    }
+    if let Some(url) = option(ClientConfigKey::ProxyUrl) {
+        let excluded = option(ClientConfigKey::ProxyExcludes).unwrap_or_default();
+        builder = builder
+            .proxy(reqwest::Proxy::all(url)?.no_proxy(reqwest::NoProxy::from_string(&excluded)));
+    }
+    let allows_http = option(ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
+    Ok(builder.https_only(!allows_http).build()?)
+}
+
+#[async_trait]
+impl HttpService for PrivateClient {
+    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        self.0.current().call(request).await
     }
 }
 
@@ -47,7 +100,9 @@ pub(crate) fn connect(url: &str, ca: Option<&std::path::Path>) -> Result<Arc<dyn
     }
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
-    let connector = Connector(ca.map(read_ca).transpose()?.unwrap_or_default());
+    let connector = Connector {
+        ca: ca.map(PathBuf::from),
+    };
     // The archiver repeats requests itself, and reports why.
     let retry = RetryConfig {
         max_retries: 2,
@@ -163,15 +218,6 @@ fn check_name(what: &str, name: &str) -> Result {
         .into());
     }
     Ok(())
-}
-
-fn read_ca(file: &std::path::Path) -> Result<Vec<Certificate>> {
-    let name = file.display();
-    let pem = std::fs::read(file).map_err(|error| format!("cannot read the CA {name}: {error}"))?;
-    match Certificate::from_pem_bundle(&pem) {
-        Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(format!("the CA {name} has no certificate in PEM format").into()),
-    }
 }
 
 #[cfg(test)]

@@ -367,10 +367,12 @@ fn explain(error: &Error) -> String {
     if !error.to_string().contains(&cause) {
         text += &format!(": {cause}");
     }
-    if cause.contains("UnknownIssuer") {
+    if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
         text += ". Name the server's CA with --archive-ca or archive.ca";
     } else if matches!(error, Error::InvalidPath { .. }) {
         text += ". Remove that object";
+    } else {
+        text = meridian_runtime::tls::describe(&text);
     }
     text
 }

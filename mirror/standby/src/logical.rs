@@ -7,6 +7,8 @@ mod batch;
 mod checkpoint;
 mod context;
 mod copy;
+mod flow;
+mod loops;
 mod rules;
 mod writer;
 
@@ -34,6 +36,7 @@ pub use batch::Limits;
 pub use checkpoint::{Checkpoint, CheckpointError, Phase};
 pub use context::{LogicalConfig, LogicalError};
 pub use copy::{AffectedKeys, DryRun, dry_run};
+pub use flow::Flow;
 pub use rules::{Rule, Rules, RulesError};
 
 /// How often to advance the checkpoint past revisions that have no mirrored keys.
@@ -98,6 +101,7 @@ async fn session<'a>(
         let home = context.home_header().await?;
         context.check_same_home(&writer.checkpoint, &home)?;
         context.check_not_promoted().await?;
+        writer.check_no_loop().await?;
         let max_age = context.max_checkpoint_age().await;
         let copy_reason = match context.check_history(&writer.checkpoint, &home).await? {
             History::Intact => writer.checkpoint.copy_reason(max_age),
@@ -154,6 +158,9 @@ async fn follow(
     let heartbeat = (max_age / 4).clamp(CHECKPOINT_INTERVAL, HEARTBEAT_INTERVAL);
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut upstream = writer.checkpoint.upstream.clone();
+    // Another mirror may have started during the copy.
+    let mut needs_loop_check = true;
     loop {
         // Revisions without mirrored keys count as applied, even without a checkpoint.
         if writer.is_idle() && batcher.is_empty() {
@@ -161,9 +168,12 @@ async fn follow(
         }
         let has_advanced = batcher.position != writer.checkpoint.position();
         let age = writer.committed_at.elapsed();
-        let is_due = age >= heartbeat || (has_advanced && age >= CHECKPOINT_INTERVAL);
+        let is_due = age >= heartbeat
+            || (has_advanced && age >= CHECKPOINT_INTERVAL)
+            || upstream != writer.checkpoint.upstream;
         if writer.is_idle() && (is_due || !batcher.is_empty()) {
             let mut next = writer.checkpoint.clone();
+            next.upstream.clone_from(&upstream);
             writer.start(batcher.take(&mut next), next);
         }
         tokio::select! {
@@ -180,6 +190,7 @@ async fn follow(
                     if let Some(last) = commits.last() {
                         tracker.set_home_revision(last.revision);
                     }
+                    needs_loop_check |= commits.iter().any(loops::changes_other_mirror);
                     batcher.push(commits);
                 }
                 Err(error) => return writer.flush().await.and(copy_reason_for(error)),
@@ -187,6 +198,9 @@ async fn follow(
             _ = ticks.tick() => {
                 if leases.was_promoted() {
                     context.check_not_promoted().await?;
+                }
+                if std::mem::take(&mut needs_loop_check) {
+                    upstream = loops::check(context).await?;
                 }
                 batcher.limits = context.limits();
                 let is_drained = writer.is_idle() && batcher.is_empty();

@@ -85,10 +85,7 @@ pub(crate) async fn switchover(
         for line in target.describe(to, home.oldest_member()) {
             report.add_check(line);
         }
-        if let Some(warning) = target
-            .limits
-            .and_then(|limits| home.limits_warning(to, limits))
-        {
+        if let Some(warning) = home.settings_warning(to, &target) {
             report.add_check(format!("warning: {warning}"));
         }
         report.add_check(target.describe_verification(to));

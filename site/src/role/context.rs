@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use meridian_home::{CallError, cluster::RequestLimits};
+use meridian_home::CallError;
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, Position, topology::Topology};
 use meridian_runtime::TaskGroup;
@@ -202,7 +202,7 @@ pub(crate) struct Context {
     pub(crate) health: Mutex<SiteHealth>,
     pub(crate) observed: Mutex<Observed>,
     /// What the other sites have last reported.
-    pub(crate) standby_limits: Mutex<BTreeMap<String, RequestLimits>>,
+    pub(crate) standby_health: Mutex<BTreeMap<String, SiteHealth>>,
 }
 
 impl Context {

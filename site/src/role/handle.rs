@@ -113,7 +113,7 @@ impl SiteHandle {
             mirror: Mutex::default(),
             health: Mutex::default(),
             observed: Mutex::default(),
-            standby_limits: Mutex::default(),
+            standby_health: Mutex::default(),
             continuity: Mutex::default(),
             stored: Mutex::default(),
             position_requests: Notify::new(),
@@ -315,7 +315,10 @@ impl SiteHandle {
                 cx.parts.users.logins.merge(batch, true);
                 Some(peers::encode(&own))
             }
-            Request::Users(_) | Request::Logins { .. } => None,
+            Request::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
+                Some(peers::encode(&users::jwt::is_rejected(cx, &token).await?))
+            }
+            Request::Users(_) | Request::Logins { .. } | Request::CheckToken { .. } => None,
         }
     }
 

@@ -243,13 +243,14 @@ async fn poll_limits(cx: &Context) {
         for region in cx.parts.config.others() {
             let reported = peers::health(&cx.parts.hub, region)
                 .await
-                .and_then(|health| health.limits);
+                .filter(|health| health.limits.is_some());
             has_all &= reported.is_some();
-            let (own, mut known) = (cx.health.lock().limits, cx.standby_limits.lock());
-            known.extend(reported.map(|limits| (region.clone(), limits)));
+            let own = cx.health.lock().limits;
+            let mut known = cx.standby_health.lock();
+            known.extend(reported.map(|health| (region.clone(), health)));
             let bytes = known
                 .get(region)
-                .copied()
+                .and_then(|health| health.limits)
                 .or(own)
                 .map(|limits| limits.bytes);
             lowest = lowest.into_iter().chain(bytes).min();

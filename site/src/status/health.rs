@@ -2,6 +2,8 @@
 //!
 //! A move is refused only for problems that would cause harm right after it. The rest are warnings.
 
+use std::collections::BTreeSet;
+
 use meridian_home::cluster::RequestLimits;
 use meridian_runtime::unix_secs;
 use meridian_standby::status::VerifySummary;
@@ -33,6 +35,9 @@ pub struct SiteHealth {
     pub(crate) users_problem: Option<String>,
     /// The lowest limits of any member, if known.
     pub(crate) limits: Option<RequestLimits>,
+    /// The sites whose etcd rejects the JWTs that this site's accepts. Only the home checks that.
+    #[serde(default)]
+    pub(crate) tokens_rejected_by: BTreeSet<String>,
     /// Whether the hub copies the leases before a switchover. Release 0.3 does that after the hand-over.
     #[serde(default)]
     pub(crate) copies_leases_early: bool,
@@ -264,12 +269,43 @@ impl SiteHealth {
         })
     }
 
-    /// Describes the flags that the standby in `region` lacks, if this is the home.
-    pub(crate) fn limits_warning(&self, region: &str, standby: RequestLimits) -> Option<String> {
-        let flags = standby.missing_flags(self.limits?, 0)?;
-        Some(format!(
-            "{region}'s etcd does not accept requests as large as the home's. Restart its members with {flags}"
-        ))
+    /// Returns the lowest quota in bytes that applies to clients, if it is known.
+    fn quota(&self) -> Option<u64> {
+        let reported = self.responding().filter_map(|member| member.db_quota);
+        self.space_quota.or(reported.min())
+    }
+
+    /// Describes what clients of this home would miss at the `standby` in `region`, and the flags that it needs.
+    pub fn settings_warning(&self, region: &str, standby: &Self) -> Option<String> {
+        let mut effects = Vec::new();
+        let mut flags = Vec::new();
+        if self.tokens_rejected_by.contains(region) {
+            effects.push("rejects the JWTs that the home accepts");
+            flags.push("the home's --auth-token and its keys".to_owned());
+        }
+        if let Some((own, theirs)) = self.limits.zip(standby.limits)
+            && let Some(missing) = theirs.missing_flags(own, 0)
+        {
+            effects.push("does not accept requests as large as the home's");
+            flags.push(missing);
+        }
+        // A managed home's default exceeds that of etcd, so only an operator's own cluster shows what clients need.
+        if let Some((own, theirs)) = self.quota().zip(standby.quota())
+            && theirs < own
+            && self.space_quota.is_none()
+        {
+            effects.push("has a lower quota than the home");
+            flags.push(format!("--quota-backend-bytes={own}"));
+        }
+        if effects.is_empty() {
+            return None;
+        }
+        let flags = flags.join(", and ");
+        let fix = match standby.space_quota {
+            Some(_) => format!("Add {flags} to the setting etcd.flags (see docs/adopt.md)"),
+            None => format!("Restart its members with {flags}"),
+        };
+        Some(format!("{region}'s etcd {}. {fix}", effects.join(", and ")))
     }
 
     fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
@@ -357,6 +393,31 @@ mod tests {
             let refused = target.check_target("eu", &healthy()).unwrap_err();
             assert!(refused.reason.contains(expected), "{refused:?}");
         }
+    }
+
+    #[test]
+    fn every_setting_that_a_standby_lacks_is_named() {
+        let limits = |ops| Some(RequestLimits { bytes: 1, ops });
+        let home = SiteHealth {
+            tokens_rejected_by: ["eu".to_owned()].into(),
+            limits: limits(256),
+            ..healthy()
+        };
+        let standby = SiteHealth {
+            limits: limits(128),
+            space_quota: Some(1),
+            ..healthy()
+        };
+        let warning = home.settings_warning("eu", &standby).unwrap();
+        for part in [
+            "--auth-token",
+            "--max-txn-ops=256",
+            "--quota-backend-bytes=104857600",
+            "etcd.flags",
+        ] {
+            assert!(warning.contains(part), "{warning}");
+        }
+        assert_eq!(home.settings_warning("ap", &home), None);
     }
 
     #[test]

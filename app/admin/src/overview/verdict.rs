@@ -233,7 +233,16 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         &format!("Yes, {how}{loss}"),
         &format!("If region {home} is lost, {action}."),
     );
-    (with_loss(verdict, installation, next), None)
+    let mut verdict = with_loss(verdict, installation, next);
+    if let Some(home) = installation.home_hub.and_then(|hub| hub.site())
+        && let Some(standby) = next.site
+        && let Some(warning) = home.health.settings_warning(region, &standby.health)
+    {
+        verdict.level = verdict.level.max(Level::Warning);
+        verdict.title += &format!("; some clients may fail at {region}");
+        verdict.detail += &format!(" {warning}.");
+    }
+    (verdict, None)
 }
 
 fn while_down(installation: &Installation<'_>) -> Decision {

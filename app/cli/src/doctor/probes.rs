@@ -15,9 +15,9 @@ use meridian_admin::{
 use meridian_conf::{Cluster, Conf};
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
-use meridian_runtime::{TaskGroup, unix_ms};
+use meridian_runtime::{TaskGroup, connect, unix_ms};
 use rustix::net::sockopt;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
@@ -220,7 +220,7 @@ async fn probe_cluster(
         .iter()
         .flat_map(|peers| &peers.endpoints)
         .map(
-            async |url| match with_timeout(TcpStream::connect(url.address().to_string())).await {
+            async |url| match with_timeout(connect::tcp(url.address().to_string())).await {
                 Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
                 Err(error) => Check::Ports.warning(
                     format!("cannot connect to {url} ({key}.peers): {error}"),

@@ -15,9 +15,9 @@ use meridian_gateway_zookeeper::{
     import::{self, Pass, Totals},
     proto::{ConnectRequest, Identity, Request},
 };
-use meridian_runtime::tls;
+use meridian_runtime::{connect, tls};
 use serde_json::json;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 use crate::{
     command::{report, show_note},
@@ -163,7 +163,7 @@ impl Import {
         ca: Option<&Path>,
         login: Option<&Path>,
     ) -> Result<Client> {
-        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        let socket = timeout(CONNECT_TIMEOUT, connect::tcp(address)).await??;
         socket.set_nodelay(true)?;
         let mut stream: Box<dyn Transport> = Box::new(socket);
         if ca.is_some() {

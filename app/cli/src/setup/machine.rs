@@ -460,6 +460,14 @@ impl Options {
                 }
             };
             let has_auth = tokio::time::timeout(ETCD_TIMEOUT, has_auth).await;
+            let endpoints = cluster.home().describe().endpoints;
+            if !matches!(has_auth, Ok(Ok(_)))
+                && endpoints.iter().all(|endpoint| !endpoint.healthy)
+                && let Some(first) = endpoints.first()
+                && let Some(error) = &first.last_error
+            {
+                bail!("{}: {error}", first.url);
+            }
             anyhow::Ok(has_auth.context("it does not respond")??)
         };
         block_on(check).context("cannot use the cluster at --endpoints. Check the URLs, the TLS options, and that --user has the role root")

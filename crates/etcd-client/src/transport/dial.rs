@@ -6,10 +6,14 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use meridian_runtime::{
     address::{AddressError, Endpoint, Scheme},
+    connect,
     tls::{self, Identity, ReloadableClient, TlsError},
 };
 use rustls_pki_types::ServerName;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
@@ -74,6 +78,8 @@ pub(crate) struct Dialer {
     pub(crate) url: Endpoint,
     /// The receive window of each stream.
     pub(crate) stream_window: u32,
+    /// How many of the host's addresses are tried last.
+    pub(crate) skipped_addresses: usize,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
 }
 
@@ -127,6 +133,7 @@ pub(crate) fn dialers(
         Ok(Dialer {
             url,
             stream_window: STREAM_WINDOW_BYTES,
+            skipped_addresses: 0,
             tls: config.clone().zip(name),
         })
     };
@@ -177,7 +184,11 @@ impl Dialer {
 
     /// Connects without the HTTP/2 handshake.
     pub(crate) async fn open(&self) -> Result<Socket, DialError> {
-        let tcp = TcpStream::connect((self.url.host(), self.url.port()))
+        let addresses = lookup_host((self.url.host(), self.url.port())).await;
+        let mut addresses = Vec::from_iter(addresses.map_err(DialError::Connect)?);
+        let skipped = self.skipped_addresses % addresses.len().max(1);
+        addresses.rotate_left(skipped);
+        let tcp = connect::tcp(&addresses[..])
             .await
             .map_err(DialError::Connect)?;
         tcp.set_nodelay(true).map_err(DialError::Connect)?;

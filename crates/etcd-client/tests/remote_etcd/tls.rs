@@ -99,5 +99,7 @@ async fn without_a_certificate(url: &str, ca: std::path::PathBuf) {
     }
     let status = &home.describe().endpoints[0];
     assert!(!status.healthy);
+    let error = status.last_error.as_ref().unwrap();
+    assert!(error.contains("certificate"), "{error}");
     assert!(tasks.stop(TIMEOUT).await.is_clean());
 }

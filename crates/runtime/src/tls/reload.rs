@@ -89,6 +89,12 @@ impl<T: Send + Sync> CertificateSource for Shared<T> {
     fn expiries(&self) -> Expiries {
         self.refresh(Instant::now()).expiries.clone()
     }
+
+    fn reload(&self) {
+        let mut state = self.state.lock();
+        state.loaded_stamps.clear();
+        self.reload_if_changed(&mut state);
+    }
 }
 
 impl<T> Shared<T> {
@@ -151,6 +157,9 @@ type Expiries = Vec<(PathBuf, ASN1Time)>;
 trait CertificateSource: Send + Sync {
     /// Reloads changed files and returns the expiries of the certificates in use.
     fn expiries(&self) -> Expiries;
+
+    /// Reloads the files, even if their sizes and modification times are the same.
+    fn reload(&self);
 }
 
 static SOURCES: Mutex<Vec<Weak<dyn CertificateSource>>> = Mutex::new(Vec::new());
@@ -159,6 +168,16 @@ fn register(source: Weak<dyn CertificateSource>) {
     let mut sources = SOURCES.lock();
     sources.retain(|source| source.strong_count() > 0);
     sources.push(source);
+}
+
+fn sources() -> Vec<Arc<dyn CertificateSource>> {
+    SOURCES.lock().iter().filter_map(Weak::upgrade).collect()
+}
+
+pub(crate) fn reload_all() {
+    for source in sources() {
+        source.reload();
+    }
 }
 
 /// Reads the expiries. Skips files without certificates, and the system's CA bundle, which nearly
@@ -190,8 +209,7 @@ pub(crate) struct ExpiryMonitor {
 
 impl ExpiryMonitor {
     pub(crate) fn check(&mut self) {
-        let sources: Vec<_> = SOURCES.lock().iter().filter_map(Weak::upgrade).collect();
-        let mut expiries: Expiries = sources
+        let mut expiries: Expiries = sources()
             .iter()
             .flat_map(|source| source.expiries())
             .collect();

@@ -22,7 +22,9 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    Identity, Reloading, TlsError, authorities, common_name, describe, key_error, pem, provider,
+    Identity, Reloading, TlsError, authorities, common_name, describe, key_error, pem,
+    pinned::{Pinned, is_revoked},
+    provider,
     reload::RELOAD_INTERVAL,
 };
 
@@ -226,18 +228,25 @@ fn verifier(clients: &ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, TlsErro
     let ClientAuth { ca, crl, required } = clients;
     let roots = Arc::new(authorities(ca)?);
     let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
+    let mut certificates = pem::certificates(ca)?;
     if let Some(crl) = crl {
-        builder = builder.with_crls(pem::revocation_lists(crl)?);
+        let lists = pem::revocation_lists(crl)?;
+        certificates.retain(|certificate| !is_revoked(certificate, &lists));
+        builder = builder.with_crls(lists);
     }
     if !required {
         builder = builder.allow_unauthenticated();
     }
-    builder.build().map_err(|error| match (&error, crl) {
+    let inner = builder.build().map_err(|error| match (&error, crl) {
         (VerifierBuilderError::InvalidCrl(_), Some(crl)) => TlsError::new(
             crl,
             error,
             "use version 2 revocation lists with a CRL number",
         ),
         _ => TlsError::new(ca, error, "use a PEM file of CA certificates"),
-    })
+    })?;
+    Ok(Arc::new(Pinned {
+        certificates,
+        inner,
+    }))
 }

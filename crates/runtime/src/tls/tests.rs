@@ -51,7 +51,8 @@ async fn handshake(
         TlsAcceptor::from(server).accept(far),
         TlsConnector::from(client).connect(name, near)
     );
-    let (accepted, connected) = (accepted?, connected?);
+    let connected = connected?;
+    let accepted = accepted?;
     let certificate = connected.get_ref().1.peer_certificates().unwrap()[0].to_vec();
     Ok((
         certificate,
@@ -88,6 +89,103 @@ async fn a_server_with_a_client_authority_admits_only_its_clients() {
             .await
             .is_err()
     );
+}
+
+/// Writes a certificate for `localhost` that is marked as a CA, like one from `openssl req -x509`.
+fn self_signed(dir: &TempDir, name: &str, edit: fn(&mut CertificateParams)) -> Identity {
+    let identity = issue(dir, &authority(), name);
+    let key = KeyPair::from_pem(&fs::read_to_string(&identity.key).unwrap()).unwrap();
+    let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    edit(&mut params);
+    fs::write(&identity.cert, params.self_signed(&key).unwrap().pem()).unwrap();
+    identity
+}
+
+#[tokio::test]
+async fn self_signed_certificate_is_accepted_if_it_is_trusted_and_valid() {
+    let dir = TempDir::new().unwrap();
+    let id = self_signed(&dir, "own", |_| {});
+    let server = server_config(&id.cert, &id.key, Some(&id.cert)).unwrap();
+    let client = client_config(Some(&id.cert), Some(id.clone())).unwrap();
+    handshake(server.current(), client.current()).await.unwrap();
+
+    let other = self_signed(&dir, "other", |_| {});
+    for identity in [None, Some(other.clone())] {
+        let client = client_config(Some(&id.cert), identity).unwrap();
+        handshake(server.current(), client.current())
+            .await
+            .unwrap_err();
+    }
+
+    let refusal = async |id: &Identity, ca: &Path| {
+        let server = server_config(&id.cert, &id.key, None).unwrap();
+        let client = client_config(Some(ca), None).unwrap();
+        describe(
+            &handshake(server.current(), client.current())
+                .await
+                .unwrap_err(),
+        )
+    };
+    assert!(
+        refusal(&id, &other.cert)
+            .await
+            .contains("Add exactly that certificate")
+    );
+    let issued = issue(&dir, &authority(), "issued");
+    assert!(refusal(&issued, &other.cert).await.contains("Add the CA"));
+    for (id, fix) in [
+        (
+            self_signed(&dir, "old", |it| {
+                it.not_after = rcgen::date_time_ymd(2000, 1, 1)
+            }),
+            "Renew",
+        ),
+        (
+            self_signed(&dir, "early", |it| {
+                it.not_before = rcgen::date_time_ymd(3000, 1, 1)
+            }),
+            "Correct the clock",
+        ),
+        (
+            self_signed(&dir, "unnamed", |it| it.subject_alt_names.clear()),
+            "as a subjectAltName",
+        ),
+        (
+            self_signed(&dir, "client", |it| {
+                it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth]
+            }),
+            "serverAuth",
+        ),
+    ] {
+        let text = refusal(&id, &id.cert).await;
+        assert!(text.contains(fix), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn trusted_certificate_is_refused_without_its_key() {
+    let dir = TempDir::new().unwrap();
+    let id = self_signed(&dir, "own", |_| {});
+    let wrong_key = pem::private_key(&self_signed(&dir, "other", |_| {}).key).unwrap();
+    let forged = rustls::sign::CertifiedKey::new(
+        pem::certificates(&id.cert).unwrap(),
+        provider().key_provider.load_private_key(wrong_key).unwrap(),
+    );
+    let forged = Arc::new(rustls::sign::SingleCertAndKey::from(forged));
+    let server = server_config(&id.cert, &id.key, Some(&id.cert)).unwrap();
+    let client = client_config(Some(&id.cert), Some(id.clone())).unwrap();
+
+    let mut impostor = ServerConfig::clone(&server.current());
+    impostor.cert_resolver = forged.clone();
+    handshake(impostor.into(), client.current())
+        .await
+        .unwrap_err();
+    let mut impostor = ClientConfig::clone(&client.current());
+    impostor.client_auth_cert_resolver = forged;
+    handshake(server.current(), impostor.into())
+        .await
+        .unwrap_err();
 }
 
 #[test]

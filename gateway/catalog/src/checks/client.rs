@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use meridian_runtime::{address::HostPort, tls};
+use meridian_runtime::{address::HostPort, connect, tls};
 use rustls::{
     ClientConfig, DigitallySignedStruct, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -28,7 +28,7 @@ pub(super) async fn connect(
     alpn: Option<&[&str]>,
 ) -> Result<Either<TcpStream, TlsStream<TcpStream>>> {
     let addresses = access.resolve(target).await?;
-    let stream = TcpStream::connect(&addresses[..]).await;
+    let stream = connect::tcp(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("dial tcp {target}: {error}"))?;
     let Some(alpn) = alpn else {
         return Ok(Either::Left(stream));

@@ -1,4 +1,4 @@
-//! Registers the services and checks of `service_files` on the gateway's own node, at the start and on `agent/reload`.
+//! Registers the services and checks of `service_files` on the gateway's own node, at the start, on SIGHUP and on `agent/reload`.
 
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
@@ -23,9 +23,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The fields that give a definition its id. A check inside a service does not use the last.
 const ID_FIELDS: [&str; 3] = ["checkid", "id", "name"];
 
+/// Loads the files now, and again whenever the process reloads its files.
+pub(super) async fn run(settings: Arc<Settings>, store: Arc<Store>, checks: Arc<Checks>) {
+    let mut requests = meridian_runtime::reload::subscribe();
+    requests.mark_changed();
+    while requests.changed().await.is_ok() {
+        load_when_possible(&settings, &store, &checks).await;
+    }
+}
+
 /// Loads the files as soon as the catalog can be written.
-pub(super) async fn at_start(settings: Arc<Settings>, store: Arc<Store>, checks: Arc<Checks>) {
-    while let Err(error) = load(&settings, &store, &checks).await {
+async fn load_when_possible(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>) {
+    while let Err(error) = load(settings, store, checks).await {
         if !is_transient(&error) {
             return tracing::error!(
                 error = error.text,

@@ -8,6 +8,7 @@ use meridian_revlog::Epoch;
 use meridian_runtime::unix_secs;
 use serde::{Deserialize, Serialize};
 
+use super::flow::Flow;
 use crate::{clusters::user_records, hex_id};
 
 pub(super) const FORMAT: u32 = 1;
@@ -43,6 +44,9 @@ pub struct Checkpoint {
     pub rules: Vec<String>,
     /// The prefixes written to, as text.
     pub targets: Vec<String>,
+    /// How other mirrors' writes reach the keys that this one reads. The next mirror in a chain uses it to find a loop.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upstream: Vec<Flow>,
     /// The home's cluster id, hexadecimal.
     pub home_cluster: String,
     /// The epoch of `home_revision`, or zero if the home has never moved. `None` during the first copy.

@@ -36,7 +36,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the home is this far ahead of the checkpoint, it was probably restored with `etcdutl snapshot
 /// restore --bump-revision`. Ordinary writes would need three hours at 10,000 per second.
 const REVISION_JUMP_MAX: i64 = 100_000_000;
-const MIRRORS_MAX: i64 = 1000;
+pub(super) const MIRRORS_MAX: i64 = 1000;
 
 /// The configuration of a logical mirror.
 #[derive(Clone, Debug)]
@@ -91,6 +91,22 @@ pub enum LogicalError {
         ours: String,
         theirs: String,
     },
+    #[error(
+        "mirror `{name}` would form a loop with mirror `{others}`: they would copy each \
+             other's writes for ever. Mirror each prefix in one direction only. If `{last}` \
+             is no longer used, stop it and delete its checkpoint on the home of `{name}` \
+             (etcdctl del meridian/v1/mirror/logical/{last})"
+    )]
+    Loop {
+        name: String,
+        others: String,
+        last: String,
+    },
+    #[error(
+        "mirror `{name}` would form a loop: a parity mirror copies its standby to its home. \
+             Stop one of them, or choose targets outside the mirrored prefixes"
+    )]
+    ParityLoop { name: String },
     #[error(
         "another mirror named `{name}` has taken over (writer {writer}, standby \
              revision {revision}). Stop this one, or give it a different name and target"
@@ -153,7 +169,7 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    fn home(error: CallError) -> Self {
+    pub(super) fn home(error: CallError) -> Self {
         Self::Unavailable(format!("the home is unavailable: {error}"))
     }
 }

@@ -195,6 +195,7 @@ async fn preview(context: &Context) -> Result<DryRun, Stop> {
 async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
     let home = context.home_header().await?;
     let stored = context.read_checkpoint(Some(&home)).await?;
+    super::loops::check(context).await?;
     let (Some(checkpoint), home) = context.validate(stored).await? else {
         return Ok(None);
     };

@@ -9,11 +9,12 @@ use futures_util::future::BoxFuture;
 use meridian_home::cluster::{CheckpointResult, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{Record, Revision};
 use meridian_runtime::unix_secs;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     checkpoint::{Checkpoint, FORMAT, Phase},
     context::{Context, LogicalError, Stop, describe_failure},
+    loops::{self, PROPAGATION_DELAY},
 };
 use crate::{clusters::attached_leases, leases::keeper::LeaseKeeper, retry::Failure};
 
@@ -48,7 +49,14 @@ impl<'a> Writer<'a> {
             home?;
             let after = stored.as_ref().map_or(Revision::ZERO, Record::mod_revision);
             let (previous, home) = context.validate(stored).await?;
+            let mut upstream = loops::check(context).await?;
+            // A mirror that is refused before its first checkpoint does not stop the others.
+            if previous.is_none() && !upstream.is_empty() {
+                sleep(PROPAGATION_DELAY).await;
+                upstream = loops::check(context).await?;
+            }
             let mut next = Checkpoint {
+                upstream,
                 format: FORMAT,
                 rules: rules.describe(),
                 targets: rules.targets(),
@@ -69,6 +77,7 @@ impl<'a> Writer<'a> {
                     // A lease without keys may have been classified as foreign. The previous writer
                     // may have attached mirrored keys to it since.
                     leases.recheck_foreign_leases();
+                    loops::check_parity(context, revision).await?;
                     return Ok(Self {
                         context,
                         leases,
@@ -83,6 +92,31 @@ impl<'a> Writer<'a> {
         }
         let message = "another mirror with this name keeps writing the checkpoint";
         Err(Stop::Unavailable(message.into()))
+    }
+
+    /// Checks for a loop after the claim. Of mirrors that start together, at least one then sees all the others.
+    pub(super) async fn check_no_loop(&mut self) -> Result<(), Stop> {
+        let upstream = loops::check(self.context).await?;
+        if upstream == self.checkpoint.upstream {
+            return Ok(());
+        }
+        let mut next = Checkpoint {
+            upstream,
+            ..self.checkpoint.clone()
+        };
+        // The write resets the checkpoint's age.
+        if next
+            .copy_reason(self.context.max_checkpoint_age().await)
+            .is_some()
+        {
+            next.phase = Phase::Copying;
+        }
+        self.start(Vec::new(), next);
+        self.flush().await?;
+        sleep(PROPAGATION_DELAY).await;
+        Err(Stop::Unavailable(
+            "the mirrors that write to the home have changed".into(),
+        ))
     }
 
     pub(super) fn is_idle(&self) -> bool {

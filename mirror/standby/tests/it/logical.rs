@@ -1,6 +1,7 @@
 //! Logical mirrors.
 
 mod copy;
+mod loops;
 mod outages;
 mod refusals;
 
@@ -58,22 +59,7 @@ impl Clusters {
     }
 
     fn mirror_with(&self, config: LogicalConfig) -> RunningMirror {
-        let tracker = StatusTracker::new(config.name.clone(), Mode::Logical);
-        let tasks = TaskGroup::root("mirror");
-        let leases =
-            LeaseKeeper::start(Some(&config.name), &self.home, &self.standby, HOLD, &tasks);
-        let running = logical::run(
-            config,
-            self.source(),
-            self.target(),
-            leases,
-            tracker.clone(),
-        );
-        RunningMirror {
-            tracker,
-            tasks,
-            running: tokio::spawn(running),
-        }
+        RunningMirror::start(config, &self.home, &self.standby)
     }
 
     /// Waits for the mirror to catch up, then compares all keys.
@@ -130,6 +116,24 @@ struct RunningMirror {
 }
 
 impl RunningMirror {
+    fn start(config: LogicalConfig, home: &TestCluster, standby: &TestCluster) -> Self {
+        let tracker = StatusTracker::new(config.name.clone(), Mode::Logical);
+        let tasks = TaskGroup::root("mirror");
+        let leases = LeaseKeeper::start(Some(&config.name), home, standby, HOLD, &tasks);
+        let running = logical::run(
+            config,
+            home.as_source(),
+            standby.as_standby(),
+            leases,
+            tracker.clone(),
+        );
+        Self {
+            tracker,
+            tasks,
+            running: tokio::spawn(running),
+        }
+    }
+
     async fn wait_for_revision(&self, revision: Revision) {
         eventually("the mirror has caught up", async || {
             let status = self.tracker.status();

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use meridian_conf::HostPort;
 use meridian_runtime::{
+    connect,
     http_client::{HttpClient, read_body, secure},
     tls,
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -169,7 +170,7 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<HttpClient> {
-        let socket = TcpStream::connect(self.address.to_string()).await?;
+        let socket = connect::tcp(self.address.to_string()).await?;
         socket.set_nodelay(true)?;
         Ok(match self.tls.clone() {
             Some(tls) => HttpClient::new(secure(socket, self.address.host(), tls).await?).await?,

@@ -1,0 +1,142 @@
+//! Follows prefixes through chains of logical mirrors, to find the chains that lead back to their start.
+//!
+//! All prefixes are ASCII-escaped, as in a checkpoint.
+
+use serde::{Deserialize, Serialize};
+
+/// The keys under one prefix, and where a chain of mirrors copies them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flow {
+    /// The mirrors, in the order in which a key passes them.
+    pub(super) mirrors: Vec<Hop>,
+    from: String,
+    to: String,
+    /// The prefixes that are not copied, relative to `from` and `to`.
+    except: Vec<String>,
+}
+
+/// One mirror of a chain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Hop {
+    pub(super) name: String,
+    /// The id of the cluster that it reads, hexadecimal.
+    pub(super) home: String,
+}
+
+impl Flow {
+    /// Returns a flow for each rule of a mirror, given as in its checkpoint.
+    pub(super) fn of_rules(mirror: &Hop, rules: &[String], targets: &[String]) -> Vec<Self> {
+        let exclusions = rules.iter().skip(targets.len());
+        let excluded = exclusions.filter_map(|text| text.strip_prefix("not "));
+        let flow = |(rule, to): (&String, &String)| {
+            let from = rule.strip_suffix(to)?.strip_suffix(" -> ")?;
+            Some(Self {
+                mirrors: vec![mirror.clone()],
+                from: from.to_owned(),
+                to: to.clone(),
+                except: relative_to(from, excluded.clone().map(str::to_owned))?,
+            })
+        };
+        rules.iter().zip(targets).filter_map(flow).collect()
+    }
+
+    /// Returns the flow of a mirror that copies every key under its own name.
+    pub(super) fn of_everything() -> Self {
+        Self {
+            mirrors: Vec::new(),
+            from: String::new(),
+            to: String::new(),
+            except: Vec::new(),
+        }
+    }
+
+    /// Returns the flow of the keys that pass this flow and then `next`, if there are any.
+    pub(super) fn then(&self, next: &Self) -> Option<Self> {
+        let shared = std::cmp::max_by_key(&self.to, &next.from, |prefix| prefix.len());
+        let from = self.from.clone() + shared.strip_prefix(&self.to)?;
+        let to = next.to.clone() + shared.strip_prefix(&next.from)?;
+        let not_written = self.except.iter().map(|rest| self.to.clone() + rest);
+        let not_read = next.except.iter().map(|rest| next.from.clone() + rest);
+        Some(Self {
+            except: relative_to(shared, not_written.chain(not_read))?,
+            mirrors: [&self.mirrors[..], &next.mirrors].concat(),
+            from,
+            to,
+        })
+    }
+}
+
+/// Returns the `excluded` prefixes under `prefix`, without it. Returns `None` if one covers all of `prefix`.
+fn relative_to(prefix: &str, excluded: impl Iterator<Item = String>) -> Option<Vec<String>> {
+    let mut relative = Vec::new();
+    for one in excluded {
+        if prefix.starts_with(&one) {
+            return None;
+        }
+        relative.extend(one.strip_prefix(prefix).map(str::to_owned));
+    }
+    Some(relative)
+}
+
+/// Returns a flow of `back` through which one of a mirror's `rules` would read its own writes.
+pub(super) fn find_loop<'a>(rules: &[Flow], back: &'a [Flow]) -> Option<&'a Flow> {
+    // For each rule: the rules that read its writes, and through which flow.
+    let mut readers = vec![std::collections::BTreeMap::new(); rules.len()];
+    for (rule, readers) in rules.iter().zip(&mut readers) {
+        for flow in back {
+            let Some(returned) = rule.then(flow) else {
+                continue;
+            };
+            let reading = (0..rules.len()).filter(|next| returned.then(&rules[*next]).is_some());
+            readers.extend(reading.map(|next| (next, flow)));
+        }
+    }
+    // Each round removes the paths that end after one more step. What remains leads into a loop.
+    for _ in rules {
+        let ends = Vec::from_iter(readers.iter().map(|readers| readers.is_empty()));
+        for readers in &mut readers {
+            readers.retain(|next, _| !ends[*next]);
+        }
+    }
+    readers.into_iter().flatten().map(|(_, flow)| flow).next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flows(text: &str) -> Vec<Flow> {
+        let rules = Vec::from_iter(text.split(", ").map(str::to_owned));
+        let targets = rules
+            .iter()
+            .filter_map(|rule| Some(rule.split_once(" -> ")?.1.to_owned()));
+        let mirror = Hop {
+            name: "one".into(),
+            home: "1".into(),
+        };
+        Flow::of_rules(&mirror, &rules, &Vec::from_iter(targets))
+    }
+
+    #[test]
+    fn opposite_mirrors_form_a_loop_only_if_a_rule_reads_its_own_writes() {
+        for (there, back, is_loop) in [
+            ("a/ -> a/", "a/ -> a/", true),
+            (" -> ", "a/b/ -> a/b/", true),
+            ("a/ -> x/", "x/ -> a/", true),
+            (" -> us/", " -> eu/", true),
+            ("a/ -> x/, b/ -> y/", "x/ -> b/, y/ -> a/", true),
+            ("a/ -> a/, not a/b/c/", "a/b/ -> a/b/", true),
+            ("a/ -> a/", "b/ -> b/", false),
+            ("a/ -> x/", "x/ -> b/", false),
+            ("a/ -> us/a/", "a/ -> eu/a/", false),
+            ("a/ -> x/, b/ -> y/", "x/ -> b/", false),
+            ("a/ -> a/, not a/b/", "a/b/ -> a/b/", false),
+            (" -> us/, not eu/", " -> eu/, not us/", false),
+        ] {
+            for [one, other] in [[there, back], [back, there]] {
+                let found = find_loop(&flows(one), &flows(other)).is_some();
+                assert_eq!(found, is_loop, "[{one}] and [{other}]");
+            }
+        }
+    }
+}
