@@ -9,7 +9,7 @@ use std::{
     convert::Infallible,
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -466,7 +466,5 @@ impl Drop for Registration<'_> {
 }
 
 fn unix_ms() -> u64 {
-    UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |time| time.as_millis() as u64)
+    meridian_runtime::unix_ms().unsigned_abs()
 }

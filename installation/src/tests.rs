@@ -9,7 +9,7 @@
 //! - `gateways` lets gateways with a reusable token come and go.
 //! - `planted` proves that these find bugs.
 //!
-//! By default they run a sample. `cargo xtask installation-sim` runs everything.
+//! By default they run a sample. `cargo xtask test-all` runs every case, and `installation-sim` adds many seeds.
 
 mod crashes;
 mod disk;
@@ -26,7 +26,7 @@ mod world;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use meridian_runtime::simulation::{RunLog, setting};
+use meridian_runtime::simulation::{self, RunLog, setting};
 
 pub(crate) use self::planted::Bug;
 use self::world::World;
@@ -60,12 +60,15 @@ fn simulate<T>(
     seed: u64,
     script: impl AsyncFnOnce(&World) -> Result<T>,
 ) -> Result<T> {
-    fastrand::seed(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()?;
-    runtime.block_on(async {
+    simulate_with_log(shape, seed, script).0
+}
+
+fn simulate_with_log<T>(
+    shape: Shape,
+    seed: u64,
+    script: impl AsyncFnOnce(&World) -> Result<T>,
+) -> (Result<T>, String) {
+    simulation::run(seed, async {
         let log = RunLog::start();
         let _logging = tracing::subscriber::set_default(log.clone());
         let _on_panic = log.print_on_panic();
@@ -88,7 +91,7 @@ fn simulate<T>(
                 world.describe()
             );
         }
-        result
+        (result, log.text() + &world.describe())
     })
 }
 

@@ -4,9 +4,7 @@
 //! `faults` makes a run from a seed. `moves`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
 //! `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
 //!
-//! A seed fixes the installation and its faults, but not the order of events within a millisecond: `select!`,
-//! TLS and the election's tickets have their own random numbers. A seed that fails may therefore need several
-//! runs to fail again, so every failure prints its whole log.
+//! A seed repeats its run exactly.
 
 mod calls;
 mod clients;
@@ -30,8 +28,8 @@ use std::{sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use meridian_revlog::topology::Topology;
-use meridian_runtime::simulation::RunLog;
 pub(crate) use meridian_runtime::simulation::setting;
+use meridian_runtime::simulation::{self, RunLog};
 
 pub(crate) use self::planted::Bug;
 use self::{
@@ -59,7 +57,9 @@ const fn ms(milliseconds: u64) -> Duration {
 
 struct Run {
     result: Checked,
+    /// The events, and then the state of every node.
     log: String,
+    events: String,
     time: Duration,
     failovers: usize,
     switchovers: usize,
@@ -68,12 +68,7 @@ struct Run {
 
 /// Runs `script` on a new installation, waits for that to settle, and checks the invariants.
 fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Checked) -> Run {
-    fastrand::seed(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build();
-    runtime.unwrap().block_on(async {
+    simulation::run(seed, async {
         let log = RunLog::start();
         let _logging = tracing::subscriber::set_default(log.clone());
         tracing::info!("seed {seed}: {setup:?}");
@@ -98,6 +93,7 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
         Run {
             result,
             log: format!("{}{}", log.text(), world.describe()),
+            events: log.text(),
             time: world.started.elapsed(),
             failovers,
             switchovers: epochs.len().saturating_sub(failovers + 1),
@@ -140,6 +136,14 @@ fn run_seed(seed: u64) -> Run {
 #[test]
 fn seeded_faults_break_no_guarantee() {
     run_seeds(4, run_seed);
+}
+
+#[test]
+fn a_seed_always_gives_the_same_run() {
+    let first: u64 = setting("SEED").unwrap_or(1);
+    for seed in first..first + setting("SEEDS").unwrap_or(1) {
+        simulation::assert_repeats(|| run_seed(seed).events);
+    }
 }
 
 /// Runs the seeds that the environment selects, or else the first `default_count`.

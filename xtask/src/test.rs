@@ -47,13 +47,11 @@ pub(crate) fn run_all(workspace: &Workspace, options: &AllOptions) -> Result<()>
     report(|skipped| test_all(workspace, skipped, options))
 }
 
-/// Runs `test-all`, every case of the installation's simulation, and a short round of the main campaigns.
+/// Runs `test-all` and a short round of the main campaigns.
 pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
     report(|skipped| {
         setup::prometheus()?;
         test_all(workspace, skipped, &AllOptions::default())?;
-        let simulation = Campaign::InstallationSim { seeds: 5, seed: 1 };
-        stage("installation-sim", || simulation.run(workspace))?;
         stage("alerts", || Campaign::Alerts.run(workspace))?;
         let faults = Campaign::Faults {
             options: Options {
@@ -94,6 +92,7 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         .args(&options.names)
         .env(ALL_RELEASES_VARIABLE, "1")
         .env(nextest::PROPTEST_SEED_VARIABLE, seed.to_string())
+        .env("MERIDIAN_EVERY_CASE", "1")
         .env("MERIDIAN_SEED", seed.to_string())
         .env(
             "MERIDIAN_ZOOKEEPER_SEEDS",

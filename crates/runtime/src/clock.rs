@@ -4,6 +4,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Returns the current Unix time, or zero if the clock is set before 1970.
 pub fn unix_time() -> Duration {
+    #[cfg(feature = "simulation")]
+    if let Some(time) = crate::simulation::unix_time() {
+        return time;
+    }
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 

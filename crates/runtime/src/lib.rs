@@ -5,6 +5,7 @@ pub mod accept;
 pub mod address;
 pub mod audit;
 mod backoff;
+mod blocking;
 pub mod browser;
 mod clock;
 pub mod connect;
@@ -22,6 +23,7 @@ pub mod trace;
 mod watermark;
 
 pub use backoff::Backoff;
+pub use blocking::spawn_blocking;
 pub use clock::{unix_ms, unix_secs, unix_time};
 pub use escape::{escape, escape_lines, unescape};
 pub use file::replace_file;

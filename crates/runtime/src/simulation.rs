@@ -3,20 +3,66 @@
 mod log;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeMap,
     future::poll_fn,
     net::IpAddr,
     str::FromStr,
     sync::Arc,
     task::{Poll, Waker},
+    time::Duration,
 };
 
 pub use log::RunLog;
 use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The Unix time at which every run starts: 2100-01-01.
+const START: Duration = Duration::from_secs(4_102_444_800);
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
+    static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Runs `simulation` on this thread and on virtual time, so that the same `seed` gives the same run.
+///
+/// The seed determines `fastrand` and the order of `select!`. [`unix_time`](crate::unix_time) follows the virtual
+/// time, and [`spawn_blocking`](crate::spawn_blocking) uses no other thread.
+pub fn run<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
+    fastrand::seed(seed);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    // `.cargo/config.toml` sets this, unless RUSTFLAGS overrides it.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = builder.enable_time().start_paused(true).build();
+    runtime
+        .expect("this runtime opens nothing")
+        .block_on(async {
+            STARTED.set(Some(Instant::now()));
+            let result = simulation.await;
+            STARTED.set(None);
+            result
+        })
+}
+
+/// Returns the simulated wall clock, or `None` outside [`run`].
+pub(crate) fn unix_time() -> Option<Duration> {
+    Some(START + STARTED.get()?.elapsed())
+}
+
+/// Panics unless two calls of `run` return the same log. Shows the lines up to the first difference.
+#[track_caller]
+pub fn assert_repeats(run: impl Fn() -> String) {
+    let [first, second] = [run(), run()];
+    let mut lines = first.lines().zip(second.lines());
+    if let Some(at) = lines.position(|(one, other)| one != other) {
+        let shown = |log: &str| {
+            Vec::from_iter(log.lines().take(at + 1).skip(at.saturating_sub(8))).join("\n")
+        };
+        panic!("the runs differ:\n{}\n\n{}", shown(&first), shown(&second));
+    }
+    assert!(!first.is_empty() && first.len() == second.len());
 }
 
 /// A simulated process. A task of a [`TaskGroup`](crate::TaskGroup) belongs to the process that has started it.

@@ -5,7 +5,7 @@
 
 use std::{
     borrow::Cow,
-    collections::HashMap,
+    collections::BTreeMap,
     fmt,
     sync::{
         Arc,
@@ -98,7 +98,7 @@ impl Drop for Threads {
 #[derive(Default)]
 struct Tree {
     next_id: AtomicU64,
-    tasks: Mutex<HashMap<u64, Task>>,
+    tasks: Mutex<BTreeMap<u64, Task>>,
     failure: watch::Sender<Option<Failure>>,
 }
 

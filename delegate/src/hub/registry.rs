@@ -115,9 +115,7 @@ struct MirrorReport {
 impl Registry {
     pub(super) fn new(failure_grace: Duration) -> Self {
         // Terms start at the Unix time in milliseconds, so they keep increasing across restarts.
-        let first_term = std::time::UNIX_EPOCH
-            .elapsed()
-            .map_or(1, |time| time.as_millis());
+        let first_term = meridian_runtime::unix_ms().max(1);
         Self {
             assigner: Assigner::new(Term::new(first_term as u64), failure_grace),
             started: Instant::now(),

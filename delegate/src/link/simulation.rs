@@ -66,7 +66,9 @@ pub(super) fn bind(
 ) -> Option<(quinn::Endpoint, SocketAddr)> {
     let socket = open(port)?;
     let address = socket.address;
-    let (config, runtime) = (EndpointConfig::default(), Arc::new(Simulated));
+    let mut config = EndpointConfig::default();
+    config.rng_seed(Some(std::array::from_fn(|_| fastrand::u8(..))));
+    let runtime = Arc::new(Simulated);
     let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime);
     Some((endpoint.expect("the socket has an address"), address))
 }

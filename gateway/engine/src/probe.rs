@@ -121,7 +121,7 @@ impl Probes {
         match pacer.delay(Instant::now()) {
             Duration::ZERO => tokio::task::yield_now().await,
             delay if delay > TIMER_PRECISION => tokio::time::sleep(delay).await,
-            delay => _ = tokio::task::spawn_blocking(move || std::thread::sleep(delay)).await,
+            delay => _ = meridian_runtime::spawn_blocking(move || std::thread::sleep(delay)).await,
         }
     }
 }

@@ -20,9 +20,9 @@ use meridian_revlog::{
         Topology, {self},
     },
 };
-use meridian_runtime::Backoff;
+use meridian_runtime::{Backoff, spawn_blocking};
 use metrics::{counter, gauge};
-use tokio::{sync::Notify, task::spawn_blocking, time::Instant};
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     engine::Engine,

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use fastrand::Rng;
-use meridian_runtime::simulation::setting;
+use meridian_runtime::simulation::{assert_repeats, setting};
 use tokio::time::sleep;
 
 use super::{
     SHAPES, check_all,
     losses::{check_promise, predict},
-    secs, simulate,
+    secs, simulate, simulate_with_log,
     world::World,
 };
 
@@ -105,4 +105,17 @@ fn seeded_lasting_faults_leave_a_way_out_while_any_copy_exists() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn a_seed_always_gives_the_same_run() {
+    let first: u64 = setting("SEED").unwrap_or(1);
+    for seed in first..first + setting("SEEDS").unwrap_or(3) {
+        let shape = SHAPES[seed as usize % SHAPES.len()];
+        let script = async |world: &World| {
+            storm(world, &mut Rng::with_seed(seed), true).await;
+            Ok(())
+        };
+        assert_repeats(|| simulate_with_log(shape, seed, script).1);
+    }
 }

@@ -71,12 +71,7 @@ const fn secs(seconds: u64) -> Duration {
 }
 
 fn simulate<T>(seed: u64, script: impl AsyncFnOnce(&mut World) -> T) -> T {
-    fastrand::seed(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build();
-    runtime.unwrap().block_on(async {
+    meridian_runtime::simulation::run(seed, async {
         STARTED.set(Some(Instant::now()));
         set_clock("", 0);
         script(&mut World::new(Bucket::default(), None).await).await

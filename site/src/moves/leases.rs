@@ -4,7 +4,7 @@
 //! only those during the pause. The pause therefore does not depend on the number of leases, and nothing is left to
 //! copy after the hand-over, when a rollback is no longer possible.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, stream};
 use meridian_home::durability::LeaseChange;
@@ -93,7 +93,7 @@ async fn copy_all(cx: &Context, to: &str, id: &str) {
 }
 
 /// Makes the target store the current state of each lease. All of them have changed at or before `revision`.
-async fn send(cx: &Context, to: &str, ids: HashSet<LeaseId>, revision: Revision) {
+async fn send(cx: &Context, to: &str, ids: BTreeSet<LeaseId>, revision: Revision) {
     let epoch = cx.driver_state.lock().epoch;
     let at = Position { epoch, revision };
     let store = |id| async move {

@@ -20,7 +20,6 @@ pub(crate) use self::machine::{Claim, Heartbeat};
 use self::machine::{Machine, Record, Request, Response};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
-    role::peers::encode,
     serve::{
         authority::{Policy, TenureHandle},
         gate::load::ClusterLoad,
@@ -618,7 +617,9 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
     let key = Bytes::from(key.to_owned());
     let put = WriteOp::Put {
         key: key.clone(),
-        value: encode(record),
+        value: serde_json::to_vec(record)
+            .expect("plain structs serialize")
+            .into(),
         lease: LeaseId::NONE,
     };
     let result = member

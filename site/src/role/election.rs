@@ -219,6 +219,10 @@ impl Election {
 }
 
 fn new_ticket() -> Ticket {
+    // A simulation's seed must determine it.
+    if cfg!(test) {
+        return fastrand::u32(..TICKETS);
+    }
     let mut bytes = [0; 4];
     aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
     u32::from_be_bytes(bytes) % TICKETS

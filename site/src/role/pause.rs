@@ -121,7 +121,7 @@ impl Pause {
         let setting = self.get();
         if let Some(file) = self.file.clone().filter(|_| setting != *saved) {
             let json = serde_json::to_vec(&setting)?;
-            tokio::task::spawn_blocking(move || replace_file(&file, &json)).await??;
+            meridian_runtime::spawn_blocking(move || replace_file(&file, &json)).await??;
             *saved = setting;
         }
         Ok(())

@@ -1,10 +1,10 @@
 //! Copies the elected hub's state directory to the site's other hubs, so that any of them can replace it.
 
-use std::{path::PathBuf, time::SystemTime};
+use std::{fs, path::PathBuf};
 
+use meridian_keyspace::fnv1a;
 use meridian_revlog::topology::{Topology, Trust};
 use serde::{Deserialize, Serialize};
-use tokio::fs;
 
 use crate::{
     config::SiteConfig,
@@ -50,20 +50,19 @@ impl StateDir {
         self.open().await?.save_record(record).await
     }
 
-    /// When the files of a [`StateCopy`] last changed.
-    pub(crate) async fn modified(&self) -> Option<SystemTime> {
-        // They are replaced by renaming, which changes the directory.
-        let path = self.path.clone()?;
-        let metadata = self.polls.run(move || path.metadata()).await;
-        metadata.ok()?.ok()?.modified().ok()
+    /// Returns a value that changes with the files of a [`StateCopy`].
+    pub(crate) async fn fingerprint(&self) -> Option<[u64; 2]> {
+        let dir = self.path.clone()?;
+        let digest = move |name| fnv1a(&fs::read(dir.join(name)).unwrap_or_default());
+        let files = [state::FILE, verification::FILE];
+        self.polls.run(move || files.map(digest)).await.ok()
     }
 
     /// Reads the directory.
     pub(crate) async fn export(&self) -> Result<StateCopy, StateError> {
-        let verification = match &self.path {
-            Some(dir) => fs::read_to_string(dir.join(verification::FILE)).await.ok(),
-            None => None,
-        };
+        let dir = self.path.clone();
+        let read = move || fs::read_to_string(dir?.join(verification::FILE)).ok();
+        let verification = self.reads.run(read).await.ok().flatten();
         Ok(StateCopy {
             site: self.open().await?.get(),
             verification,
@@ -86,8 +85,10 @@ impl StateDir {
             return Ok(());
         };
         let path = dir.join(verification::FILE);
-        fs::write(&path, text)
-            .await
+        let file = path.clone();
+        let written = meridian_runtime::spawn_blocking(move || fs::write(file, text)).await;
+        written
+            .unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| StateError::Io(path, error))
     }
 

@@ -139,7 +139,7 @@ impl Siblings {
         if let Some(reason) = conflict.borrow().clone() {
             return Err(reason);
         }
-        self.own.lock().started = Some(SystemTime::now());
+        self.own.lock().started = Some(SystemTime::UNIX_EPOCH + meridian_runtime::unix_time());
         // The process stops when this task ends.
         tasks.spawn_until_stopped("unique-name", async move {
             let _ = conflict.changed().await;
@@ -254,7 +254,7 @@ impl Siblings {
         let reporter = Reporter {
             siblings: self,
             last: None,
-            modified: [None; 2],
+            sent_state: None,
         };
         stream::unfold(reporter, |mut reporter| async move {
             Some((reporter.next().await, reporter))
@@ -362,9 +362,8 @@ struct Reporter {
     siblings: Arc<Siblings>,
     /// When the last report was sent, with whether this hub was elected.
     last: Option<(Instant, (HubState, bool))>,
-    /// The state directory's modification time at the last two checks. After a change, the state is sent at
-    /// two consecutive checks, because a second change may leave the modification time the same.
-    modified: [Option<SystemTime>; 2],
+    /// The fingerprint of the state that this hub has last sent since its election.
+    sent_state: Option<[u64; 2]>,
 }
 
 impl Reporter {
@@ -381,12 +380,15 @@ impl Reporter {
             }
             let (hub, driver) = (*own.lock(), self.siblings.driver());
             let is_elected = driver.is_some();
-            let modified = dir.modified().await.filter(|_| is_elected);
-            let state = match is_elected && self.modified != [modified; 2] {
-                true => dir.export().await.ok(),
-                false => None,
-            };
-            self.modified = [self.modified[1], modified];
+            let mut state = None;
+            if !is_elected {
+                self.sent_state = None;
+            } else if let current = dir.fingerprint().await
+                && current != self.sent_state
+            {
+                state = dir.export().await.ok();
+                self.sent_state = current.filter(|_| state.is_some());
+            }
             if state.is_some()
                 || self.last.is_none_or(|(time, sent)| {
                     sent != (hub, is_elected) || time.elapsed() >= REPORT_INTERVAL

@@ -162,7 +162,7 @@ impl StateFile {
             return Ok(());
         };
         let (file, path) = (self.clone(), dir.join(FILE));
-        let changing = tokio::task::spawn_blocking(move || {
+        let changing = meridian_runtime::spawn_blocking(move || {
             let _writing = file.write_lock.lock();
             let mut next = file.get();
             change(&mut next);
@@ -190,7 +190,7 @@ impl DiskSlot {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, tokio::task::JoinError> {
         let slot = self.0.clone().lock_owned().await;
-        tokio::task::spawn_blocking(move || {
+        meridian_runtime::spawn_blocking(move || {
             let _slot = slot;
             work()
         })

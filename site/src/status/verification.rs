@@ -3,11 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_runtime::replace_file;
+use meridian_runtime::{replace_file, spawn_blocking};
 use meridian_standby::status::{Mode, StatusTracker, VerifySummary};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 pub(crate) const FILE: &str = "verified.json";
 

@@ -44,7 +44,7 @@ impl Installer {
             dir: tempfile::tempdir_in("/dev/shm")
                 .or_else(|_| tempfile::tempdir())
                 .unwrap(),
-            issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
+            issuer: CertifiedIssuer::self_signed(params, seeded_key()).unwrap(),
         }
     }
 
@@ -55,10 +55,7 @@ impl Installer {
         params.subject_alt_names.push(SanType::URI(
             format!("meridian://{name}").try_into().unwrap(),
         ));
-        let (key, dir) = (
-            KeyPair::generate().unwrap(),
-            self.dir.path().join(&name.name),
-        );
+        let (key, dir) = (seeded_key(), self.dir.path().join(&name.name));
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         fs::create_dir(&dir).unwrap();
         let write = |file: &str, text: String| {
@@ -78,6 +75,13 @@ impl Installer {
         };
         (dir.join("state"), link)
     }
+}
+
+/// Returns an Ed25519 key. ECDSA's signatures have random lengths, which would change the packets of a run.
+fn seeded_key() -> KeyPair {
+    let seed: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
+    let key = aws_lc_rs::signature::Ed25519KeyPair::from_seed_unchecked(&seed).unwrap();
+    KeyPair::try_from(key.to_pkcs8v1().unwrap().as_ref()).unwrap()
 }
 
 /// What a machine needs from the rest of the installation, each time that it starts.

@@ -12,11 +12,11 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use meridian_etcd_api::{EtcdError, Method, authpb, etcdserverpb as pb};
+use meridian_runtime::spawn_blocking;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, RwLock, RwLockWriteGuard, watch},
-    task::spawn_blocking,
     time::timeout,
 };
 

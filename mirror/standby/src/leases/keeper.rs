@@ -2,7 +2,7 @@
 //! keeper never revokes a lease that has keys.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::BTreeSet,
     mem,
     sync::{
         Arc, Once,
@@ -213,7 +213,7 @@ impl LeaseKeeper {
         let applied = position.wait_for(|applied| *applied >= header.revision);
         let applied = applied.await.map(drop);
         applied.map_err(|_| unavailable("the mirror has stopped"))?;
-        let unlisted = self.table.lock().unlisted(&HashSet::from_iter(ids));
+        let unlisted = self.table.lock().unlisted(&BTreeSet::from_iter(ids));
         let revoke_if_ended = |id| async move {
             match self.home_ttl(id).await? {
                 Some(_) => Ok(()),
@@ -561,7 +561,7 @@ impl LeaseKeeper {
             return Ok(());
         }
         // Existing leases must be adopted, and so renewed, even if the home is down.
-        let mut on_standby = HashSet::new();
+        let mut on_standby = BTreeSet::new();
         if list_standby {
             on_standby = self.list_standby().await?;
             self.table
@@ -574,7 +574,7 @@ impl LeaseKeeper {
         }
         let list = self.home_health.record(self.home.leases().await);
         let ids = list.iter().flat_map(|(_, ids)| ids).copied();
-        let at_home: HashSet<LeaseId> = ids.filter(|id| !self.is_marker(*id)).collect();
+        let at_home: BTreeSet<LeaseId> = ids.filter(|id| !self.is_marker(*id)).collect();
         if !is_parity && list_standby {
             let unclaimed = self.table.lock().unclaimed(&on_standby);
             let claim = |id| self.adopt_if_mirrored(id, at_home.contains(&id), hold);
@@ -591,7 +591,7 @@ impl LeaseKeeper {
     async fn find_ended(
         &self,
         revision: Revision,
-        at_home: &HashSet<LeaseId>,
+        at_home: &BTreeSet<LeaseId>,
     ) -> Result<Vec<LeaseId>, CallError> {
         let mut diff = self.table.lock().compare(revision, at_home);
         diff.unconfirmed.truncate(CONFIRMATIONS_PER_SYNC);
@@ -603,9 +603,9 @@ impl LeaseKeeper {
 
     /// Lists the standby's leases. Omits an override lease (see [`override_id`]) as long as the
     /// lease that it belongs to exists.
-    async fn list_standby(&self) -> Result<HashSet<LeaseId>, CallError> {
+    async fn list_standby(&self) -> Result<BTreeSet<LeaseId>, CallError> {
         let (_, mut paired) = self.standby.leases().await?;
-        let mut ids: HashSet<LeaseId> = paired.iter().copied().collect();
+        let mut ids: BTreeSet<LeaseId> = paired.iter().copied().collect();
         paired.retain(|id| ids.contains(&override_id(*id)));
         for (id, ttl) in for_each_lease(paired, |id| granted_ttl(&self.standby, id)).await? {
             if ttl.and_then(override_ttl).is_some() {
@@ -770,7 +770,7 @@ mod tests {
         for list_standby in [true, false] {
             keeper.sync(list_standby, &mut 0).await.unwrap();
         }
-        let listed = HashSet::from([foreign]);
+        let listed = BTreeSet::from([foreign]);
         assert!(keeper.table.lock().unclaimed(&listed).is_empty());
         let _ = tasks.stop(Duration::from_secs(10)).await;
     }

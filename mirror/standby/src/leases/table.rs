@@ -1,7 +1,7 @@
 //! The renewal schedule of the standby's leases, and which of them have ended at the home.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -21,7 +21,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct LeaseTable {
     /// The next renewal of each lease.
-    next_renewal: HashMap<LeaseId, Instant>,
+    next_renewal: BTreeMap<LeaseId, Instant>,
     due: BTreeSet<(Instant, LeaseId)>,
     ended: BTreeMap<LeaseId, EndedLease>,
     /// Leases whose TTL may differ from the home's.
@@ -29,7 +29,7 @@ pub(super) struct LeaseTable {
     /// The other leases, which are checked in rotation because clients can reuse ids.
     recheck: VecDeque<LeaseId>,
     /// Leases on the standby that do not belong to this mirror.
-    foreign: HashSet<LeaseId>,
+    foreign: BTreeSet<LeaseId>,
 }
 
 /// A lease that is missing from the home's list.
@@ -95,7 +95,7 @@ impl LeaseTable {
     }
 
     /// Returns the listed leases whose owner is not known yet.
-    pub(super) fn unclaimed(&mut self, listed: &HashSet<LeaseId>) -> Vec<LeaseId> {
+    pub(super) fn unclaimed(&mut self, listed: &BTreeSet<LeaseId>) -> Vec<LeaseId> {
         self.foreign.retain(|id| listed.contains(id));
         let unclaimed = |id: &&LeaseId| !self.contains(**id) && !self.foreign.contains(*id);
         listed.iter().filter(unclaimed).copied().collect()
@@ -129,20 +129,20 @@ impl LeaseTable {
 
     /// Schedules an immediate renewal of the leases that are missing from the standby's list. The
     /// list may be stale, so only the renewal shows whether they still exist.
-    pub(super) fn renew_unlisted(&mut self, listed: &HashSet<LeaseId>, now: Instant) {
+    pub(super) fn renew_unlisted(&mut self, listed: &BTreeSet<LeaseId>, now: Instant) {
         for id in self.unlisted(listed) {
             self.renew_at(id, now);
         }
     }
 
     /// Returns the leases that are not `listed`.
-    pub(super) fn unlisted(&self, listed: &HashSet<LeaseId>) -> Vec<LeaseId> {
+    pub(super) fn unlisted(&self, listed: &BTreeSet<LeaseId>) -> Vec<LeaseId> {
         let unlisted = self.next_renewal.keys().filter(|id| !listed.contains(id));
         unlisted.copied().collect()
     }
 
     /// Compares the table with the home's list at `revision`.
-    pub(super) fn compare(&mut self, revision: Revision, home: &HashSet<LeaseId>) -> LeaseDiff {
+    pub(super) fn compare(&mut self, revision: Revision, home: &BTreeSet<LeaseId>) -> LeaseDiff {
         self.ended.retain(|id, _| !home.contains(id));
         for id in self.next_renewal.keys().filter(|id| !home.contains(id)) {
             let ended = EndedLease {
@@ -208,7 +208,7 @@ mod tests {
         table
     }
 
-    fn home(ids: &[i64]) -> HashSet<LeaseId> {
+    fn home(ids: &[i64]) -> BTreeSet<LeaseId> {
         ids.iter().map(|n| id(*n)).collect()
     }
 
@@ -314,7 +314,7 @@ mod tests {
         table.remove(id(3));
         assert_eq!(table.take_ttl_checks(), [id(2)]);
         for _ in 0..2 {
-            assert_eq!(HashSet::from_iter(table.take_ttl_checks()), home(&[1, 2]));
+            assert_eq!(BTreeSet::from_iter(table.take_ttl_checks()), home(&[1, 2]));
         }
     }
 }

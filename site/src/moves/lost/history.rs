@@ -6,19 +6,19 @@
 
 use std::{
     collections::VecDeque,
-    io,
+    fs::File,
+    io::{self, BufRead, BufReader, Seek, SeekFrom, Write},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures_util::StreamExt;
 use meridian_home::{RangeChanges, WatchError, cluster::Cluster};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
+use meridian_runtime::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::{
-    fs::File,
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter},
-};
 
 use crate::role::record::with_timeout;
 
@@ -271,31 +271,36 @@ impl Cursor {
             return Err(LostTailError::TooLarge(self.path.clone()));
         }
         let mut history = History::open_remaining(cluster, (self.next, last)).await?;
-        let failed = |error| self.disk_error(error);
-        let file = File::options()
-            .create(true)
-            .append(true)
-            .mode(0o600)
-            .open(&self.path)
-            .await
-            .map_err(failed)?;
-        // Removes what an interrupted append has left.
-        file.set_len(self.bytes).await.map_err(failed)?;
-        let (mut file, mut end) = (BufWriter::new(file), self.clone());
-        'pages: while let Some(page) = history.next().await? {
+        let file = self.on_disk(|cursor| {
+            let file = File::options()
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(&cursor.path)?;
+            // Removes what an interrupted append has left.
+            file.set_len(cursor.bytes)?;
+            Ok(Arc::new(file))
+        });
+        let file = file.await?;
+        let mut end = self.clone();
+        while end.bytes < bytes_max
+            && let Some(page) = history.next().await?
+        {
+            let mut lines = Vec::new();
             for lost in page {
                 let mut line =
                     serde_json::to_vec(&lost).expect("serializing plain data cannot fail");
                 line.push(b'\n');
-                file.write_all(&line).await.map_err(failed)?;
+                lines.extend_from_slice(&line);
                 end.advance(&line, &lost);
                 if end.bytes >= bytes_max {
-                    break 'pages;
+                    break;
                 }
             }
+            let mut file = file.clone();
+            self.on_disk(move |_| file.write_all(&lines)).await?;
         }
-        file.flush().await.map_err(failed)?;
-        file.get_ref().sync_all().await.map_err(failed)?;
+        self.on_disk(move |_| file.sync_all()).await?;
         *self = end;
         Ok(())
     }
@@ -305,56 +310,74 @@ impl Cursor {
         self.next = Revision::new(lost.revision).next();
     }
 
-    fn disk_error(&self, error: io::Error) -> LostTailError {
-        LostTailError::Disk(self.path.clone(), error)
+    /// Runs `work` on a blocking thread, with a copy of this cursor.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, LostTailError> {
+        let cursor = self.clone();
+        let result = spawn_blocking(move || work(cursor)).await;
+        let result = result.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| LostTailError::Disk(self.path.clone(), error))
+    }
+
+    /// Reads a page and moves past it. Damaged lines are skipped. Blocks.
+    fn read_page(&mut self, file: &File) -> io::Result<Vec<LostRevision>> {
+        let mut file = BufReader::new(file);
+        file.seek(SeekFrom::Start(self.bytes))?;
+        let mut page = Vec::new();
+        while page.len() < PAGE_REVISIONS {
+            let mut line = Vec::new();
+            file.read_until(b'\n', &mut line)?;
+            if !line.ends_with(b"\n") {
+                break;
+            }
+            match serde_json::from_slice(&line) {
+                Ok(lost) => {
+                    self.advance(&line, &lost);
+                    page.push(lost);
+                }
+                Err(_) => self.bytes += line.len() as u64,
+            }
+        }
+        Ok(page)
     }
 }
 
 /// Reads the file.
 pub(super) struct FileReader {
     pub(super) cursor: Cursor,
-    file: BufReader<File>,
+    file: Arc<File>,
 }
 
 impl FileReader {
-    /// Opens the file, if it exists. `cursor` must be at its start.
+    /// Opens the file, if it exists.
     pub(super) async fn open(cursor: Cursor) -> Result<Option<Self>, LostTailError> {
-        match File::open(&cursor.path).await {
+        let opened = cursor.on_disk(|cursor| match File::open(&cursor.path) {
             Ok(file) => Ok(Some(Self {
                 cursor,
-                file: BufReader::new(file),
+                file: file.into(),
             })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(cursor.disk_error(error)),
-        }
+            Err(error) => Err(error),
+        });
+        opened.await
     }
 
-    /// Returns the next page, or none at the end. Damaged lines are skipped.
+    /// Returns the next page, or none at the end. Not cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
-        let mut page = Vec::new();
-        while page.len() < PAGE_REVISIONS {
-            let mut line = Vec::new();
-            let read = self.file.read_until(b'\n', &mut line).await;
-            read.map_err(|error| self.cursor.disk_error(error))?;
-            if !line.ends_with(b"\n") {
-                break;
-            }
-            match serde_json::from_slice(&line) {
-                Ok(lost) => {
-                    self.cursor.advance(&line, &lost);
-                    page.push(lost);
-                }
-                Err(_) => self.cursor.bytes += line.len() as u64,
-            }
-        }
+        let file = self.file.clone();
+        let read = self
+            .cursor
+            .on_disk(move |mut cursor| Ok((cursor.read_page(&file)?, cursor)));
+        let (page, cursor) = read.await?;
+        self.cursor = cursor;
         Ok((!page.is_empty()).then_some(page))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::Bytes;
     use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
     use meridian_home::cluster::{Cluster, WriteOp};

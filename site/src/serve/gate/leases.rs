@@ -5,7 +5,7 @@
 //! run out. etcd still records the time of the last renewal. The table here only says when to look.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -69,7 +69,7 @@ pub(crate) struct Leases {
     revoked: Notify,
     /// Whether the table has this epoch's overrides, or [`OVERRIDE_WAIT`] has passed.
     is_loaded: watch::Sender<bool>,
-    trackers: Mutex<Vec<Weak<Mutex<HashSet<LeaseId>>>>>,
+    trackers: Mutex<Vec<Weak<Mutex<BTreeSet<LeaseId>>>>>,
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ struct Table {
     entries: HashMap<LeaseId, Entry>,
     checks: BTreeSet<(Instant, LeaseId)>,
     /// The TTLs of leases that a mirror has granted with a wrong one. See [`override_id`].
-    overrides: HashMap<LeaseId, i64>,
+    overrides: BTreeMap<LeaseId, i64>,
     /// Why etcd has last rejected a search or check, and when.
     problem: Option<(String, Instant)>,
 }
@@ -218,7 +218,7 @@ impl Leases {
     }
 
     fn note_change(&self, id: LeaseId) {
-        let note = |changed: Arc<Mutex<HashSet<LeaseId>>>| changed.lock().insert(id);
+        let note = |changed: Arc<Mutex<BTreeSet<LeaseId>>>| changed.lock().insert(id);
         let mut trackers = self.trackers.lock();
         trackers.retain(|tracker| tracker.upgrade().map(note).is_some());
     }
@@ -318,7 +318,7 @@ impl Leases {
         let table = self.table.lock();
         let plain = table.entries.iter();
         let plain = plain.filter(|(_, entry)| entry.expires_in_etcd);
-        plain.map(|(id, _)| *id).collect()
+        Vec::from_iter(BTreeSet::from_iter(plain.map(|(id, _)| *id)))
     }
 
     /// Why leases do not expire.
@@ -367,7 +367,7 @@ impl Leases {
         is_first: bool,
     ) -> Result<(), CallError> {
         let overridden = Vec::from_iter(self.table.lock().overrides.keys().copied());
-        let mut listed: HashSet<LeaseId> = ids.iter().copied().collect();
+        let mut listed: BTreeSet<LeaseId> = ids.iter().copied().collect();
         // Only a mirror grants overrides, so none appears while this cluster is the home.
         let paired = ids.iter().copied().filter(|_| is_first);
         for id in Vec::from_iter(paired.filter(|id| listed.contains(&override_id(*id)))) {
