@@ -348,6 +348,10 @@ impl Directory {
                 ) + "\n"
             });
         self.write("members", String::from_iter(members))?;
+        if old.is_some_and(|(old, _)| old.removed != record.removed) {
+            // Until then, a removed hub could still open a link and sign a topology record.
+            meridian_runtime::tls::reload_file(&self.path("members"));
+        }
         ensure!(
             !record.client_cas.is_empty(),
             "the installation has no client CA"

@@ -317,11 +317,10 @@ impl Driver {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.problems.lock().values().cloned());
         problems.extend(self.restore_progress().map(str::to_owned));
-        problems.extend(
-            self.local
-                .iter()
-                .flat_map(|local| local.rejoin_problem.lock().clone()),
-        );
+        if let Some(local) = &self.local {
+            problems.extend(local.rejoin_problem.lock().clone());
+            problems.extend(local.second_home_problem());
+        }
         problems.extend(self.unacknowledged().iter().map(|path| {
             let review = match path.extension() {
                 Some(_) => "list them with `meridian lost-writes`",

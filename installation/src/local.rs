@@ -77,6 +77,8 @@ pub struct LocalRecord {
     gateways: parking_lot::Mutex<BTreeMap<PublicKey, Instant>>,
     /// Why this transient gateway cannot join again.
     pub(crate) rejoin_problem: parking_lot::Mutex<Option<String>>,
+    /// The last sign of a second home, and its time.
+    second_home: parking_lot::Mutex<Option<(String, Instant)>>,
 }
 
 /// The value in etcd.
@@ -118,6 +120,7 @@ impl LocalRecord {
             clock,
             gateways: Default::default(),
             rejoin_problem: Default::default(),
+            second_home: Default::default(),
         };
         while !local.get().started().any(|one| one.key == local.me.key) {
             match local.call_any(&Request::Start, RETRY_DELAY_MAX).await {
@@ -207,6 +210,26 @@ impl LocalRecord {
         let seen = self.witnesses.lock();
         seen.iter()
             .any(|(other, at)| other == key && at.elapsed() < WITNESS_SILENCE)
+    }
+
+    /// Reports that `removed` follows a recovery which `remover` has missed. Neither accepts the other's record.
+    pub(crate) fn report_second_home(&self, removed: &Machine, remover: &Machine) {
+        let problem = format!(
+            "there may be two homes: {0} has removed {1}, and {1} follows a recovery that {0} has missed. Decide whose data \
+             to keep. Stop the machines of the other side, and join them again with empty directories",
+            remover.id(),
+            removed.id()
+        );
+        if self.second_home_problem().is_none() {
+            tracing::error!("{problem}");
+        }
+        *self.second_home.lock() = Some((problem, Instant::now()));
+    }
+
+    /// Returns that report for as long as the two machines reach each other.
+    pub(crate) fn second_home_problem(&self) -> Option<String> {
+        let (problem, at) = self.second_home.lock().clone()?;
+        (at.elapsed() < RETRY_DELAY_MAX * 2).then_some(problem)
     }
 
     /// Whether the node of a hub or witness runs.
@@ -394,7 +417,11 @@ impl LocalRecord {
                 }
             }
         };
-        let late = |_| Refusal::Unavailable("the home does not accept writes".into());
+        let late = |_| {
+            Refusal::Unavailable(
+                "the home does not accept writes. `meridian status` says what to do".into(),
+            )
+        };
         timeout(CHANGE_TIMEOUT, attempts).await.map_err(late)?
     }
 
@@ -453,13 +480,15 @@ impl LocalRecord {
                         self.dir.path("etcd").display()
                     ));
                 }
-                Err(Refusal::Removed) if self.knows_recovery(hub, record).await => {
-                    return Refusal::Removed;
-                }
-                Err(Refusal::Removed) => {
-                    tracing::error!(hub = %hub.id(), "this hub has missed the recovery, and had removed this machine. Stop it");
-                    sleep(RETRY_DELAY_MAX).await;
-                }
+                Err(Refusal::Removed) => match self.knows_recovery(hub, record).await {
+                    Some(true) => return Refusal::Removed,
+                    Some(false) => {
+                        self.report_second_home(&self.me, hub);
+                        let _ = self.call(hub, &Request::MissedRecovery).await;
+                        sleep(RETRY_DELAY_MAX).await;
+                    }
+                    None => {}
+                },
                 Err(problem) => tracing::trace!(%problem, "cannot fetch the installation record"),
             }
             sleep(RETRY_DELAY).await;
@@ -524,13 +553,13 @@ impl LocalRecord {
         matches!(refusal, Refusal::NotListed(recovery) if *recovery > self.get().recovery_epoch())
     }
 
-    /// Whether `hub` has the last recovery in `record`. Otherwise its own record counts for nothing.
-    async fn knows_recovery(&self, hub: &Machine, record: &Record) -> bool {
+    /// Whether `hub` has the last recovery in `record`, if it responds. Otherwise its own record counts for nothing.
+    async fn knows_recovery(&self, hub: &Machine, record: &Record) -> Option<bool> {
         if record.recovery.is_none() {
-            return true;
+            return Some(true);
         }
         let reply = self.call(hub, &Request::LastRecovery).await;
-        reply.is_ok_and(|reply| reply.recovery >= Some(record.recovery_epoch()))
+        Some(reply.ok()?.recovery >= Some(record.recovery_epoch()))
     }
 
     async fn announce(&self, hub: &Machine, request: &Request) {

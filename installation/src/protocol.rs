@@ -182,6 +182,8 @@ pub enum Request {
     },
     /// Asks for the epoch of the last recovery that the hub knows. A removed machine may do that too.
     LastRecovery,
+    /// The hub has removed the caller, but the caller follows a recovery that the hub has missed.
+    MissedRecovery,
     /// Reports that the caller has a new address. Only hubs may do that, because a certificate for it follows.
     Move(Address),
     /// Asks what the hub sees, and what its machine has. Only hubs may do that.

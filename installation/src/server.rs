@@ -140,6 +140,12 @@ impl Server {
         };
         match (&request, known.machine(key)) {
             (Request::LastRecovery, _) => reply.recovery = Some(known.recovery_epoch()),
+            (Request::MissedRecovery, _) => {
+                let caller = known.removed.iter().find(|old| old.key == *key);
+                if let Some(caller) = caller.filter(|caller| caller.role == Role::Site) {
+                    local.report_second_home(caller, &local.me);
+                }
+            }
             _ if known.removed.iter().any(|old| old.key == *key) => return Err(Refusal::Removed),
             (
                 Request::Join {

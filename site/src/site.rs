@@ -299,6 +299,9 @@ impl Site {
             outlook.working_home = status.home;
         }
         outlook.needs_operator = status.health.is_different();
+        outlook.requires_standby = status.stage == crate::Stage::Leading
+            && status.failover.waits_for_standby
+            && status.failover.durability == meridian_home::Durability::Standby;
         outlook.reaches_arbiter = status.failover.arbiter_reachable;
         outlook.epoch = outlook.epoch.max(status.epoch);
         outlook

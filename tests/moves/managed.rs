@@ -221,3 +221,32 @@ async fn site_of_three_members_is_in_sync_again_after_an_automatic_failover() ->
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_site_that_waits_for_a_standby_writes_after_the_advised_commands() -> Result<()> {
+    const ADVICE: &str = "config set move.on_standby_loss=continue";
+    let _permit = permit().await;
+    let mut sites = Installation::start(&Plan::automatic()?.managed().without_gateways()).await?;
+    sites
+        .site("us")
+        .run(&["config", "set", "move.on_standby_loss=wait"])
+        .await?;
+    sites.settle().await?;
+    sites.kill(&["us/us-1", "ap/ap-1"]).await?;
+    let eu = sites.site("eu");
+    until(eu, "the recovery is accepted", async || {
+        eu.run(&["recover", "--dry-run"]).await.map(drop)
+    })
+    .await?;
+    let output = eu.run(&["recover", "--yes"]).await?;
+    ensure!(output.contains(ADVICE), "{output}");
+    until(eu, "the status has the same advice", async || {
+        let overview = eu.overview().await?.to_string();
+        ensure!(overview.contains(ADVICE), "{overview}");
+        Ok(())
+    })
+    .await?;
+    eu.run(&Vec::from_iter(ADVICE.split(' '))).await?;
+    eu.write("alone", "1").await?;
+    eu.run(&["remove", "us/us-1"]).await.map(drop)
+}

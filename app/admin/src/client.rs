@@ -109,7 +109,7 @@ pub async fn post(
     while let Some(line) = lines
         .next()
         .await
-        .context("cannot read the response")
+        .context("cannot read the response. If the node has stopped, start it and check `meridian status`")
         .with_context(context)?
     {
         each(&line)?;

@@ -25,7 +25,7 @@ use pem::SYSTEM_AUTHORITIES;
 pub use pem::TlsError;
 use pinned::Pinned;
 pub(crate) use reload::{ExpiryMonitor, reload_all};
-pub use reload::{METRICS, Reloading};
+pub use reload::{METRICS, Reloading, reload_file};
 pub use server::serve;
 pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
 

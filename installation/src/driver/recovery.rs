@@ -122,6 +122,13 @@ impl HubMachine {
         for note in plan.notes {
             report.note(MoveStep::Check, note).await;
         }
+        if matches!(plan.action, Action::TakeOver(_))
+            && facts.responding().count() < facts.answers.len()
+        {
+            let warning = "warning: if a machine that is left out has recovered too, the recovery that is later by its \
+                machine's clock replaces the other when they meet. Check this machine's clock";
+            report.note(MoveStep::Check, warning).await;
+        }
         if matches!(plan.action, Action::TakeOver(Some(_)) | Action::Rebuild)
             && let Some(launch) = self.driver.site_launch()
         {
@@ -156,6 +163,12 @@ impl HubMachine {
         };
         drop(ordering);
         self.reach(goal, report).await?;
+        let outlook = self.hub.outlook().await;
+        if outlook.requires_standby && outlook.working_home.is_none() {
+            let warning = "warning: writes wait for a standby. If none will return, run \
+                `meridian config set move.on_standby_loss=continue`";
+            report.note(MoveStep::TakeOver, warning).await;
+        }
         let epoch = self.epoch();
         let text = match goal {
             Goal::Home(_) => format!("{region} is the home (epoch {epoch})"),
@@ -316,6 +329,7 @@ impl HubMachine {
                 ensure!(home == *region, "{home} has become the home instead");
                 None
             }
+            (Goal::Home(epoch), None) if started >= epoch && outlook.requires_standby => None,
             (Goal::Home(_), _) if outlook.has_quorum => Some("starting the new epoch"),
             (Goal::Home(_), _) => Some("starting etcd as a new cluster"),
             (Goal::Standby, _) if outlook.has_quorum => {

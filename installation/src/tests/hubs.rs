@@ -351,6 +351,7 @@ impl Hub for Env {
             working_home: home.map(|home| home.region.to_owned()),
             reaches_arbiter: last.is_some() && state.arbiter(self.host).is_some(),
             has_quorum: last.is_some(),
+            requires_standby: false,
             copy: last.map(|last| (last.epoch, last.revision)),
             epoch: state.epoch(self.host),
             standbys: standbys

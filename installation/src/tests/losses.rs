@@ -236,6 +236,34 @@ fn later_of_two_recoveries_wins_although_it_knows_nothing_of_the_earlier_one() {
 }
 
 #[test]
+fn both_sides_report_a_removed_machine_that_has_recovered() -> Result<()> {
+    simulate(Shape(&[1, 1], false), 1, async |world| {
+        world.lose(&[1]);
+        world.remove(0, 1).await?;
+        world.lose(&[0]);
+        world.start(&[1]);
+        sleep(secs(15)).await;
+        world.recover(1).await?;
+        world.start(&[0]);
+        let is_reported = |state: &State| {
+            for host in [0, 1] {
+                let local = state
+                    .driver(host)
+                    .context("it has not started")?
+                    .as_hub()?
+                    .local;
+                ensure!(
+                    local.second_home_problem().is_some(),
+                    "{host} reports nothing"
+                );
+            }
+            Ok(())
+        };
+        world.until(secs(30), is_reported).await
+    })
+}
+
+#[test]
 fn confirmed_rebuild_does_not_become_a_takeover() -> Result<()> {
     simulate(Shape(&[1, 3], false), 1, async |world| {
         let confirmed =

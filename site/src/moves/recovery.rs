@@ -46,6 +46,8 @@ pub struct Outlook {
     pub standbys: Vec<String>,
     /// Whether the site's data differs from the home's in a way that no repair removes by itself.
     pub needs_operator: bool,
+    /// Whether the site is the home, and its writes wait while it has no standby.
+    pub requires_standby: bool,
 }
 
 /// Examines the hub's etcd and the home. Leaves out what only the elected hub knows.
@@ -84,6 +86,7 @@ pub(crate) async fn outlook(parts: &Parts) -> Outlook {
         copy,
         standbys: standbys.map(ToString::to_string).collect(),
         needs_operator: false,
+        requires_standby: false,
         epoch: newest.map_or(Epoch::ZERO, |record| record.epoch),
     }
 }

@@ -136,7 +136,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
                     "writes wait for a standby",
                     "No standby is ready to store them, or to take over.",
                 ),
-                None,
+                continue_without_standby(),
             );
         }
         let detail = format!(
@@ -261,7 +261,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
     if next.is_none() && installation.needs_standby() && installation.home_hub.is_some() {
         return (
             down("Writes wait for a standby, and none is available."),
-            check_home(),
+            continue_without_standby(),
         );
     }
     let observer = installation
@@ -481,6 +481,15 @@ fn check_home() -> Option<Finding> {
         "Check the home's hubs, its etcd and the network.",
         Some("meridian doctor"),
         RESTORE,
+        None,
+    )
+}
+
+fn continue_without_standby() -> Option<Finding> {
+    advice(
+        "Start a standby. If it is lost for good, let the home continue alone until you have replaced it.",
+        Some("meridian config set move.on_standby_loss=continue"),
+        "runbook.md#Lost machines",
         None,
     )
 }

@@ -90,7 +90,10 @@ impl<T: Send + Sync> CertificateSource for Shared<T> {
         self.refresh(Instant::now()).expiries.clone()
     }
 
-    fn reload(&self) {
+    fn reload(&self, only_with: Option<&Path>) {
+        if only_with.is_some_and(|file| self.files.iter().all(|own| own != file)) {
+            return;
+        }
         let mut state = self.state.lock();
         state.loaded_stamps.clear();
         self.reload_if_changed(&mut state);
@@ -158,8 +161,8 @@ trait CertificateSource: Send + Sync {
     /// Reloads changed files and returns the expiries of the certificates in use.
     fn expiries(&self) -> Expiries;
 
-    /// Reloads the files, even if their sizes and modification times are the same.
-    fn reload(&self);
+    /// Reloads the files, even if their sizes and modification times are the same. With `only_with`, that must be one of them.
+    fn reload(&self, only_with: Option<&Path>);
 }
 
 static SOURCES: Mutex<Vec<Weak<dyn CertificateSource>>> = Mutex::new(Vec::new());
@@ -176,7 +179,14 @@ fn sources() -> Vec<Arc<dyn CertificateSource>> {
 
 pub(crate) fn reload_all() {
     for source in sources() {
-        source.reload();
+        source.reload(None);
+    }
+}
+
+/// Reloads every value that depends on `file` now, for a change that must not wait for the next check. Blocks.
+pub fn reload_file(file: &Path) {
+    for source in sources() {
+        source.reload(Some(file));
     }
 }
 

@@ -264,6 +264,28 @@ fn failed_reload_is_retried_although_the_file_is_unchanged() {
     assert_eq!(*at_check(3), "new");
 }
 
+#[test]
+fn requested_reload_waits_neither_for_the_next_check_nor_for_a_new_modification_time() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("file");
+    let write = |text| {
+        fs::write(&file, text).unwrap();
+        fs::File::open(&file)
+            .unwrap()
+            .set_modified(std::time::UNIX_EPOCH)
+            .unwrap();
+    };
+    write("old");
+    let path = file.clone();
+    let load = move || Ok(fs::read_to_string(&path).unwrap());
+    let value = Reloading::new(vec![file.clone()], load).unwrap();
+    write("new");
+    reload_file(&dir.path().join("other"));
+    assert_eq!(*value.current(), "old");
+    reload_file(&file);
+    assert_eq!(*value.current(), "new");
+}
+
 fn check<T: std::fmt::Debug>(result: Result<T, TlsError>, file: &Path, problem: &str) {
     let error = result.unwrap_err();
     let text = error.to_string();
