@@ -81,6 +81,7 @@ struct State {
     channels: Option<mpsc::Sender<NeighbourChannel>>,
     /// The address of the hub that this node reaches without a tunnel.
     hub: Option<SocketAddr>,
+    is_duplicate: bool,
 }
 
 struct Neighbour {
@@ -114,6 +115,7 @@ impl Neighbours {
                 links: BTreeMap::new(),
                 channels: None,
                 hub: None,
+                is_duplicate: false,
             }),
             silence_timeout: SILENCE_TIMEOUT + failure_grace,
             local,
@@ -132,6 +134,20 @@ impl Neighbours {
 
     pub(crate) fn set_hub(&self, address: Option<SocketAddr>) {
         self.state.lock().hub = address;
+    }
+
+    /// Notes whether the hub refuses this node because another has its name. Its links would replace the other's,
+    /// so it then keeps none.
+    pub(crate) fn set_duplicate(&self, is_duplicate: bool) {
+        let mut state = self.state.lock();
+        state.is_duplicate = is_duplicate;
+        for peer in state.links.values().filter(|_| is_duplicate) {
+            peer.link.close("another node has this node's name");
+        }
+    }
+
+    pub(crate) fn is_duplicate(&self) -> bool {
+        self.state.lock().is_duplicate
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -260,7 +276,9 @@ impl Neighbours {
     }
 
     fn is_neighbour(&self, link: &Link) -> bool {
-        link.peer().region == self.local.me.region && *link.peer() != self.local.me
+        link.peer().region == self.local.me.region
+            && *link.peer() != self.local.me
+            && !self.is_duplicate()
     }
 
     /// Serves a stream that a neighbour has opened. Returning rejects it.

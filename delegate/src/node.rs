@@ -279,6 +279,7 @@ impl Node {
             head,
             lag_revisions,
             snapshot: reported.snapshot,
+            is_duplicate: state.neighbours.is_duplicate(),
             neighbours: state.neighbours.names(),
             ..common
         }

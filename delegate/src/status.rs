@@ -65,6 +65,8 @@ pub struct LinkStatus {
     pub peers: Vec<PeerStatus>,
     /// The nodes of the region that this node has a link to, as `region/name`.
     pub neighbours: Vec<String>,
+    /// Whether the hub refuses this node, because another running node has its name.
+    pub is_duplicate: bool,
     /// A hub's role: `leading`, `paused`, `standby`, `superseded`, `waiting` (not elected) or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hub_role: Option<String>,
@@ -119,9 +121,9 @@ pub struct MemberStatus {
     /// The last revision that the node's mirror has applied, if it runs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<i64>,
-    /// The address of another process with this name, if the hub has recently refused one.
+    /// If the hub has recently refused another process with this name: this node's address, and the other's.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub duplicate: Option<std::net::IpAddr>,
+    pub duplicate: Option<[std::net::IpAddr; 2]>,
 }
 
 /// A snapshot that is being received.

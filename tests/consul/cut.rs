@@ -367,7 +367,7 @@ impl Fleet {
             _ => String::new(),
         };
         for gateway in observers {
-            eventually(
+            let shown = eventually(
                 TIMEOUT,
                 &format!("{} shows i{n} as {to:?}", gateway.node.process.name),
                 || async {
@@ -382,9 +382,26 @@ impl Fleet {
                         .await
                 },
             )
-            .await?;
+            .await;
+            if let Err(error) = shown {
+                return Err(error.context(self.describe(n, observers).await));
+            }
         }
         Ok(started.elapsed())
+    }
+
+    /// What each of `observers` knows about an instance, for the report of a failure.
+    async fn describe(&self, n: usize, observers: &[&Gateway]) -> String {
+        let mut report = format!("i{n} was {:?}", self.states[n]);
+        let path = format!("/v1/health/state/any?filter=ServiceID==i{n}");
+        for gateway in observers {
+            let checks = match gateway.consul.get(&path).await {
+                Ok(checks) => checks.to_string(),
+                Err(error) => format!("{error:#}"),
+            };
+            report += &format!("\n{}checks: {checks}", gateway.node.process.log_tail());
+        }
+        report
     }
 
     /// Fails unless every gateway shows the true state of every region, and has nothing left to write.

@@ -64,18 +64,18 @@ async fn verdict_names_the_homes_jwts_until_the_standby_accepts_them() -> Result
     // Only the first site has an external cluster.
     let plan = Plan::two_sites()?.without_gateways().with_users();
     let sites = Installation::launch(&plan, vec![cluster]).await?;
-    let wait_for = async |is_named: bool| {
+    let wait_for = async |text: &str, is_named: bool| {
         let found = poll("the verdict changes", || async {
             let verdict = sites.site("us").overview().await?["verdict"].to_string();
             ensure!(
-                verdict.contains("Yes") && verdict.contains("--auth-token") == is_named,
+                verdict.contains("Yes") && verdict.contains(text) == is_named,
                 "{verdict}"
             );
             Ok(())
         });
         sites.explain(found.await)
     };
-    wait_for(true).await?;
+    wait_for("--auth-token", true).await?;
 
     let other_key = dir.path().join("other.key");
     fs::write(&other_key, "another secret")?;
@@ -83,12 +83,17 @@ async fn verdict_names_the_homes_jwts_until_the_standby_accepts_them() -> Result
         "--auth-token=jwt,sign-method=HS256,priv-key={}",
         other_key.display()
     );
-    for (flag, is_named) in [(flag, false), (other_flag, true)] {
+    let set = async |flag: &str| {
         let setting = format!("etcd.flags=['{flag}']");
-        sites.site("eu").run(&["config", "set", &setting]).await?;
-        wait_for(is_named).await?;
-    }
-    Ok(())
+        sites.site("eu").run(&["config", "set", &setting]).await
+    };
+    set(&flag).await?;
+    wait_for("--auth-token", false).await?;
+    // The standby needs two changes to copy a user with a password.
+    users::add(&sites.site("us").site_etcd()?, "late", "root").await?;
+    wait_for("higher auth revision", true).await?;
+    set(&other_flag).await?;
+    wait_for("--auth-token", true).await
 }
 
 async fn check_users(sites: &mut Installation, Roles { home, in_sync, .. }: Roles) -> Result<()> {

@@ -194,10 +194,11 @@ impl NodeStatus {
         }));
         for region in self.link.iter().flat_map(|link| &link.regions).flatten() {
             all.extend(region.nodes.iter().filter_map(|node| {
+                let [connected, refused] = node.duplicate?;
                 Some(format!(
-                    "two nodes have the same name, {}/{}, and the later one at {} is refused. If it is a clone, \
-                     empty its directory and join it with a name of its own",
-                    region.region, node.name, node.duplicate?
+                    "two nodes have the same name, {}/{}: the one at {connected} is connected, and the one at {refused} \
+                     is refused. Stop the clone, empty its directory and join it with a name of its own",
+                    region.region, node.name
                 ))
             }));
         }

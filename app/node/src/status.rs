@@ -63,6 +63,9 @@ impl Components {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Some("stopping".to_owned());
         }
+        if self.upstream.status().is_some_and(|link| link.is_duplicate) {
+            return Some("the hub refuses this node, because another running node has the same name. Stop the clone".to_owned());
+        }
         // Without clients, readiness depends only on the standby.
         if let Some(mirror) = self.mirror.as_ref().filter(|_| self.frontends.is_empty()) {
             return mirror.not_ready();

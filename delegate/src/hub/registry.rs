@@ -338,9 +338,10 @@ impl Registry {
                 name: name.clone(),
                 position: session.position.get(),
                 mirrored: session.mirror.map(|report| report.revision.get()),
-                duplicate: session
-                    .duplicate
-                    .map(|(_, address)| address.ip().to_canonical()),
+                duplicate: session.duplicate.map(|(_, other)| {
+                    [session.link.remote_address(), other]
+                        .map(|address| address.ip().to_canonical())
+                }),
             });
         }
         regions.into_values().collect()

@@ -400,6 +400,7 @@ impl Driver {
             HubEvent::Reached => self.step_hubs(hubs::Event::Reached(index)),
             HubEvent::Up(link, epoch) => {
                 tracing::info!(hub = %link.peer(), address, "hub connected");
+                self.node.neighbours.set_duplicate(false);
                 session.phase = SessionPhase::Leading;
                 session.link = Some(link);
                 session.epoch = epoch;
@@ -451,6 +452,9 @@ impl Driver {
                     }
                     _ if error.is_persistent() => {
                         tracing::warn!(address, %error, "hub connection rejected");
+                        if error.is_duplicate_name() {
+                            self.node.neighbours.set_duplicate(true);
+                        }
                         hubs::Event::Rejected(index)
                     }
                     _ => {

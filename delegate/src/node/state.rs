@@ -143,17 +143,19 @@ pub(super) enum SessionError {
 }
 
 impl SessionError {
+    pub(super) fn is_duplicate_name(&self) -> bool {
+        matches!(self, Self::Stream(StreamError::Closed(CloseReason::Remote(reason))) if reason == crate::link::wire::DUPLICATE_NAME)
+    }
+
     /// Whether the error will recur until an operator fixes its cause.
     pub(super) fn is_persistent(&self) -> bool {
-        if let Self::Stream(StreamError::Closed(CloseReason::Remote(reason))) = self {
-            return reason == crate::link::wire::DUPLICATE_NAME;
-        }
-        matches!(
-            self,
-            Self::Link(LinkError::Handshake(CloseReason::Tls(_)))
-                | Self::Stream(StreamError::Closed(CloseReason::Tls(_)))
-                | Self::Protocol(_)
-        )
+        self.is_duplicate_name()
+            || matches!(
+                self,
+                Self::Link(LinkError::Handshake(CloseReason::Tls(_)))
+                    | Self::Stream(StreamError::Closed(CloseReason::Tls(_)))
+                    | Self::Protocol(_)
+            )
     }
 }
 

@@ -449,6 +449,7 @@ async fn clone_is_refused_and_reported_while_its_original_runs() {
             nodes.any(|node| node.duplicate.is_some())
                 && original.status().hub.is_some()
                 && clone.status().hub.is_none()
+                && clone.status().is_duplicate
         },
     )
     .await;
@@ -458,5 +459,6 @@ async fn clone_is_refused_and_reported_while_its_original_runs() {
     original.stop().await;
     fixture.write(3).await;
     fixture.assert_converges(&clone.replica).await;
+    assert!(!clone.status().is_duplicate);
     fixture.stop().await;
 }

@@ -316,7 +316,7 @@ impl SiteHandle {
                 Some(peers::encode(&own))
             }
             Request::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
-                Some(peers::encode(&users::jwt::is_rejected(cx, &token).await?))
+                Some(peers::encode(&users::jwt::check(cx, &token).await?))
             }
             Request::Users(_) | Request::Logins { .. } | Request::CheckToken { .. } => None,
         }

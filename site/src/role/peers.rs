@@ -41,7 +41,7 @@ pub(crate) enum Request {
     Health,
     /// The response is whether the site's cluster has these users.
     Users(Update),
-    /// The response is whether the site's etcd rejects this JWT of the home's hub.
+    /// The response is whether the site's etcd accepts this JWT of the home's hub, or why not.
     CheckToken { epoch: Epoch, token: String },
     /// The response is a [`Batch`] with the site's own logins after the cursor.
     Logins {

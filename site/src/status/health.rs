@@ -2,7 +2,7 @@
 //!
 //! A move is refused only for problems that would cause harm right after it. The rest are warnings.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use meridian_home::cluster::RequestLimits;
 use meridian_runtime::unix_secs;
@@ -37,7 +37,7 @@ pub struct SiteHealth {
     pub(crate) limits: Option<RequestLimits>,
     /// The sites whose etcd rejects the JWTs that this site's accepts. Only the home checks that.
     #[serde(default)]
-    pub(crate) tokens_rejected_by: BTreeSet<String>,
+    pub(crate) tokens_rejected_by: BTreeMap<String, TokenRejection>,
     /// Whether the hub copies the leases before a switchover. Release 0.3 does that after the hand-over.
     #[serde(default)]
     pub(crate) copies_leases_early: bool,
@@ -59,6 +59,16 @@ pub(crate) struct MemberHealth {
     /// etcd reports its quota since 3.6.
     pub(crate) db_quota: Option<u64>,
     pub(crate) errors: Vec<String>,
+}
+
+/// Why an etcd rejects a JWT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TokenRejection {
+    /// It cannot verify the token.
+    Signature,
+    /// Its auth revision is higher than the token's. Copying a change of users can take more steps than making it.
+    Revision,
 }
 
 impl MemberHealth {
@@ -275,11 +285,16 @@ impl SiteHealth {
         self.space_quota.or(reported.min())
     }
 
+    /// Whether a move to `region` would end the JWTs that are signed outside etcd, as a change of users does.
+    pub fn move_ends_signed_tokens(&self, region: &str) -> bool {
+        self.tokens_rejected_by.get(region) == Some(&TokenRejection::Revision)
+    }
+
     /// Describes what clients of this home would miss at the `standby` in `region`, and the flags that it needs.
     pub fn settings_warning(&self, region: &str, standby: &Self) -> Option<String> {
         let mut effects = Vec::new();
         let mut flags = Vec::new();
-        if self.tokens_rejected_by.contains(region) {
+        if self.tokens_rejected_by.get(region) == Some(&TokenRejection::Signature) {
             effects.push("rejects the JWTs that the home accepts");
             flags.push("the home's --auth-token and its keys".to_owned());
         }
@@ -399,7 +414,7 @@ mod tests {
     fn every_setting_that_a_standby_lacks_is_named() {
         let limits = |ops| Some(RequestLimits { bytes: 1, ops });
         let home = SiteHealth {
-            tokens_rejected_by: ["eu".to_owned()].into(),
+            tokens_rejected_by: [("eu".to_owned(), TokenRejection::Signature)].into(),
             limits: limits(256),
             ..healthy()
         };

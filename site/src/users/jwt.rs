@@ -6,67 +6,73 @@
 use std::time::Duration;
 
 use meridian_home::{EtcdError, cluster::TokenCheck};
-use meridian_revlog::Epoch;
+use meridian_revlog::{Epoch, topology};
 use tokio::time::{sleep, timeout};
 
-use crate::role::{
-    context::Context,
-    peers::{self, Request},
+use crate::{
+    role::{
+        context::Context,
+        peers::{self, Request},
+    },
+    status::health::TokenRejection,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Whether an etcd accepts a token.
+type Acceptance = Result<(), TokenRejection>;
+
 /// Keeps the entry of `region` in the home's health current.
 pub(super) async fn monitor(cx: &Context, epoch: Epoch, region: &str) {
     loop {
-        match is_rejected_by(cx, epoch, region).await {
-            Some(true) => {
-                _ = cx
-                    .health
-                    .lock()
-                    .tokens_rejected_by
-                    .insert(region.to_owned())
-            }
-            Some(false) => _ = cx.health.lock().tokens_rejected_by.remove(region),
-            None => {}
+        if let Some(acceptance) = check_at(cx, epoch, region).await {
+            let rejections = &mut cx.health.lock().tokens_rejected_by;
+            match acceptance {
+                Ok(()) => rejections.remove(region),
+                Err(reason) => rejections.insert(region.to_owned(), reason),
+            };
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Returns `None` if either site cannot tell now.
-async fn is_rejected_by(cx: &Context, epoch: Epoch, region: &str) -> Option<bool> {
+/// Returns `None` if either site does not respond.
+async fn check_at(cx: &Context, epoch: Epoch, region: &str) -> Option<Acceptance> {
     if !cx.parts.users.cache.known().version.enabled {
-        return Some(false);
+        return Some(Ok(()));
     }
     let login = cx.local.cluster.login_metadata().await.ok()?;
     let token = login.get("token")?.to_str().ok()?;
     // A simple token has two parts.
     if token.split('.').count() != 3 {
-        return Some(false);
+        return Some(Ok(()));
     }
     let request = Request::CheckToken {
         epoch,
         token: token.to_owned(),
     };
-    if !peers::send::<bool>(&cx.parts.hub, region, &request).await? {
-        return Some(false);
+    let acceptance: Acceptance = peers::send(&cx.parts.hub, region, &request).await?;
+    if acceptance.is_err() && check(cx, token).await?.is_err() {
+        // The token has ended here too. A read replaces it.
+        let _ = timeout(CHECK_TIMEOUT, cx.local.cluster.get(topology::KEY)).await;
+        return None;
     }
-    // The token may have expired.
-    (!is_rejected(cx, token).await?).then_some(true)
+    Some(acceptance)
 }
 
-/// Whether this site's etcd cannot verify `token`. Returns `None` if it does not respond.
-pub(crate) async fn is_rejected(cx: &Context, token: &str) -> Option<bool> {
+/// Tries `token` at this site's etcd. Returns `None` if that does not respond.
+pub(crate) async fn check(cx: &Context, token: &str) -> Option<Acceptance> {
     let check = TokenCheck {
         home: cx.local.cluster.home().as_ref(),
         token: token.as_bytes(),
     };
-    match timeout(CHECK_TIMEOUT, check.read_index(&[])).await.ok()? {
-        Ok(_) => Some(false),
-        Err(error) if error.is_transient() => None,
-        // Other errors, such as an old auth revision, follow the check of the signature.
-        Err(error) => Some(error.is(EtcdError::INVALID_AUTH_TOKEN)),
+    match timeout(CHECK_TIMEOUT, check.validate()).await.ok()? {
+        Ok(()) => Some(Ok(())),
+        Err(error) if error.is(EtcdError::INVALID_AUTH_TOKEN) => {
+            Some(Err(TokenRejection::Signature))
+        }
+        Err(error) if error.is(EtcdError::AUTH_OLD_REVISION) => Some(Err(TokenRejection::Revision)),
+        Err(_) => None,
     }
 }

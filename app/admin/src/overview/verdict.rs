@@ -234,7 +234,13 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         &format!("If region {home} is lost, {action}."),
     );
     let mut verdict = with_loss(verdict, installation, next);
-    if let Some(home) = installation.home_hub.and_then(|hub| hub.site())
+    let home = installation.home_hub.and_then(|hub| hub.site());
+    if home.is_some_and(|home| home.health.move_ends_signed_tokens(region)) {
+        verdict.detail += &format!(
+            " JWTs that are signed outside etcd must then be signed again, because {region} has a higher auth revision."
+        );
+    }
+    if let Some(home) = home
         && let Some(standby) = next.site
         && let Some(warning) = home.health.settings_warning(region, &standby.health)
     {

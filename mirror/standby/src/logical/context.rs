@@ -108,6 +108,12 @@ pub enum LogicalError {
     )]
     ParityLoop { name: String },
     #[error(
+        "mirror `{name}` may not read meridian/v1/mirror/ on its home, so it cannot rule out a \
+             loop with other mirrors. Add that prefix to its role or its join token. A gateway hides it: set \
+             home.endpoints to etcd's own"
+    )]
+    HiddenMirrors { name: String },
+    #[error(
         "another mirror named `{name}` has taken over (writer {writer}, standby \
              revision {revision}). Stop this one, or give it a different name and target"
     )]

@@ -11,6 +11,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{Commit, KeyRange, Revision};
 use tokio::time::timeout;
+use tonic::Code;
 
 use super::{
     checkpoint::Checkpoint,
@@ -21,7 +22,6 @@ use crate::{
     clusters::{commit_at, user_records},
     leases::hold::is_promoted,
     reserved,
-    retry::Failure,
 };
 
 /// Time for the other mirrors of a ring to pass on a new flow. Each needs up to a second.
@@ -45,12 +45,8 @@ pub(super) async fn check(context: &Context) -> Result<Vec<Flow>, Stop> {
     let name = &context.config.name;
     let mut inbound = match read_inbound(&context.source.home).await {
         Ok(inbound) => inbound,
-        Err(error) if Failure::of(&error) == Failure::Denied => {
-            tracing::warn!(
-                mirror = name,
-                "cannot check for a loop of mirrors; let the home's user read meridian/v1/mirror/"
-            );
-            Vec::new()
+        Err(error) if error.code == Code::PermissionDenied => {
+            return Err(LogicalError::HiddenMirrors { name: name.clone() }.into());
         }
         Err(error) => return Err(Stop::home(error)),
     };
@@ -101,12 +97,13 @@ pub(super) async fn check(context: &Context) -> Result<Vec<Flow>, Stop> {
 ///
 /// `claimed` is the standby's revision that has just stored the checkpoint. Such a home repeats that revision.
 pub(super) async fn check_parity(context: &Context, claimed: Revision) -> Result<(), Stop> {
-    let is_replaying = match context.source.home.get(reserved::GUARD).await {
-        Ok((header, guard)) => guard.is_some_and(|guard| guard.mod_revision() == header.revision),
-        Err(error) if Failure::of(&error) == Failure::Denied => false,
-        Err(error) => return Err(Stop::home(error)),
-    };
-    if !is_replaying {
+    let (header, guard) = context
+        .source
+        .home
+        .get(reserved::GUARD)
+        .await
+        .map_err(Stop::home)?;
+    if guard.is_none_or(|guard| guard.mod_revision() != header.revision) {
         return Ok(());
     }
     let rules = own_flows(context, &own_hop(context).await?);

@@ -1,6 +1,7 @@
 //! Mirrors that read what other mirrors write.
 
-use meridian_keyspace::KeyRange;
+use meridian_home::scoped;
+use meridian_keyspace::{KeyRange, KeyScope};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     Mirror, MirrorConfig, MirrorMode,
@@ -119,4 +120,20 @@ async fn parity_standby_is_not_mirrored_back_to_its_home() {
         .await;
     assert!(matches!(error, LogicalError::ParityLoop { .. }), "{error}");
     stop_tasks(tasks).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_that_may_not_see_the_others_writes_nothing() {
+    let Clusters { mut home, standby } = Clusters::start(newest(), 1).await;
+    let scope = KeyScope::of_prefixes([b"a/".to_vec()]);
+    home.cluster = home.with_home(scoped::restrict(home.home().clone(), &scope));
+    let before = standby.revision().await;
+    let error = start("one", ("a/", "a/"), &home, &standby)
+        .wait_for_error()
+        .await;
+    assert!(
+        matches!(error, LogicalError::HiddenMirrors { .. }),
+        "{error}"
+    );
+    assert_eq!(standby.revision().await, before);
 }
