@@ -295,6 +295,35 @@ async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
     )
 }
 
+#[tokio::test]
+async fn first_write_after_a_restart_in_a_cut_sees_the_regions_changes() -> Result<()> {
+    let (_regions, [_us, one, mut two]) = three_gateways().await?;
+    let maintenance = |enable| format!("/v1/agent/service/maintenance/web?enable={enable}");
+    let wait_for_passing = async |count| {
+        eventually(TIMEOUT, "the neighbour shows the change", || async {
+            let found = one.resolve("web.service.consul.").await?;
+            expect::same("passing instances", found.len(), count)
+        })
+        .await
+    };
+    two.consul.put(REGISTER, r#"{"Name": "web"}"#).await?;
+    wait_for_passing(1).await?;
+    one.node.wan().gate_uplink(Gate::Blackhole);
+    two.node.wan().gate_uplink(Gate::Blackhole);
+
+    // The replica and the pending changes arrive separately, and in either order.
+    for _ in 0..8 {
+        two.consul.put(&maintenance(true), "").await?;
+        wait_for_passing(0).await?;
+        two.node.process.kill();
+        two.node.process.launch()?;
+        let first_write = async { while two.consul.put(&maintenance(false), "").await.is_err() {} };
+        within(TIMEOUT, "the gateway accepts a write", first_write).await?;
+        wait_for_passing(1).await?;
+    }
+    Ok(())
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
     Absent,
@@ -399,7 +428,7 @@ impl Fleet {
                 Ok(checks) => checks.to_string(),
                 Err(error) => format!("{error:#}"),
             };
-            report += &format!("\n{}checks: {checks}", gateway.node.process.log_tail());
+            report += &format!("\n{}\nchecks: {checks}", gateway.node.process.log_tail());
         }
         report
     }

@@ -37,6 +37,9 @@ const SHOW_DELAY: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
+/// How long a gateway that has loaded its replica waits for the region's changes. It may have no neighbour to send them.
+const FIRST_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The changes in one message or transaction. A change takes two of etcd's 128 compares, and two operations.
 const BATCH_BYTES: usize = 128 << 10;
 const BATCH_CHANGES: usize = 60;
@@ -68,6 +71,8 @@ struct Message {
     /// Whether the sender shows these changes, and has sent all that belong with them.
     show: bool,
     heartbeats: Vec<Heartbeat>,
+    /// Whether the sender has the region's changes, and has now sent all of them.
+    is_complete: bool,
 }
 
 /// Exchanges changes and heartbeats with a neighbour, until the channel closes.
@@ -93,9 +98,12 @@ pub(crate) async fn exchange(store: Arc<Store>, neighbour: Neighbour) {
     };
     let send = async {
         let (waiter, mut sent) = (store.catalog.waiter([Topic::Pending]), (0, 0));
+        let mut was_complete = false;
         loop {
             let message = next_message(&store, channel, &mut sent);
-            if message.changes.is_empty() && message.heartbeats.is_empty() {
+            let completes = message.is_complete && !was_complete;
+            was_complete |= completes;
+            if message.changes.is_empty() && message.heartbeats.is_empty() && !completes {
                 waiter.changed().await;
             } else if outgoing.send(to_json(&message).into()).await.is_err() {
                 return;
@@ -137,6 +145,15 @@ fn accept(store: &Store, mut message: Message, channel: u64) {
             }
         });
     }
+    if message.is_complete {
+        finish_first_exchange(store);
+    }
+}
+
+fn finish_first_exchange(store: &Store) {
+    if store.has_region_changes.set(()).is_ok() {
+        store.catalog.wake(Topic::Pending);
+    }
 }
 
 /// Collects what a channel has not carried yet. `sent` has the numbers of its last change and heartbeat.
@@ -145,6 +162,7 @@ fn next_message(store: &Store, channel: u64, sent: &mut (u64, u64)) -> Message {
     let (mut message, mut bytes) = (
         Message {
             heartbeats,
+            is_complete: store.has_region_changes.initialized(),
             ..Message::default()
         },
         0,
@@ -153,6 +171,7 @@ fn next_message(store: &Store, channel: u64, sent: &mut (u64, u64)) -> Message {
         for (sequence, entry) in index.pending.after(sent.0) {
             if bytes >= BATCH_BYTES {
                 message.show = false;
+                message.is_complete = false;
                 break;
             }
             sent.0 = sequence;
@@ -169,8 +188,15 @@ fn next_message(store: &Store, channel: u64, sent: &mut (u64, u64)) -> Message {
 /// Shows overdue changes, sends heartbeats during an outage, and reports its course to blocking queries.
 pub(crate) async fn monitor(store: Arc<Store>) {
     let mut outage = store.outage();
+    let mut loaded_at = None;
     loop {
         sleep(POLL_INTERVAL).await;
+        if store.engine.is_readable_by(Reader::Node) {
+            loaded_at.get_or_insert_with(Instant::now);
+        }
+        if loaded_at.is_some_and(|at| at.elapsed() >= FIRST_EXCHANGE_TIMEOUT) {
+            finish_first_exchange(&store);
+        }
         let (count, is_due) = store.catalog.read(|index| {
             let is_due = index
                 .pending

@@ -109,6 +109,8 @@ pub struct Store {
     pub has_clients: SetOnce<()>,
     /// Set after the first attempt to register this gateway's node.
     pub(crate) registration_attempted: SetOnce<()>,
+    /// Set once a neighbour has sent the pending changes from before this gateway's start, or none did in time.
+    pub(crate) has_region_changes: SetOnce<()>,
     pub(crate) presence: Mutex<Presence>,
     /// The revision of the last lock that this gateway has granted.
     last_grant: AtomicU64,
@@ -145,6 +147,7 @@ impl Store {
             is_linked,
             has_clients: SetOnce::new(),
             registration_attempted: SetOnce::new(),
+            has_region_changes: SetOnce::new(),
             presence: Mutex::default(),
             last_grant: AtomicU64::new(0),
             unknown_grants: Mutex::default(),
@@ -238,6 +241,9 @@ impl Store {
             return self.write(plan).await;
         }
         let mut is_current = self.try_catch_up(Level::Linearizable).await;
+        if !is_current && self.is_linked {
+            self.wait_for_region_changes().await?;
+        }
         loop {
             let plan = |draft: &mut Draft| {
                 draft.is_outdated = !is_current;
@@ -251,6 +257,19 @@ impl Store {
                 result => return result,
             }
         }
+    }
+
+    /// After a start during a cut, waits for what only the neighbours know. A removal of such a record would otherwise
+    /// succeed and do nothing.
+    async fn wait_for_region_changes(&self) -> Result<()> {
+        self.admit(Level::Serializable).await?;
+        let waited = timeout(WRITE_TIMEOUT, self.has_region_changes.wait()).await;
+        ensure!(
+            waited.is_ok(),
+            SERVICE_UNAVAILABLE,
+            "meridian: this gateway is loading its region's catalog; retry"
+        );
+        Ok(())
     }
 
     /// Makes the writes of `plan` pending changes, and waits until this gateway's clients see them.
