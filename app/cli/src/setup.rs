@@ -9,7 +9,7 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -22,6 +22,10 @@ use crate::command::{Exit, block_on, report, show_warning};
 
 /// How long a command waits for a hub. That includes the start of the first one.
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long `leave` waits for the node to drain, to take its etcd members out of their clusters, and to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub(crate) struct Dir {
@@ -248,7 +252,8 @@ fn credentials(
 }
 
 async fn leave(dir: &Directory) -> Result<()> {
-    let id = dir.record()?.1.id().to_string();
+    let machine = dir.record()?.1;
+    let id = machine.id().to_string();
     let request = Request::Remove {
         id: id.clone(),
         revokes_clients: false,
@@ -262,7 +267,23 @@ async fn leave(dir: &Directory) -> Result<()> {
         result => result?,
     };
     dir.write(Directory::REMOVED, "")?;
+    if machine.role != Role::Gateway {
+        wait_for_stop(dir).await?;
+    }
     show_removed(&id, record);
+    Ok(())
+}
+
+/// Until the node has stopped, a cluster of two needs its vote, and so the machine must not be turned off.
+async fn wait_for_stop(dir: &Directory) -> Result<()> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while dir.try_lock()?.is_none() {
+        ensure!(
+            Instant::now() < deadline,
+            "this machine is removed, but its node has not stopped. Check its log, and repeat `meridian leave` before you turn it off"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     Ok(())
 }
 

@@ -577,6 +577,25 @@ fn recover_is_advised_on_the_machine_where_it_helps() {
 }
 
 #[test]
+fn lossy_failover_is_not_advised_while_a_minority_of_the_home_runs() {
+    for is_automatic in [false, true] {
+        let mut hubs = Hubs::installed();
+        for at in [US, EU, AP] {
+            hubs.site(at).failover.automatic = is_automatic;
+            hubs.site(at).failover.in_sync = None;
+        }
+        hubs.lose_majority(US);
+        hubs.site(US).etcd.endpoints[0].revision = Some(60);
+        hubs.fail_reads();
+        hubs.wait();
+        assert_eq!(hubs.recoveries(), ["us/hub"]);
+        let attention = hubs.assess().attention;
+        let mut commands = attention.iter().flat_map(|found| &found.command);
+        assert!(!commands.any(|command| command.contains("failover")));
+    }
+}
+
+#[test]
 fn recover_is_not_advised_while_a_majority_of_the_home_may_be_electing() {
     let mut hubs = Hubs::installed();
     hubs.lose_arbiter();

@@ -407,6 +407,16 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             ),
         );
     }
+    // A failover does not read the home's remaining machines. A recovery compares all copies.
+    let has_survivor =
+        responding().any(|(_, site)| site.machines.is_some() && !recovery::has_majority(site));
+    if has_survivor && ahead.is_none() && !installation.is_synchronous(next) {
+        let detail = format!(
+            "{home} has lost its majority. Its remaining machines may have writes that {region} lacks, so do not fail over."
+        );
+        let text = "Start the home's machines. If they are lost for good, recover.";
+        return (down(&detail), recovery::of_home(installation, text));
+    }
     let verdict = with_next(&format!(
         "An operator must restore {home} or fail over to {region}."
     ));
