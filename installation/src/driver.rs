@@ -3,6 +3,7 @@
 mod arbiter;
 mod member;
 mod recovery;
+mod removal;
 mod repair;
 pub(crate) mod rollout;
 mod upkeep;
@@ -254,7 +255,7 @@ impl Driver {
         self.member_tasks.failed().await
     }
 
-    /// Stops the members. Those of a removed machine leave their clusters first, which a cluster of two depends on.
+    /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
         if self
             .local

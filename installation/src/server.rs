@@ -238,14 +238,7 @@ impl Server {
                 },
                 Some(caller),
             ) if caller.role == Role::Site || caller.id().to_string() == *id => {
-                tokio::try_join!(
-                    self.check_majority_without(id, &known),
-                    self.check_arbiter_without(id, &known)
-                )?;
-                let remove = |record: &mut Record| {
-                    record.remove(id, self.machine.home().as_deref(), *revokes_clients)
-                };
-                reply.record = Some(local.change(&**hub, commit, remove).await?);
+                reply.record = Some(self.remove(id, *revokes_clients, commit).await?);
             }
             _ => {
                 return Err(Refusal::Rejected(
@@ -342,6 +335,36 @@ impl Server {
                 record.set_address(&caller.key, address)
             })
             .await
+    }
+
+    async fn remove(
+        &self,
+        id: &str,
+        revokes_clients: bool,
+        commit: Commit,
+    ) -> Result<Record, Refusal> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        let known = local.get();
+        let remove = |record: &mut Record| {
+            record.remove(id, self.machine.home().as_deref(), revokes_clients)
+        };
+        tokio::try_join!(
+            self.check_majority_without(id, &known),
+            self.check_arbiter_without(id, &known)
+        )?;
+        let planned = local.change(&**hub, Commit::DryRun, remove).await?;
+        if commit == Commit::DryRun {
+            return Ok(planned);
+        }
+        if let Some(leaving) = known.machines.iter().find(|one| one.id().to_string() == id) {
+            let removed = self.machine.remove_deciding_members(leaving, &known).await;
+            match removed {
+                // A thief must not be able to delay the revocation.
+                Err(error) if revokes_clients => tracing::warn!("{error:#}"),
+                result => result.map_err(Refusal::unavailable)?,
+            }
+        }
+        local.change(&**hub, commit, remove).await
     }
 
     /// Delays the removal of the arbiter's only voter until the next holder of a seat has joined it.

@@ -274,7 +274,7 @@ async fn leave(dir: &Directory) -> Result<()> {
     Ok(())
 }
 
-/// Until the node has stopped, a cluster of two needs its vote, and so the machine must not be turned off.
+/// The node hands over its clients and its roles before it stops, so the machine should stay on until then.
 async fn wait_for_stop(dir: &Directory) -> Result<()> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while dir.try_lock()?.is_none() {

@@ -18,7 +18,8 @@ use crate::etcd::{
     split_name,
 };
 
-/// A member that is removed from a cluster that goes on to exist waits this long, so that a repair can finish.
+/// A member that is removed from a cluster that goes on to exist waits this long, so that a repair or its machine's
+/// removal can finish.
 const REJOIN_DELAY: Duration = Duration::from_secs(60);
 
 /// etcd refuses changes of its members for 5 s after one has connected.
@@ -221,7 +222,7 @@ impl Planner {
                 |(id, at): (u64, Instant)| id == view.cluster_id && now - at < REJOIN_DELAY;
             return match entry {
                 Some(_) if is_usable => Next::Do(Step::Resume),
-                None if launch.kind == Kind::Site && self.last_seen.is_some_and(was_member) => {
+                None if self.last_seen.is_some_and(was_member) => {
                     Next::wait("it was removed from its cluster, and will join again")
                 }
                 _ => Next::Do(Step::Join {
@@ -376,6 +377,11 @@ impl Planner {
         };
         Some(Next::Do(step))
     }
+}
+
+/// Whether `others` working voters are a quorum after the removal of one more voter, but not before.
+pub(crate) fn needs_vote_to_remove(view: &View, others: usize) -> bool {
+    others * 2 == view.voters().count()
 }
 
 /// The other members' client ports: those configured, and those last seen in the cluster.

@@ -18,6 +18,8 @@ pub(super) enum Operation {
     AddSite,
     FoundArbiter,
     Leave,
+    LeaveSiteOfTwo,
+    LeaveArbiterOfTwo,
     MoveSeat,
     RepairFormerHome,
     ReplaceLostDisk,
@@ -39,13 +41,14 @@ impl Operation {
         match self {
             Self::Init => Shape(&[], false),
             Self::AddSite => Shape(&[1], false),
-            Self::JoinSite => Shape(&[2], false),
+            Self::JoinSite | Self::LeaveSiteOfTwo => Shape(&[2], false),
             Self::FoundArbiter => Shape(&[2, 1], false),
             Self::RecoverLastMachine => Shape(&[3], false),
             Self::RecoverStandby => Shape(&[1, 3], false),
-            Self::ReplaceDamagedData | Self::RenewCertificates | Self::RecoverLastSite => {
-                Shape(&[1, 1], true)
-            }
+            Self::LeaveArbiterOfTwo
+            | Self::ReplaceDamagedData
+            | Self::RenewCertificates
+            | Self::RecoverLastSite => Shape(&[1, 1], true),
             Self::Leave
             | Self::MoveSeat
             | Self::RepairFormerHome
@@ -82,7 +85,13 @@ impl Operation {
                 .hosts
                 .iter_mut()
                 .for_each(|host| host.clock_error_ms = 100 * 86_400_000),
-            Self::Leave => {
+            Self::LeaveArbiterOfTwo => {
+                world.remove(2, 2).await?;
+                world.settle().await?;
+                arm();
+                return repeat(world, async || world.remove(1, 1).await).await;
+            }
+            Self::Leave | Self::LeaveSiteOfTwo => {
                 arm();
                 return repeat(world, async || world.remove(0, 0).await).await;
             }
@@ -175,7 +184,15 @@ fn crash_at_every_step(operations: &[Operation]) {
 #[test]
 fn changes_of_the_machines_survive_a_crash_at_every_step() {
     use Operation::*;
-    crash_at_every_step(&[Init, JoinSite, AddSite, FoundArbiter, Leave]);
+    crash_at_every_step(&[
+        Init,
+        JoinSite,
+        AddSite,
+        FoundArbiter,
+        Leave,
+        LeaveSiteOfTwo,
+        LeaveArbiterOfTwo,
+    ]);
 }
 
 #[test]

@@ -27,6 +27,8 @@ pub(crate) enum Bug {
     /// A repair lets the site's other members continue with the old data.
     LeavesTheOldCluster,
     RepairsWithoutSaving,
+    /// A machine is removed while its cluster of two still needs its vote.
+    RevokesADecidingMember,
     DiscardsDataThatWasLeftOut,
     /// A long copy that a recovery has left out counts as newer than the writes after that recovery.
     OverratesDataThatWasLeftOut,
@@ -81,6 +83,16 @@ fn dead_ends_are_found() {
         "still starting etcd",
         || lose(Shape(&[3], false), &[0, 1]),
     );
+}
+
+#[test]
+fn dependence_on_a_removed_machine_is_found() {
+    for operation in [Operation::LeaveSiteOfTwo, Operation::LeaveArbiterOfTwo] {
+        assert_found(Bug::RevokesADecidingMember, "no write succeeds", || {
+            let steps = crashes::run(operation, Crash(usize::MAX, false))?;
+            (0..steps).try_for_each(|step| crashes::run(operation, Crash(step, false)).map(drop))
+        });
+    }
 }
 
 #[test]

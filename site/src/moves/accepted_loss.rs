@@ -72,7 +72,10 @@ impl PossibleLoss {
         let enough = seconds.map_or("any".to_owned(), |seconds| format!("{seconds}s"));
         refuse(
             reason,
-            format!("To accept this, add `--accept-loss {enough}`"),
+            format!(
+                "If a machine of the home still runs, it may have those writes: run `meridian recover --dry-run` there. \
+                 To accept the loss, add `--accept-loss {enough}`"
+            ),
         )
     }
 }

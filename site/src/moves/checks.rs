@@ -264,8 +264,10 @@ pub(crate) async fn failover(
     let is_reachable = home_responds(cx).await;
     if !is_reachable {
         report.add_check(match possible_loss(cx).no_contact_for {
-            Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
-            None => format!("{home} does not respond"),
+            Some(age) => {
+                format!("{home} does not respond or has no quorum; last response {age:.1?} ago")
+            }
+            None => format!("{home} does not respond or has no quorum"),
         });
         if cx.arbiter.status().home_renews {
             report.add_check(format!(
