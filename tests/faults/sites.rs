@@ -9,6 +9,7 @@ mod expiry;
 mod fault;
 mod progress;
 mod requests;
+mod restore;
 mod users;
 mod world;
 
@@ -20,7 +21,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    campaign::{Campaign, env_number},
+    campaign::Campaign,
     hostile::{self, Attacker, Protocol},
     installation::{Network, Role},
     leased::LeasedKeys,
@@ -79,11 +80,8 @@ async fn installation_survives_every_fault() -> Result<()> {
     let Some(network) = Network::isolate_test(NAME, ROUND_TRIP, campaign.seed)? else {
         return Ok(());
     };
-    let size = Size {
-        keys: env_number("MERIDIAN_KEYS").unwrap_or(20_000),
-        sessions: env_number("MERIDIAN_SESSIONS").unwrap_or(50),
-    };
-    let mut world = World::init(network, size).await?;
+    let size = Size::from_env();
+    let mut world = World::init(network, size, &[]).await?;
     let logs = world.machine(0).dir.with_file_name("*.log");
     log(&format!(
         "seed {}, {size:?}, logs in {}",

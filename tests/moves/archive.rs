@@ -21,7 +21,7 @@ use meridian_tests::{
     client::{Client, as_root},
     cluster::{Cluster, EtcdConfig},
     gateway::{Gateway, GatewayPlan, run_cli},
-    plain_http, request, users,
+    plain_http, request, s3, users,
     wait::poll,
 };
 use tempfile::TempDir;
@@ -224,7 +224,7 @@ impl Restored {
                 &options.each_ref().map(String::as_str),
             ]
             .concat(),
-            &bucket::CREDENTIALS,
+            &s3::CREDENTIALS,
         )?;
         ensure!(code == Some(0), "{output}");
         let mut command = member.command(&release.etcd, std::slice::from_ref(&member));

@@ -23,6 +23,7 @@ pub mod pki;
 pub mod plain_http;
 pub mod registers;
 pub mod request;
+pub mod s3;
 pub mod standby;
 pub mod stream;
 pub mod target;

@@ -19,7 +19,7 @@ use meridian_testkit::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{gateway::binary, installation::network, plain_http};
+use crate::{gateway::binary, installation::network, plain_http, s3};
 
 #[derive(Debug)]
 pub struct NodeProcess {
@@ -99,6 +99,7 @@ impl NodeProcess {
         }
         // Idle Go threads spin, which is a large part of the load of an almost idle etcd.
         command.env("GOMAXPROCS", "1");
+        command.envs(s3::CREDENTIALS);
         command
     }
 

@@ -34,15 +34,13 @@ pub(crate) enum Campaign {
         /// Use three sites of one machine, instead of two sites of three and a witness.
         #[arg(long)]
         three_sites: bool,
-        /// Number of keys. Half of them have a lease.
-        #[arg(long, default_value_t = 200_000)]
-        keys: u32,
-        /// Number of leases of 10 s that are being renewed. Two cores cannot carry 5,000.
-        #[arg(long, default_value_t = 500)]
-        sessions: u32,
-        /// The `meridian` to test. Defaults to a new release build.
-        #[arg(long)]
-        binary: Option<PathBuf>,
+        #[command(flatten)]
+        workload: Workload,
+    },
+    /// Destroy the installation of `faults` under load, restore it from an S3 server, and print the times.
+    Restore {
+        #[command(flatten)]
+        workload: Workload,
     },
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),
@@ -142,9 +140,23 @@ pub(crate) struct Options {
     pub(crate) seed: u64,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct Workload {
+    /// Number of keys. Half of them have a lease.
+    #[arg(long, default_value_t = 200_000)]
+    pub(crate) keys: u32,
+    /// Number of leases of 10 s that are being renewed. Two cores cannot carry 5,000.
+    #[arg(long, default_value_t = 500)]
+    pub(crate) sessions: u32,
+    /// The `meridian` to test. Defaults to a new release build.
+    #[arg(long)]
+    pub(crate) binary: Option<PathBuf>,
+}
+
 // Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
 const SOAK: &str = "--workspace --test differential --test histories";
-const FAULTS: &str = "--workspace --test faults sites::";
+const FAULTS: &str = "--workspace --test faults sites::installation";
+const RESTORE: &str = "--workspace --test faults sites::restore";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
@@ -174,20 +186,14 @@ impl Campaign {
                 options: Options { minutes, seed },
                 durability,
                 three_sites,
-                keys,
-                sessions,
-                binary,
+                workload,
             } => {
-                let binary = match binary {
-                    Some(binary) => binary,
-                    None => build::optimized(workspace, "release", "meridian")?,
-                };
                 let settings = format!(
-                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} \
-                     THREE_SITES={three_sites} KEYS={keys} SESSIONS={sessions}"
+                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} THREE_SITES={three_sites}"
                 );
-                run_ignored(command(workspace, FAULTS, &settings)?, Some(binary))
+                workload.run(workspace, FAULTS, &settings)
             }
+            Self::Restore { workload } => workload.run(workspace, RESTORE, ""),
             Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",
@@ -273,6 +279,17 @@ impl Campaign {
                 once(CONSUL_CUT, format!("SEED={seed} MINUTES={minutes}"))
             }
         }
+    }
+}
+
+impl Workload {
+    fn run(self, workspace: &Workspace, tests: &str, settings: &str) -> Result<()> {
+        let binary = match self.binary {
+            Some(binary) => binary,
+            None => build::optimized(workspace, "release", "meridian")?,
+        };
+        let settings = format!("{settings} KEYS={} SESSIONS={}", self.keys, self.sessions);
+        run_ignored(command(workspace, tests, &settings)?, Some(binary))
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use crate::{
     build,
-    campaign::{Campaign, Options},
+    campaign::{Campaign, Options, Workload},
     deny,
     nextest::{self, Nextest},
     process, setup,
@@ -60,9 +60,11 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
             },
             durability: "standby".to_owned(),
             three_sites: false,
-            keys: 20_000,
-            sessions: 50,
-            binary: None,
+            workload: Workload {
+                keys: 20_000,
+                sessions: 50,
+                binary: None,
+            },
         };
         stage("faults", || faults.run(workspace))?;
         let losses = Campaign::Losses {

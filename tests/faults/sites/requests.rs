@@ -23,6 +23,7 @@ use meridian_etcd_api::{
     v3lockpb::LockRequest,
 };
 use meridian_tests::{
+    campaign::env_number,
     client::{Client, as_root},
     expect,
     registers::Registers,
@@ -49,6 +50,13 @@ pub(super) struct Size {
 }
 
 impl Size {
+    pub(super) fn from_env() -> Self {
+        Self {
+            keys: env_number("MERIDIAN_KEYS").unwrap_or(20_000),
+            sessions: env_number("MERIDIAN_SESSIONS").unwrap_or(50),
+        }
+    }
+
     fn keys_per_user(self) -> usize {
         self.keys / 2 / USERS
     }
@@ -266,7 +274,7 @@ async fn put_many(client: &Client, prefix: &str, total: usize, lease: i64) -> Re
 }
 
 /// Reads all pages at `revision`, or at that of the first page if it is zero.
-async fn read_pages(
+pub(super) async fn read_pages(
     client: &Client,
     prefix: &str,
     revision: i64,

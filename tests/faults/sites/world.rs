@@ -105,18 +105,17 @@ pub(super) struct Roles {
 }
 
 impl World {
-    /// Starts the first machine.
-    pub(super) async fn init(network: Network, size: Size) -> Result<Self> {
+    /// Starts the first machine, with further `options` for `meridian init`.
+    pub(super) async fn init(network: Network, size: Size, options: &[&str]) -> Result<Self> {
         fs::write(PASSWORD_FILE, PASSWORD)?;
         fs::set_permissions(PASSWORD_FILE, fs::Permissions::from_mode(0o600))?;
-        let hosts = Hosts {
-            prepare: disk::mount,
-            configure,
-        };
-        let options = ["--user", "hubs", "--password-file", PASSWORD_FILE];
-        let plan = Plan::new(&[Group::site("us", 1)]).with_hosts(hosts);
+        let options = [
+            &["--user", "hubs", "--password-file", PASSWORD_FILE],
+            options,
+        ]
+        .concat();
         Ok(Self {
-            installation: Installation::init(&plan, Vec::new(), &options).await?,
+            installation: first_machine(&options).await?,
             network,
             size,
             ports: Vec::new(),
@@ -126,7 +125,7 @@ impl World {
         })
     }
 
-    /// Enables authentication, and lets the other machines join. The last one is the gateway.
+    /// Enables authentication, and lets the other machines join.
     pub(super) async fn grow(&mut self) -> Result<()> {
         let admin = self.installation.client(FIRST)?;
         poll("the first machine serves", || {
@@ -143,7 +142,17 @@ impl World {
         users::add(&admin, "hubs", "root").await?;
         users::add(&admin, "frontends", "root").await?;
         users::enable_through(&admin).await?;
+        self.join_others().await
+    }
 
+    /// Replaces the installation, which must be dead, with a first machine on an empty disk.
+    pub(super) async fn start_over(&mut self, options: &[&str]) -> Result<()> {
+        self.installation = first_machine(options).await?;
+        Ok(())
+    }
+
+    /// The last one is the gateway.
+    pub(super) async fn join_others(&mut self) -> Result<()> {
         let has_three_sites = env_number("MERIDIAN_THREE_SITES").unwrap_or(false);
         let sites: &[&str] = match has_three_sites {
             true => &["eu", "ap"],
@@ -155,6 +164,7 @@ impl World {
         for (role, region) in others {
             self.installation.join(FIRST, role, region).await?;
         }
+        self.ports.clear();
         for n in self.alive(|_| true) {
             let ports = self.open_ports(n).await?;
             self.ports.push(ports);
@@ -397,6 +407,15 @@ impl World {
             hostile,
         })
     }
+}
+
+async fn first_machine(options: &[&str]) -> Result<Installation> {
+    let hosts = Hosts {
+        prepare: disk::mount,
+        configure,
+    };
+    let plan = Plan::new(&[Group::site("us", 1)]).with_hosts(hosts);
+    Installation::init(&plan, Vec::new(), options).await
 }
 
 fn durability() -> String {

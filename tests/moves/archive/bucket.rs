@@ -1,73 +1,23 @@
 //! Two sites archive to a real S3 server, while archivers are killed, the bucket fails or hangs, and failovers
 //! lose writes. `cargo xtask archive` runs many rounds with a hostile client, and restores 50 revisions.
 
-use std::{fs, net::SocketAddr, path::Path, time::Instant};
+use std::{fs, net::Ipv4Addr, path::Path, time::Instant};
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::LeaseGrantRequest;
-use meridian_testkit::{
-    Release, ports,
-    prerequisite::require,
-    process::{Process, clean_command},
-    release,
-};
+use meridian_testkit::{Release, prerequisite::require, release};
 use meridian_tests::{
     campaign::Campaign,
     gateway::run_cli,
     hostile::{self, Protocol, Target},
     installation::{Installation, Plan, REGIONS, SITES},
-    plain_http, users,
+    plain_http, s3, users,
     wait::poll,
     wan::{Conditions, Gate, TcpWan},
 };
 
 use super::{KEY, Restored, archived, leases, status, write};
 use crate::{contents, permit};
-
-pub(super) const CREDENTIALS: [(&str, &str); 2] = [
-    ("AWS_ACCESS_KEY_ID", "test"),
-    ("AWS_SECRET_ACCESS_KEY", "testsecret"),
-];
-
-/// Starts an S3 server with the bucket `archive`.
-async fn start_seaweedfs(program: &Path, dir: &Path) -> Result<(Process, SocketAddr)> {
-    let (addresses, mut command) = (ports::free::<8>()?, clean_command(program));
-    command.args([
-        "server",
-        "-s3",
-        "-ip=127.0.0.1",
-        "-ip.bind=127.0.0.1",
-        "-s3.port.iceberg=0",
-    ]);
-    command.args([
-        "-master.volumeSizeLimitMB=64",
-        "-volume.max=50",
-        "-volume.minFreeSpace=0",
-    ]);
-    for (service, ports) in ["s3", "filer", "master", "volume"]
-        .iter()
-        .zip(addresses.chunks(2))
-    {
-        command.arg(format!("-{service}.port={}", ports[0].port()));
-        command.arg(format!("-{service}.port.grpc={}", ports[1].port()));
-    }
-    command.arg("-dir=.").current_dir(dir).envs(CREDENTIALS);
-    let mut server = Process::spawn("SeaweedFS", &mut command, &dir.join("seaweedfs.log"))?;
-    let create = || async {
-        // Without a content type, this creates a directory.
-        let request =
-            http::Request::post("/buckets/archive/").header("host", addresses[2].to_string());
-        let response = plain_http::call(addresses[2], request.body(Default::default())?).await?;
-        ensure!(
-            response.status.is_success() || response.status == 409,
-            "{}",
-            response.status
-        );
-        plain_http::get(addresses[0], "/").await.map(drop)
-    };
-    server.wait_ready(create).await?;
-    Ok((server, addresses[0]))
-}
 
 // The commands block their thread, and reach the bucket through a proxy in this process.
 #[tokio::test(flavor = "multi_thread")]
@@ -88,9 +38,11 @@ async fn random_revisions_equal_the_home_after_faults() -> Result<()> {
         }
         Ok(sites)
     };
-    let ((_server, address), mut sites) =
-        tokio::try_join!(start_seaweedfs(&program, dir.path()), start)?;
-    let (key, bucket) = (dir.path().join("key"), TcpWan::start(address).await?);
+    let (server, mut sites) = tokio::try_join!(
+        s3::Server::start(&program, Ipv4Addr::LOCALHOST, dir.path()),
+        start
+    )?;
+    let (key, bucket) = (dir.path().join("key"), TcpWan::start(server.address).await?);
     fs::write(&key, KEY)?;
     let result = run(&mut sites, &bucket, &key).await;
     sites.explain(result)
@@ -122,9 +74,6 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
     let mut plaintext = Vec::new();
     for site in 0..SITES.len() {
         let hub = &mut sites.hubs[site];
-        hub.process
-            .env
-            .extend(CREDENTIALS.map(|(name, value)| (name, value.to_owned())));
         hub.restart_with(&format!("[archive]\nurl = {url:?}\nkey_file = {key:?}"))
             .await?;
         plaintext.push(
@@ -139,7 +88,7 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         let key = format!("--key-file={}", key.display());
         run_cli(
             &["restore", "--dry-run", "--from", &url, &key],
-            &CREDENTIALS,
+            &s3::CREDENTIALS,
         )
         .map(|(_, output)| output)
     };

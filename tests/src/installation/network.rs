@@ -87,6 +87,11 @@ impl Network {
         Ok(None)
     }
 
+    /// The address at which hosts reach the test.
+    pub fn own_address() -> Ipv4Addr {
+        address(TEST)
+    }
+
     /// Drops this share of the packets from one host to another.
     pub fn set_loss(&self, from: usize, to: usize, percent: u8) {
         self.loss_percent[from][to].store(percent, Ordering::Relaxed);
