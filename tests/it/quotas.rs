@@ -5,7 +5,9 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use http::Method;
-use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb, v3lockpb::LockRequest};
+use meridian_etcd_api::{
+    authpb::Permission, etcdserverpb as pb, v3electionpb::CampaignRequest, v3lockpb::LockRequest,
+};
 use meridian_gateway_zookeeper::proto::{Error, Request};
 use meridian_tests::{
     client::Client,
@@ -17,7 +19,7 @@ use meridian_tests::{
     plain_http, ports,
     release::Release,
     request, users,
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually, within},
 };
 use tonic::Code;
 
@@ -130,6 +132,36 @@ async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Re
     etcd.delete(request::delete_all(&"/a/etcd".into())).await?;
     wait_for_keys(&first, 20).await?;
     ensure!(put_many(&etcd, "/a/burst", 100).await? == 10);
+    Ok(())
+}
+
+#[tokio::test]
+async fn candidates_count_whatever_their_lease() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (node, target) = start(&home, "one", "[quotas.a]\nprefix = 'a/'\nkeys = 2").await?;
+    let etcd = target.connect()?;
+    etcd.lease_grant(pb::LeaseGrantRequest { id: -1, ttl: 600 })
+        .await?;
+    // These only look like the candidates' keys.
+    for key in ["a/0", "a/ffffffffffffffff"] {
+        etcd.write(key, "value").await?;
+    }
+    wait_for_keys(&node, 2).await?;
+    for lease in [0, -1] {
+        let lock = etcd.lock(LockRequest {
+            name: "a".into(),
+            lease,
+        });
+        let campaign = etcd.campaign(CampaignRequest {
+            name: "a".into(),
+            lease,
+            value: "x".into(),
+        });
+        let refusals = async { [lock.await.unwrap_err(), campaign.await.unwrap_err()] };
+        for error in within(TIMEOUT, "the refusals", refusals).await? {
+            ensure!(error.message().contains("quotas.a.keys"), "{error}");
+        }
+    }
     Ok(())
 }
 

@@ -467,6 +467,10 @@ adopt() {
     done
     prints OK "${eu[@]}" --user root:secret put old changed
     refuses 'permission denied' "${eu[@]}" get old
+    local lease=$("${eu[@]}" --user root:secret lease grant 600 | cut -d' ' -f2)
+    for call in 'lease grant 60' "lease revoke $lease" "lease keep-alive --once $lease" "lease timetolive $lease" 'lease list' 'member list' 'alarm list' 'endpoint status'; do
+        refuses 'user name is empty' "${eu[@]}" $call
+    done
 
     echo "$SECONDS s: a password that etcd does not have is reported before a restart depends on it"
     on eu-1 && echo wrong >wrong.password && meridian config set home.password_file=wrong.password

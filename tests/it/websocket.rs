@@ -138,10 +138,9 @@ async fn streams_work_over_websocket_as_in_etcd() -> Result<()> {
         expect::same(origin, opened.is_ok(), is_allowed)?;
     }
 
-    // A message counts towards the client's limit while it arrives.
+    // A message counts towards the client's limit as soon as it is announced.
     let mut hoarder = open(address, "/v3/watch", &[]).await?;
-    let mut unfinished = vec![0x81, 0xff, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0];
-    unfinished.resize(20 << 20, b' ');
+    let unfinished = [0x81, 0xff, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0];
     let _ = tokio::io::AsyncWriteExt::write_all(hoarder.get_mut(), &unfinished).await;
     let end = within(TIMEOUT, "the connection closes", hoarder.next()).await?;
     ensure!(!matches!(end, Some(Ok(_))), "{end:?}");

@@ -3,6 +3,7 @@
 //! Messages pass through unchanged. A call that may have reached etcd is retried only if it has no side
 //! effects.
 
+mod anonymity;
 mod calls;
 mod client;
 mod connector;
@@ -46,6 +47,7 @@ pub use crate::transport::{
     peer_port::PeerPort,
 };
 use crate::{
+    anonymity::Anonymity,
     impersonation::Impersonator,
     policy::PolicyCache,
     transport::{dial::dialers, timeouts},
@@ -94,6 +96,8 @@ pub struct RemoteHome {
     pool: Arc<Pool>,
     client: NodeClient,
     policy: Arc<PolicyCache>,
+    /// `None` unless clients' calls use a connection with a certificate.
+    anonymity: Option<Anonymity>,
     this: Weak<Self>,
     tasks: TaskGroup,
     call_timeout: Duration,
@@ -110,6 +114,10 @@ impl RemoteHome {
             credentials,
             ..
         } = config;
+        let has_certificate = config
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.identity.is_some());
         let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
         let endpoints = dialers
             .into_iter()
@@ -128,6 +136,7 @@ impl RemoteHome {
         }
         Ok(Arc::new_cyclic(|this| Self {
             policy: Arc::default(),
+            anonymity: (config.forwards_clients && has_certificate).then(Anonymity::default),
             this: this.clone(),
             client: NodeClient::new(pool.clone(), call_timeout, credentials),
             pool,
@@ -179,14 +188,20 @@ impl Home for RemoteHome {
         }
     }
 
-    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+    async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
+        if let Some(anonymity) = &self.anonymity {
+            anonymity.apply(call.method, &mut call.metadata);
+        }
         match certificate_user::of(&call.metadata) {
             Some(user) => Box::pin(self.impersonate(user).unary(call)).await,
             None => calls::unary(&self.pool, call, self.call_timeout).await,
         }
     }
 
-    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+    async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
+        if let Some(anonymity) = &self.anonymity {
+            anonymity.apply(call.method, &mut call.metadata);
+        }
         match certificate_user::of(&call.metadata) {
             Some(user) => Box::pin(self.impersonate(user).stream(call)).await,
             None => calls::open_stream(&self.pool, call, self.call_timeout).await,
@@ -195,7 +210,13 @@ impl Home for RemoteHome {
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         match kind {
-            ReadIndex::Anonymous | ReadIndex::Shared => client::read_index(&self.pool).await,
+            ReadIndex::Anonymous | ReadIndex::Shared => {
+                let result = client::read_index(&self.pool).await;
+                if let Some(anonymity) = &self.anonymity {
+                    anonymity.observe(result.is_ok());
+                }
+                result
+            }
             ReadIndex::Node => self.client.read_index().await,
         }
     }

@@ -51,7 +51,7 @@ pub enum OperationKind {
         records: usize,
         is_returned: bool,
     },
-    /// Stores a value of this size.
+    /// Stores a value of this size. If the range is a prefix, the key is new and ends with a lease id that etcd chooses.
     Put { bytes: usize },
     /// Deletes the keys.
     Delete,
@@ -84,18 +84,31 @@ pub fn list(call: &Call) -> Result<Vec<Operation>, CallError> {
                 range: KeyRange::prefix(&under(name, "")),
                 kind: OperationKind::LOAD,
             });
-            let range = KeyRange::single(&under(name, &format!("{:x}", number(message, 2))));
+            let range = match number(message, 2) {
+                // etcd chooses the lease.
+                0 => KeyRange::prefix(&under(name, "")),
+                lease @ ..0 => {
+                    KeyRange::single(&under(name, &format!("-{:x}", lease.unsigned_abs())))
+                }
+                lease => KeyRange::single(&under(name, &format!("{lease:x}"))),
+            };
             let kind = OperationKind::Put {
                 bytes: bytes(message, 3).len(),
             };
             all.extend(call.method.is_write().then_some(Operation { range, kind }));
         }
-        Method::ElectionProclaim => all.push(Operation {
-            range: KeyRange::single(bytes(bytes(message, 1), 2)),
-            kind: OperationKind::Put {
-                bytes: bytes(message, 2).len(),
-            },
-        }),
+        Method::ElectionProclaim => {
+            // Protobuf merges the occurrences of a message.
+            let keys = Fields(message)
+                .repeated(1)
+                .flat_map(|leader| Fields(leader).repeated(2));
+            all.push(Operation {
+                range: KeyRange::single(keys.last().unwrap_or_default()),
+                kind: OperationKind::Put {
+                    bytes: bytes(message, 2).len(),
+                },
+            });
+        }
         _ => {}
     }
     match all.len() > OPERATIONS_MAX {

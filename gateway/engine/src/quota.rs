@@ -41,6 +41,9 @@ const SECOND: Duration = Duration::from_secs(1);
 /// How long a write with an unknown outcome stays reserved. After that, the replica shows it if it took effect.
 const UNKNOWN_OUTCOME_DELAY: Duration = Duration::from_secs(2);
 
+/// The length of a lease id in the key of a lock or an election.
+const LEASE_ID_BYTES: usize = 16;
+
 /// The settings of one quota.
 #[derive(Clone, Debug, Default)]
 pub struct QuotaConfig {
@@ -229,7 +232,7 @@ struct Quota {
     reserved: Size,
     /// The pending writes that end at a revision, or else at a time.
     settling: VecDeque<(Revision, Instant, Target)>,
-    last_node_write: u64,
+    last_unnamed: u64,
     second: Second,
     writes_last_second: u64,
 }
@@ -238,8 +241,8 @@ struct Quota {
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Target {
     Key(Vec<u8>),
-    /// The name of a sequential znode is not known yet, so each write has a number.
-    Node(u64),
+    /// The name of a sequential znode, or of a candidate without a lease, is not known yet, so each write has a number.
+    Unnamed(u64),
 }
 
 /// The writes of the current second.
@@ -379,7 +382,7 @@ impl Quotas {
             quota.second.admitted += u64::from(applies);
             quota.second.passed += u64::from(growth.is_some());
             for (range, growth) in write.changes.iter().filter(|_| applies) {
-                let targets = quota.reserve(range.span(), *growth);
+                let targets = quota.reserve(range, *growth);
                 reservation
                     .targets
                     .extend(targets.map(|target| (quota.id, target)));
@@ -476,11 +479,11 @@ impl Quotas {
         if let Some(user @ Identity::User(_)) = &identity
             && let Some(Access::Limited(permissions)) = self.auth.access_now(user)
         {
-            write.changes.retain(|(changed, _)| {
-                permissions
-                    .writable
-                    .iter()
-                    .any(|range| range.contains(changed.span().start))
+            write.changes.retain(|(changed, growth)| {
+                permissions.writable.iter().any(|range| match growth.keys {
+                    0 => range.contains(changed.span().start),
+                    _ => range.span().overlaps(&changed.span()),
+                })
             });
         }
         Ok(Some(self.admit(&write, |_| Size::default())?))
@@ -510,6 +513,10 @@ impl Quotas {
         );
         for Operation { range, kind } in operations {
             match kind {
+                OperationKind::Put { bytes } if !is_single(&range) => {
+                    let growth = Size::of(range.span().start, Some(LEASE_ID_BYTES + bytes));
+                    changes.push((range, growth));
+                }
                 OperationKind::Put { bytes } => {
                     let largest = puts.entry(range.span().start.to_vec()).or_default();
                     *largest = bytes.max(*largest);
@@ -650,7 +657,7 @@ impl Quota {
             pending: HashMap::new(),
             reserved: Size::default(),
             settling: VecDeque::new(),
-            last_node_write: 0,
+            last_unnamed: 0,
             second: Second {
                 began: Instant::now(),
                 admitted: 0,
@@ -671,13 +678,16 @@ impl Quota {
     }
 
     /// Adds a pending write, unless it adds nothing to this quota.
-    fn reserve(&mut self, span: KeySpan<'_>, growth: Size) -> Option<Target> {
+    fn reserve(&mut self, range: &KeyRange, growth: Size) -> Option<Target> {
+        let span = range.span();
         let content = self.content(span)?;
         let growth = Some(growth.counted_as(content)).filter(|size| *size != Size::default())?;
-        self.last_node_write += 1;
+        self.last_unnamed += 1;
         let target = match content {
-            Content::Keys => Target::Key(span.start.to_vec()),
-            Content::Nodes | Content::NodeData => Target::Node(self.last_node_write),
+            Content::Keys if is_single(range) => Target::Key(span.start.to_vec()),
+            Content::Keys | Content::Nodes | Content::NodeData => {
+                Target::Unnamed(self.last_unnamed)
+            }
         };
         self.edit_pending(target.clone(), |(writes, most)| {
             (*writes, *most) = (*writes + 1, most.max(growth))
@@ -785,6 +795,10 @@ impl Quota {
             return revision;
         }
     }
+}
+
+fn is_single(range: &KeyRange) -> bool {
+    range.to_wire().1.is_empty()
 }
 
 /// Returns the token that etcd will use for a call.

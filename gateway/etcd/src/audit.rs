@@ -79,11 +79,18 @@ fn record(call: &Call<'_>, message: Bytes, result: Option<Result<&[u8], &Failure
     let targets = targets(&request, event == Event::Denied);
     let mut entry = Entry::new(event, &call.author(), (method.name(), &outcome), targets);
     match result {
-        Some(Err(failure)) if event == Event::Write => entry.shorten(matches!(
-            failure.code,
-            Code::InvalidArgument | Code::ResourceExhausted | Code::FailedPrecondition
-        )),
-        None if event == Event::Write => entry.shorten(false),
+        // Anyone can cause these, with any method.
+        Some(Err(Failure {
+            code:
+                Code::InvalidArgument
+                | Code::ResourceExhausted
+                | Code::FailedPrecondition
+                | Code::NotFound
+                | Code::OutOfRange
+                | Code::Unimplemented,
+            ..
+        })) => entry.shorten(true),
+        Some(Err(_)) | None if event == Event::Write => entry.shorten(false),
         _ => {}
     }
     let revision = result

@@ -1,8 +1,8 @@
 //! Accepts HTTP/2 requests whose `:authority` is a URL.
 //!
-//! clientv3 3.4 sends the whole endpoint URL (`http://10.0.0.1:2379`) as `:authority`. Go ignores the
-//! value, but the `h2` crate resets the stream. This module replaces such a value in the incoming
-//! bytes with a valid one of the same length, so frame sizes and HPACK tables do not change.
+//! clientv3 3.4 sends the whole endpoint URL (`http://10.0.0.1:2379`) as `:authority`, and 3.5.0 sends
+//! `#initially=[ENDPOINTS]`. Go ignores the value, but the `h2` crate resets the stream. This module replaces
+//! such a value in the incoming bytes with a valid one of the same length, so frame sizes and HPACK tables do not change.
 //!
 //! All other bytes pass through, including malformed ones. A gRPC connection has one authority, so
 //! inspection stops if the first one is valid.

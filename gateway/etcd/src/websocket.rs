@@ -5,10 +5,7 @@
 use std::{
     io,
     pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -102,11 +99,10 @@ fn text(parts: &Parts, name: HeaderName) -> &str {
 pub(crate) async fn serve(connection: &Arc<Connection>, mut parts: Parts) -> Option<()> {
     let upgraded = parts.extensions.remove::<OnUpgrade>()?.await.ok()?;
     let (reader, writer) = tokio::io::split(TokioIo::new(upgraded));
-    let received = Arc::new(AtomicUsize::new(0));
     let reader = ChargedReader {
         reader,
         account: Arc::clone(&connection.account),
-        received: Arc::clone(&received),
+        frames: FrameSizes::default(),
         charge: (BUFFER_BYTES, None),
     };
     let limit = Some(json::TEXT_FACTOR * connection.frontend.api.max_message_bytes());
@@ -149,12 +145,7 @@ pub(crate) async fn serve(connection: &Arc<Connection>, mut parts: Parts) -> Opt
                 // The library responds to pings and to a close.
                 let message = message?.ok()?;
                 if matches!(message, Message::Text(_) | Message::Binary(_)) {
-                    received.store(0, Ordering::Relaxed);
                     unsent = Some(message.into_data());
-                } else {
-                    // A control frame has a header of 6 bytes, and can arrive between the fragments of a message.
-                    let rest = received.load(Ordering::Relaxed).saturating_sub(message.len() + 6);
-                    received.store(rest, Ordering::Relaxed);
                 }
             }
             permit = requests.reserve(), if unsent.is_some() => {
@@ -181,12 +172,12 @@ pub(crate) async fn serve(connection: &Arc<Connection>, mut parts: Parts) -> Opt
     }
 }
 
-/// Charges the client for the library's buffer, which grows to the size of the largest message.
+/// Charges the client for the library's buffer, which grows to the size of the largest message. The library
+/// allocates it as soon as a header announces that size.
 struct ChargedReader<R> {
     reader: R,
     account: Arc<Account>,
-    /// Bytes since the last complete message.
-    received: Arc<AtomicUsize>,
+    frames: FrameSizes,
     charge: (usize, Option<Charge>),
 }
 
@@ -198,13 +189,69 @@ impl<R: AsyncRead + Unpin> AsyncRead for ChargedReader<R> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
-        let count = buffer.filled().len() - before;
-        let total = self.received.fetch_add(count, Ordering::Relaxed) + count;
-        if total > self.charge.0 {
+        let largest = self.frames.scan(&buffer.filled()[before..])?;
+        if largest > self.charge.0 {
             self.charge.1 = None;
-            let charge = self.account.charge(Resource::RequestBytes, 2 * total);
-            self.charge = (2 * total, Some(charge.map_err(io::Error::other)?));
+            let charge = self.account.charge(Resource::RequestBytes, largest);
+            self.charge = (largest, Some(charge.map_err(io::Error::other)?));
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+/// Follows the frame headers in a client's bytes.
+#[derive(Default)]
+struct FrameSizes {
+    /// The start of the next header.
+    header: Vec<u8>,
+    payload_left: usize,
+    /// The size of the current message's frames so far.
+    message: usize,
+}
+
+impl FrameSizes {
+    /// Returns the most that the library will hold because of a header that ends in `input`.
+    fn scan(&mut self, mut input: &[u8]) -> io::Result<usize> {
+        let mut largest = 0;
+        loop {
+            let skipped = self.payload_left.min(input.len());
+            self.payload_left -= skipped;
+            input.advance(skipped);
+            let Some(byte) = input.split_off_first() else {
+                return Ok(largest);
+            };
+            self.header.push(*byte);
+            let parsed = FrameHeader::parse(&mut io::Cursor::new(&self.header));
+            let Some((header, length)) = parsed.map_err(io::Error::other)? else {
+                continue;
+            };
+            self.header.clear();
+            self.payload_left = u32::try_from(length).map_err(io::Error::other)? as usize;
+            let held = self.message + self.payload_left;
+            largest = largest.max(held);
+            // A control frame can arrive between the fragments of a message.
+            if matches!(header.opcode, OpCode::Data(_)) {
+                self.message = if header.is_final { 0 } else { held };
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn announced_size_includes_earlier_fragments_in_any_chunking() {
+        let whole = [0x81, 2, 0xff, 0xff];
+        let fragment = [0x01, 3, 0xff, 0xff, 0xff];
+        let ping = [0x89, 1, 0xff];
+        let announcement = [0x80, 126, 1, 0];
+        let input = [&whole[..], &fragment, &ping, &announcement].concat();
+        for size in 1..=input.len() {
+            let mut frames = FrameSizes::default();
+            let sizes = input.chunks(size).map(|chunk| frames.scan(chunk).unwrap());
+            assert_eq!(sizes.max(), Some(3 + 256));
+        }
     }
 }

@@ -54,7 +54,12 @@ pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
             Event::Write
         };
         let action = Request::name_of(request.tag());
-        Entry::new(event, &author(caller), (action, &outcome), paths(request)).record();
+        let mut entry = Entry::new(event, &author(caller), (action, &outcome), paths(request));
+        if reply.is_err() || failed_multi.is_some() {
+            // After a lost connection, the write may have taken effect.
+            entry.shorten(!matches!(reply, Err(Error::ConnectionLoss)));
+        }
+        entry.record();
     }
 }
 

@@ -430,7 +430,16 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
         [1, 0],
     )?;
 
+    let failing =
+        json!(["x", "y"].map(|key| json!({"KV": {"Verb": "cas", "Key": key, "Index": 1}})));
+    ensure!(
+        all.consul(Method::PUT, "txn", &failing.to_string())
+            .await
+            .is_err()
+    );
+
     let expected = [
+        json!({"protocol": "consul", "keys": ["x"], "more_keys": 1, "outcome": "409"}),
         json!({"event": "write", "protocol": "etcd", "action": "etcdserverpb.KV/Put", "user": "root", "address": "127.0.0.1", "keys": ["a"], "revision": written}),
         json!({"event": "users", "action": "etcdserverpb.Auth/UserChangePassword", "user": "root", "keys": ["zk"], "outcome": "Ok"}),
         json!({"event": "users", "action": "etcdserverpb.Auth/RoleGrantPermission", "keys": ["bob", "c"]}),

@@ -79,13 +79,17 @@ impl Drop for AuditedRequest<'_> {
             _ => Event::Write,
         };
         let outcome = self.status.as_ref().map_or("Unknown", StatusCode::as_str);
-        Entry::new(
+        let mut entry = Entry::new(
             event,
             &self.author(),
             (self.action, outcome),
             self.targets(family),
-        )
-        .record();
+        );
+        if !self.status.is_some_and(|status| status.is_success()) {
+            // That includes a transaction without permission, which has the status 409.
+            entry.shorten(self.status.is_some_and(|status| status.is_client_error()));
+        }
+        entry.record();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use http::uri::Authority;
 
-/// The index of `:authority` in the static table. All known clients send this index instead of the header's name.
+/// The index of `:authority` in the static table.
 const AUTHORITY: usize = 1;
 
 /// The part of the Huffman code that URLs use: length in bits, first code, and the symbols of the
@@ -31,18 +31,21 @@ pub(super) fn replace_authority(block: &mut [u8]) -> Option<()> {
         };
         let name = read_integer(&mut rest, prefix_bits)?;
         if is_literal {
-            if name == 0 {
-                read_string(&mut rest)?;
-            }
+            let is_authority = match name {
+                0 => decode(read_string(&mut rest)?).is_some_and(|name| name == b":authority"),
+                index => index == AUTHORITY,
+            };
             let value = read_string(&mut rest)?;
-            if name == AUTHORITY {
+            if is_authority {
                 break value;
             }
         }
     };
-    let replacement = match is_huffman {
-        true => huffman_encode(&make_valid(huffman_decode(value)?)?)?,
-        false => make_valid(value.to_vec())?,
+    let valid = make_valid(decode((value, is_huffman))?)?;
+    let replacement = if is_huffman {
+        huffman_encode(&valid)?
+    } else {
+        valid
     };
     let (end, len) = (block.len() - rest.len(), value.len());
     (replacement.len() == len).then(|| block[end - len..end].copy_from_slice(&replacement))
@@ -52,6 +55,10 @@ pub(super) fn replace_authority(block: &mut [u8]) -> Option<()> {
 fn make_valid(mut authority: Vec<u8>) -> Option<Vec<u8>> {
     if Authority::try_from(authority.as_slice()).is_ok() {
         return None;
+    }
+    // No valid byte has a code as long as that of `#`. Both pairs have 17 bits.
+    if authority.starts_with(b"#i") {
+        authority[..2].copy_from_slice(b"+-");
     }
     for byte in &mut authority {
         *byte = match *byte {
@@ -80,6 +87,13 @@ fn read_string<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], bool)> {
     let is_huffman = *input.first()? >= 0x80;
     let len = read_integer(input, 7)?;
     Some((input.split_off(..len)?, is_huffman))
+}
+
+fn decode((bytes, is_huffman): (&[u8], bool)) -> Option<Vec<u8>> {
+    match is_huffman {
+        true => huffman_decode(bytes),
+        false => Some(bytes.to_vec()),
+    }
 }
 
 pub(super) fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {

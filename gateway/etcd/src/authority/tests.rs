@@ -95,12 +95,31 @@ fn url_is_replaced_in_any_encoding_and_chunking() {
 fn all_address_forms_are_replaced() {
     for (url, replacement) in [
         (&b"https://[::1]:2379/"[..], &b"httpsB--~BB1~B2379-"[..]),
+        (
+            b"#initially=[a:1;https://b:2]",
+            b"+-nitially=~aB1;httpsB--bB2~",
+        ),
         (b"unix:///run/etcd.sock", b"unixB---run-etcd.sock"),
         (b"client-7/10.0.0.1:2379", b"client-7-10.0.0.1B2379"),
     ] {
         let input = opening(&[frame(COMPLETE_HEADERS, &header_block(url, true))]);
         let expected = opening(&[frame(COMPLETE_HEADERS, &header_block(replacement, true))]);
         check(&input, &expected);
+    }
+}
+
+#[test]
+fn authority_with_a_literal_name_is_replaced() {
+    for huffman in [false, true] {
+        let request = |value| {
+            let block = [
+                vec![0],
+                string(b":authority", huffman),
+                string(value, huffman),
+            ];
+            opening(&[frame(COMPLETE_HEADERS, &block.concat())])
+        };
+        check(&request(URL), &request(REPLACEMENT));
     }
 }
 
