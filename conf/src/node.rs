@@ -32,6 +32,16 @@ pub const GENERATED_FILE: &str = "generated.toml";
 const GENERATED_KEY: &str = "generated";
 const GENERATED_TABLES: [&str; 4] = ["hub", "link", "move", "etcd"];
 
+/// The keys that follow from the installation's list of machines. Not even a machine's own file may override them.
+const MEMBERSHIP_KEYS: [(&str, &str); 6] = [
+    ("move", "sites"),
+    ("move", "first"),
+    ("move", "arbiter"),
+    ("link", "hubs"),
+    ("etcd", "site"),
+    ("etcd", "arbiter"),
+];
+
 /// The defaults of an installation, where they differ from those of the parser.
 pub const INSTALLATION_DEFAULTS: [(&str, &str); 2] = [
     ("move.durability", "standby"),
@@ -224,12 +234,21 @@ pub enum LoadError {
 pub fn load(path: &Path) -> Result<Conf, LoadError> {
     let (text, environment) = read_file(path)?;
     let table = parse_toml(&text, path)?;
-    let is_by_hand = installation_in(&table).is_none() && !table.contains_key(GENERATED_KEY);
-    let removed = GENERATED_TABLES
-        .into_iter()
-        .filter(|name| is_by_hand && table.contains_key(*name));
-    let problems = Vec::from_iter(removed.map(|name| format!(
-        "{name}: is no longer written by hand; set the machine up with `meridian init` or `meridian join`, and \
+    let removed: Vec<String> = match installation_in(&table) {
+        _ if table.contains_key(GENERATED_KEY) => Vec::new(),
+        Some(_) => MEMBERSHIP_KEYS
+            .iter()
+            .filter(|(name, key)| table.get(*name).is_some_and(|it| it.get(key).is_some()))
+            .map(|(name, key)| format!("{name}.{key}"))
+            .collect(),
+        None => GENERATED_TABLES
+            .into_iter()
+            .filter(|name| table.contains_key(*name))
+            .map(str::to_owned)
+            .collect(),
+    };
+    let problems = Vec::from_iter(removed.iter().map(|name| format!(
+        "{name}: is no longer written by hand; remove it, set machines up with `meridian init` or `meridian join`, and \
          change settings with `meridian config set`"
     )));
     match problems.is_empty() {

@@ -371,8 +371,10 @@ fn removed_keys_are_reported_as_such() {
 #[test]
 fn hand_written_links_name_their_replacement() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    for table in ["hub", "link", "move", "etcd"] {
-        fs::write(&file, format!("[{table}]")).unwrap();
+    let alone = ["hub", "link", "move", "etcd"].map(|table| ("", table));
+    let installed = ["move.sites", "etcd.site"].map(|table| ("node.installation = '.'", table));
+    for (start, table) in alone.into_iter().chain(installed) {
+        fs::write(&file, format!("{start}\n[{table}]")).unwrap();
         let error = load(file.path()).unwrap_err().to_string();
         assert!(
             error.contains(&format!("{table}: is no longer written by hand")),

@@ -26,7 +26,7 @@ use crate::{
         files::{MemberFiles, OFFERED, Origin},
     },
     keys::{HUB_NAME, Key, PublicKey},
-    protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any},
+    protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any, hash},
     record::{Address, Machine, Record, Removal, Role},
 };
 
@@ -251,6 +251,20 @@ impl Directory {
             self.store(&record)?;
         }
         Ok(is_newer)
+    }
+
+    /// Fails if `token` is still valid, and has other prefixes or hosts than the one with which this machine joined.
+    pub async fn check_grant(&self, token: &Token) -> Result<()> {
+        let (stored, me) = self.record()?;
+        let reply = self.call(&Request::Fetch(-1), Duration::ZERO).await;
+        let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
+        let hash = hash(&token.secret);
+        let invitation = record.invitations.iter().find(|it| it.hash == hash);
+        ensure!(
+            invitation.is_none_or(|it| it.grant == me.grant),
+            "this machine has joined with another --prefix or --host than the token has. Run `meridian leave`, and join with an empty directory"
+        );
+        Ok(())
     }
 
     /// Creates the root CA and the files of the first machine. The keys must exist.

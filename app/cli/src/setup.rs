@@ -209,8 +209,8 @@ fn credentials(
     let [ca, cert, key, env] =
         ["ca.crt", "client.crt", "client.key", "env"].map(|file| out.path(file));
     ensure!(
-        [&ca, &cert, &key].iter().all(|file| !file.exists()),
-        "{} has credentials already, which would be lost. Choose another --out",
+        [&ca, &cert, &key, &env].iter().all(|file| !file.exists()),
+        "{} has credentials or a file named env, which would be lost. Choose another --out",
         out.path("").display()
     );
     let (issuer, private) = (dir.key(Directory::CA_KEY)?, Key::generate()?);
@@ -238,7 +238,7 @@ fn credentials(
     out.write("ca.crt", dir.read(Directory::ROOT)?)?;
     report(
         &format!(
-            "Wrote ca.crt, client.crt and client.key to {}. They are valid for {days} days.\nEndpoints: {}\nFor etcdctl, run: . {}",
+            "Wrote ca.crt, client.crt, client.key and env to {}. They are valid for {days} days.\nEndpoints: {}\nFor etcdctl, run: . {}",
             out.path("").display(),
             endpoints.join(","),
             env.display()

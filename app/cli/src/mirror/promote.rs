@@ -22,7 +22,7 @@ Stop the mirror permanently first; a running mirror would extend the leases agai
 values. Each key with a lease is written twice, so the standby's revision increases. Run the \
 command again to resume after an interruption.
 
-With the configuration of a site's hub, it prepares that site's etcd for use without Meridian: etcd \
+With the configuration of a site's hub, it prepares its external etcd for use without Meridian: etcd \
 then expires the leases by itself again. Stop the hubs of all sites first. To move the home between \
 sites, use `meridian move` instead.")]
 pub(crate) struct Options {
@@ -40,6 +40,13 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 }
 
 async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+    if conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some()) {
+        bail!(
+            "this site's etcd runs only with its node, so it cannot be promoted. To make it the home, run `meridian move switchover --to {}`. \
+             To use the data without Meridian, restore it into your own etcd (docs/backup.md)",
+            conf.node.region
+        );
+    }
     let (standby, promotion, path) = match (
         conf.roles.mirror(),
         meridian_node::site_cluster(conf, tasks)?,

@@ -294,6 +294,9 @@ fn repeat(
     options: &Options,
     mut outcome: &str,
 ) -> Result<()> {
+    if let Some(token) = token {
+        block_on(async |_| dir.check_grant(token).await)?;
+    }
     if let Some(token) = token.filter(|_| !options.dry_run) {
         dir.keep_token(&token.secret)?;
         match block_on(async |_| dir.find_hubs(token).await) {
@@ -367,7 +370,14 @@ fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<O
     );
     if !dir.path(Directory::CONFIG).exists() {
         // Only an interrupted command leaves these without a configuration, and it writes the key first.
-        for data in ["etcd", "site"].map(|name| dir.path(name)) {
+        let names = [
+            "etcd",
+            "site",
+            Directory::CA_KEY,
+            "node.crt",
+            "clients-ca.crt",
+        ];
+        for data in names.map(|name| dir.path(name)) {
             ensure!(
                 !data.exists() || dir.path(Directory::NODE_KEY).exists(),
                 "{} exists. Move it away, or choose another --dir",
@@ -402,7 +412,7 @@ fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<O
         && options.name.as_ref().is_none_or(|name| *name == me.name);
     ensure!(
         is_same,
-        "{} is already set up as {} {} at {}, with other options. Run `meridian leave`, or choose another --dir",
+        "{} is already set up as {} {} at {}, with other options. Repeat those, or choose another --dir",
         path.display(),
         me.role,
         me.id(),
