@@ -17,7 +17,7 @@ use meridian_site::Outlook;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
@@ -69,6 +69,8 @@ pub struct LocalRecord {
     root: PublicKey,
     record: watch::Sender<Arc<Record>>,
     changing: Mutex<()>,
+    /// See [`Self::propose`]. It ends at that time.
+    proposal: parking_lot::Mutex<Option<(Arc<Record>, Instant)>>,
     /// When each witness has last asked this hub for the record.
     witnesses: parking_lot::Mutex<Vec<(PublicKey, Instant)>>,
     network: Arc<dyn Network>,
@@ -114,6 +116,7 @@ impl LocalRecord {
             root: dir.root()?,
             record: watch::Sender::new(Arc::new(dir.stored_record()?)),
             changing: Mutex::default(),
+            proposal: Default::default(),
             witnesses: Default::default(),
             dir,
             network,
@@ -285,6 +288,31 @@ impl LocalRecord {
         };
         blocking(|| self.record.send_if_modified(replace));
         result
+    }
+
+    /// Lets the other sites fetch `record` before this machine stores it. Returns when one of them has passed it back, or
+    /// when none responds.
+    pub(crate) async fn propose(&self, record: &Record) {
+        planted!(StoresARestoreFirst, return);
+        let deadline = Instant::now() + OUTLOOK_TIMEOUT;
+        *self.proposal.lock() = Some((Arc::new(record.clone()), deadline));
+        // Wakes the hubs that wait for a newer record.
+        self.record.send_modify(|_| {});
+        let mut records = self.subscribe();
+        let _ = timeout_at(deadline, records.wait_for(|own| !record.supersedes(own))).await;
+    }
+
+    /// Returns the record to send to `caller`, if this machine has stored `known`.
+    pub(crate) fn record_for(&self, caller: &Machine, known: &Arc<Record>) -> Arc<Record> {
+        let is_other_site = caller.role == Role::Site && caller.region != self.me.region;
+        match &*self.proposal.lock() {
+            Some((record, end))
+                if is_other_site && Instant::now() < *end && record.supersedes(known) =>
+            {
+                record.clone()
+            }
+            Some(_) | None => known.clone(),
+        }
     }
 
     /// Adopts the record of `hub`, if that responds.

@@ -124,12 +124,12 @@ impl Server {
         }
         local.observe_gateway(key);
         if let Request::Fetch(version) = request
-            && local.get().machine(key).is_some()
+            && let Some(caller) = local.get().machine(key)
         {
             let mut records = local.subscribe();
             let _ = timeout(
                 RESPONSE_TIMEOUT,
-                records.wait_for(|record| is_news(record, version)),
+                records.wait_for(|record| is_news(&local.record_for(caller, record), version)),
             )
             .await;
         }
@@ -180,8 +180,9 @@ impl Server {
                 }
             }
             (_, None) => return Err(Refusal::NotListed(known.recovery_epoch())),
-            (Request::Fetch(version), _) => {
-                reply.record = is_news(&known, *version).then(|| (*known).clone())
+            (Request::Fetch(version), Some(caller)) => {
+                let record = local.record_for(caller, &known);
+                reply.record = is_news(&record, *version).then(|| (*record).clone());
             }
             (Request::Settings(inner), Some(caller)) => {
                 let exchange = self.machine.exchange().map_err(Refusal::unavailable)?;

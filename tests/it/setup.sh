@@ -207,6 +207,12 @@ restore() {
     eventually prints 'without losing a write' meridian status
     eventually is_archived "$(revision new installation)"
 
+    echo "$SECONDS s: a recovery keeps the history since the restore"
+    last=$(revision before recovery)
+    eventually prints recovery anonymous --endpoints "https://${address[ap-1]}:7381" --cacert ap-1/ca.crt --cert ap-1/node.crt --key ap-1/node.key get before
+    lose new && eventually meridian recover --yes
+    ETCDCTL_ENDPOINTS=https://${address[ap-1]}:2379 eventually prints drill etcdctl get before --rev $((last - 1))
+
     echo "$SECONDS s: the archive still has the revisions of the old installation"
     REVISION=$good section backup.md 'Restore your own etcd'
     grep -qa hello etcd-restored/member/snap/db
@@ -262,6 +268,14 @@ identity() {
     on us-1 && prints '--reusable --prefix eu/' meridian token --list
     meridian token --revoke "$(awk '/gateway/ {print $1}' out)"
     refuses 'revoked' meridian join "$token" --dir late --address 127.0.99.1
+
+    echo "$SECONDS s: no command ignores a restriction, or takes or replaces the operator's files"
+    sudo meridian token --gateway eu --prefix eu/less/
+    refuses 'another --prefix' meridian join "$(tail -n 1 tokens)" --dir eu-2
+    mkdir own && cp us-1/ca.{crt,key} own && touch own/env
+    refuses 'ca.key exists' meridian init --region us --dir own --address 127.0.99.1
+    rm own/ca.* && refuses 'would be lost' meridian credentials app --out own
+    refuses 'cannot be promoted' meridian mirror promote
 
     echo "$SECONDS s: another issuer renews all certificates, and the restriction stays"
     "${init[@]}" --issuer-cert next.crt --issuer-key next.key

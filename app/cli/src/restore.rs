@@ -313,7 +313,7 @@ impl LocalSite {
             let response = request_at(&self.admin, &format!("{RECOVER_PATH}?restore"), print).await;
             match self.file.exists() {
                 true => response,
-                false => response.context("the node has accepted the restore, and continues it whenever it runs. See `meridian status`"),
+                false => response.context("the restore is not complete. If the node has accepted it, it continues, and `meridian status` shows that"),
             }
         };
         let result = restore.await;

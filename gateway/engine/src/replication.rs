@@ -33,11 +33,9 @@ use crate::{
     },
     mode::Mode,
     replica::BootstrapProgress,
+    stamps::LAG_MIN,
     watch::LostTail,
 };
-
-/// A replica that is further behind cannot tell when its revisions were made.
-const LAG_MIN: Duration = Duration::from_secs(5);
 
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);

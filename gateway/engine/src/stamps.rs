@@ -19,6 +19,9 @@ const SLOTS_MAX: usize = 1 << 20;
 /// About 3 MiB for ordinary names, and 11 MiB for the longest.
 const AUTHORS_MAX: usize = 1 << 14;
 
+/// A replica that is further behind cannot tell when its revisions were made.
+pub(crate) const LAG_MIN: Duration = Duration::from_secs(5);
+
 const LAGS_MAX: usize = 1024;
 
 /// How far a response may be ahead of the replica.
@@ -194,7 +197,8 @@ impl StampLog {
                 continue;
             };
             let time_ms = slot.time_ms.saturating_add_signed(correction_ms);
-            stamp.time_ms = stamp.time_ms.or((slot.time_ms > 0).then_some(time_ms));
+            let is_known = slot.time_ms > 0 && !self.was_behind(slot.time_ms);
+            stamp.time_ms = stamp.time_ms.or(is_known.then_some(time_ms));
             if let Some(author) = slot.author.as_ref().filter(|_| stamp.author.is_empty()) {
                 stamp.author = author.fields().map(str::to_owned).into();
             }
@@ -202,6 +206,14 @@ impl StampLog {
         response.revision = response
             .revision
             .or_else(|| self.revision_at(request.time_ms?.saturating_sub_signed(correction_ms)));
+    }
+
+    /// Whether a revision that was applied at this time may be much older.
+    fn was_behind(&self, time_ms: u64) -> bool {
+        let index = self.lags.partition_point(|lag| lag.end < time_ms);
+        self.lags
+            .get(index)
+            .is_some_and(|lag| lag.start + LAG_MIN.as_millis() as u64 <= time_ms)
     }
 
     fn revision_at(&self, time_ms: u64) -> Option<i64> {
@@ -243,6 +255,18 @@ impl StampLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revision_that_arrives_late_has_no_time() {
+        let mut log = StampLog::default();
+        log.restart(Revision::new(1), 0);
+        for (revision, time_ms) in [(2, 1_050), (3, 20_000), (4, 20_100)] {
+            log.note_applied(Revision::new(revision), time_ms);
+        }
+        log.note_lag(1_000..20_000);
+        let times = [2, 3, 4].map(|revision| look_up(&log, revision, 0).0);
+        assert_eq!(times, [Some(1_050), None, Some(20_100)]);
+    }
 
     fn look_up(log: &StampLog, revision: i64, time_ms: u64) -> (Option<u64>, String, Option<i64>) {
         let request = StampRequest {

@@ -152,8 +152,8 @@ impl HubMachine {
             (_, Order::Confirmed(confirmed)) if *confirmed != summary => {
                 bail!("the situation has changed since you were asked. Now {summary}")
             }
-            (Action::ReplaceArbiter, _) => Goal::Home(self.take_over(&facts, None)?),
-            (Action::TakeOver(origin), _) => Goal::Home(self.take_over(&facts, origin)?),
+            (Action::ReplaceArbiter, _) => Goal::Home(self.take_over(&facts, None).await?),
+            (Action::TakeOver(origin), _) => Goal::Home(self.take_over(&facts, origin).await?),
             (Action::Rebuild, _) => {
                 self.rebuild(&facts.record).await?;
                 Goal::Standby
@@ -239,7 +239,7 @@ impl HubMachine {
     }
 
     /// Stores the record that makes this site the home. Returns its epoch.
-    fn take_over(&self, facts: &Facts, origin: Option<Origin>) -> Result<Epoch> {
+    async fn take_over(&self, facts: &Facts, origin: Option<Origin>) -> Result<Epoch> {
         let me = &self.local.me;
         let epoch = self
             .hub
@@ -258,6 +258,13 @@ impl HubMachine {
             record.replace_cluster(me, self.epoch());
             // A permit has no effect until the record names its generation.
             blocking(|| self.grant(origin, record.generation(Kind::Site, &me.region)))?;
+        }
+        // If this machine crashed with the only copy of the record, the other sites would continue, and the restore would
+        // undo their writes whenever it returned.
+        if origin == Some(Origin::Restored)
+            && facts.responding().any(|(one, _)| one.region != me.region)
+        {
+            self.local.propose(&record).await;
         }
         self.local.adopt(record)?;
         tracing::warn!(%epoch, "recovery started by an operator");
@@ -291,6 +298,18 @@ impl HubMachine {
                 Instant::now() < deadline && !report.output.is_closed(),
                 "the node is still {activity}, and continues by itself"
             );
+            // Another order cannot start while this one waits.
+            let member = *self.driver.site_member.borrow();
+            let generation = self
+                .local
+                .get()
+                .generation(Kind::Site, &self.local.me.region);
+            if member.has_failed_to_found
+                && member.generation == Some(generation)
+                && let Some(advice) = self.driver.restore_progress()
+            {
+                bail!(advice);
+            }
             match last_note {
                 Some((last, at)) if last == activity && Instant::now() - at < NOTE_INTERVAL => {}
                 Some((last, _)) if last == activity => {

@@ -146,6 +146,27 @@ async fn restore(world: &World) -> Result<()> {
     Ok(())
 }
 
+/// A machine crashes during a restore, and returns much later. If writes have continued meanwhile, they must stay.
+pub(super) fn return_late_from_a_restore(step: usize) -> Result<()> {
+    simulate(Shape(&[1, 1], true), 1, async |world| {
+        world.lock().is_fuse_fatal = true;
+        world.lock().fuse = Some(step);
+        let _ = restore(world).await;
+        sleep(secs(60)).await;
+        let meanwhile = world.lock().writing_home();
+        world.lock().fuse = None;
+        world.start(&[0, 1, 2]);
+        world.settle().await?;
+        let state = world.lock();
+        if let Ok(meanwhile) = meanwhile {
+            let is_kept = state.contains(state.writing_home()?.head, meanwhile.head);
+            ensure!(is_kept, "the restore has undone later writes");
+        }
+        Ok(())
+    })
+    .with_context(|| format!("step {step}"))
+}
+
 /// Returns the number of steps that were performed, up to the crash.
 pub(super) fn run(operation: Operation, crash: Crash) -> Result<usize> {
     let Crash(step, is_fatal) = crash;

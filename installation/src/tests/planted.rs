@@ -27,6 +27,8 @@ pub(crate) enum Bug {
     /// A repair lets the site's other members continue with the old data.
     LeavesTheOldCluster,
     RepairsWithoutSaving,
+    /// Only one machine knows of a restore for a moment.
+    StoresARestoreFirst,
     /// A machine is removed while its cluster of two still needs its vote.
     RevokesADecidingMember,
     DiscardsDataThatWasLeftOut,
@@ -93,6 +95,13 @@ fn dependence_on_a_removed_machine_is_found() {
             (0..steps).try_for_each(|step| crashes::run(operation, Crash(step, false)).map(drop))
         });
     }
+}
+
+#[test]
+fn restore_that_strikes_later_is_found() {
+    assert_found(Bug::StoresARestoreFirst, "undone later writes", || {
+        (0..16).try_for_each(crashes::return_late_from_a_restore)
+    });
 }
 
 #[test]

@@ -397,12 +397,16 @@ impl<'a> Session<'a> {
             let received_ms = header
                 .time_ms
                 .saturating_sub((started - next.at).as_millis() as u64);
-            let stamp = stamps.next().unwrap_or_default();
+            let stamp = stamps.next();
+            // The replica has no time for a revision that arrived late.
+            let has_time = stamp
+                .as_ref()
+                .map_or(next.is_new, |stamp| stamp.time_ms.is_some());
+            let stamp = stamp.unwrap_or_default();
             (header.epoch, header.last) = (next.epoch, commit.revision.get());
             let made_ms = received_ms.min(stamp.time_ms.unwrap_or(u64::MAX));
             header.made_ms = header.made_ms.max(made_ms);
-            let is_exact = (next.is_new || stamp.time_ms.is_some())
-                && header.made_ms - made_ms < TOLERANCE_MS as u64;
+            let is_exact = has_time && header.made_ms - made_ms < TOLERANCE_MS as u64;
             body.stamps.push((header.made_ms, is_exact, stamp.author));
             let new =
                 (next.ttls.into_iter()).filter(|(id, ttl)| ttls.insert(*id, *ttl) != Some(*ttl));

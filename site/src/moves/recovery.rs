@@ -194,13 +194,21 @@ async fn is_original(cx: &Context) -> Result<bool, CallError> {
     if differs && !was_home {
         return Ok(false);
     }
-    // A restore skips revisions, and compacts the cluster after them.
-    let compacted = cx.copy.cluster.compacted_revision().await?;
-    if compacted.get() < adopt::RESTORE_GAP {
-        return Ok(true);
+    let base = local.record.map_or(0, |(record, _)| record.base);
+    Ok(!is_restored(&cx.copy.cluster, base).await?)
+}
+
+/// Whether `cluster` was restored from a backup after `base`, the first revision of its epoch. A restore skips revisions,
+/// and compacts the cluster after them.
+pub(crate) async fn is_restored(cluster: &Cluster, base: i64) -> Result<bool, CallError> {
+    let compacted = record::with_timeout(cluster.compacted_revision())
+        .await?
+        .get();
+    if compacted - base < adopt::RESTORE_GAP {
+        return Ok(false);
     }
-    let shared = adopt::last_shared_revision(&cx.copy.cluster).await?;
-    Ok(compacted.get() - shared.get() < adopt::RESTORE_GAP)
+    let shared = adopt::last_shared_revision(cluster).await?;
+    Ok(compacted - shared.get() >= adopt::RESTORE_GAP)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use meridian_revlog::Epoch;
 use super::Site;
 use crate::{
     Comparison, LostTail, LostTailError, LostWrites,
-    moves::{adopt, comparison, lost, recovery},
+    moves::{comparison, lost, recovery},
     role::record,
 };
 
@@ -73,16 +73,9 @@ impl Site {
     /// Whether the site's cluster was restored from a backup, and has not started an epoch since.
     pub async fn is_restored(&self) -> Result<bool, CallError> {
         let config = self.config();
-        let compacted = record::with_timeout(self.cluster().compacted_revision())
-            .await?
-            .get();
         let local = record::read(self.cluster(), &config.trust, &config.region).await?;
         let base = local.record.map_or(0, |(record, _)| record.base);
-        if compacted - base < adopt::RESTORE_GAP {
-            return Ok(false);
-        }
-        let shared = adopt::last_shared_revision(self.cluster()).await?;
-        Ok(compacted - shared.get() >= adopt::RESTORE_GAP)
+        recovery::is_restored(self.cluster(), base).await
     }
 
     /// Waits a few seconds at most until [`Site::is_paused`] includes what the other hubs have.
