@@ -92,6 +92,10 @@ fn is_within_any(key: &str, tables: &[&str]) -> bool {
     tables.iter().any(|table| is_within(key, table))
 }
 
+fn is_reloaded(name: &str) -> bool {
+    is_within_any(split_name(name).1, &RELOADED)
+}
+
 fn display(name: &str, value: &Value) -> String {
     match Setting::find(split_name(name).1) {
         Ok(setting) if setting.kind != Kind::File => setting.display(value),
@@ -274,7 +278,7 @@ impl SharedSettings {
                     new: new.map(|value| display(name, value)),
                 });
             }
-            if old != new || is_retry && new.is_some() {
+            if old != new || is_retry && may_change(caller, key) {
                 let entry = Entry {
                     version,
                     nonce: fastrand::u64(..),
@@ -343,19 +347,17 @@ impl SharedSettings {
         values
     }
 
-    /// Identifies [`Self::values_for`].
+    /// Identifies [`Self::values_for`], and each attempt to unset a key that needs a restart.
     pub(crate) fn digest_for(&self, machine: &Machine) -> Digest {
         digest_of(
             self.used_by(machine)
-                .filter(|(_, entry)| entry.value.is_some()),
+                .filter(|(name, entry)| entry.value.is_some() || !is_reloaded(name)),
         )
     }
 
     /// Like [`Self::digest_for`], without the keys that never need a restart.
     pub(crate) fn restart_digest_for(&self, machine: &Machine) -> Digest {
-        digest_of(self.used_by(machine).filter(|(name, entry)| {
-            entry.value.is_some() && !is_within_any(split_name(name).1, &RELOADED)
-        }))
+        digest_of(self.used_by(machine).filter(|(name, _)| !is_reloaded(name)))
     }
 
     fn present(&self) -> impl Iterator<Item = (&String, &Value)> {

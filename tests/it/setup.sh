@@ -407,6 +407,7 @@ settings() {
     echo "$SECONDS s: wrong values change nothing, and a witness can change only quotas"
     refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
     refuses 'no-such' meridian config set etcd.flags=--no-such=1
+    refuses 'at least' meridian config set etcd.flags=--max-request-bytes=100
     refuses 'Meridian itself' meridian config set etcd.flags=--force-new-cluster
     refuses 'not an audit log' meridian config set audit.file=ca.key
     refuses 'not an audit log' meridian config set audit.file=settings/log

@@ -323,6 +323,11 @@ impl Rollout {
             match self.move_home(region).await {
                 Ok(()) => break,
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(Self::INTERVAL).await,
+                // The other site has the home and cannot serve it, perhaps because of these settings.
+                Err(error) if self.stand_ins().is_empty() => {
+                    self.store(|applied| applied.restart = None)?;
+                    return Err(error.context("the rollout waits. If the last change is the cause, take it back: see `meridian config show`"));
+                }
                 Err(error) => {
                     tracing::warn!("writes wait during this restart: {error:#}");
                     break;

@@ -129,8 +129,19 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
     })
 }
 
-/// Checks that the etcd at `binary` or in `PATH` can parse `flags`.
+/// etcd's defaults. The hubs' own writes depend on them.
+const LIMITS_MIN: [(&str, u64); 2] = [("--max-request-bytes=", 1_572_864), ("--max-txn-ops=", 128)];
+
+/// Checks that the etcd at `binary` or in `PATH` can parse `flags`, and that they lower no limit.
 pub async fn check_flags(binary: Option<&Path>, flags: &[String]) -> Result<()> {
+    for (name, least) in LIMITS_MIN {
+        for value in flags.iter().filter_map(|flag| flag.strip_prefix(name)) {
+            ensure!(
+                value.parse::<u64>().is_ok_and(|value| value >= least),
+                "{name}{value} could stop the hubs' own writes. Use at least {least}"
+            );
+        }
+    }
     let Binary { path, version, .. } = find_etcd(binary).await?;
     let output = timeout(
         VERSION_TIMEOUT,

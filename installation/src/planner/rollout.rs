@@ -116,9 +116,11 @@ impl Planner {
         // been running still has a replica to lose.
         let is_urgent = !is_serving
             && now - self.serving.1 >= OUTAGE_AFTER
-            && self.wanted.1 + head_start >= self.serving.1
+            && (self.wanted.1 + head_start >= self.serving.1 || applied.trial.is_some())
             && (facts.role != Role::Gateway || self.serving.1 == self.started);
-        if needs_restart && is_urgent {
+        // The home must not return to settings that have been taken back. The machine still has its turn.
+        let awaits_home = applied.restart.is_some_and(|it| it.returns_home);
+        if needs_restart && (is_urgent || awaits_home && is_serving) {
             return (Progress::Restarting, Some(Step::Restart));
         }
         if reloadable != applied.values && (problem.is_none() || reloadable != *wanted) {

@@ -97,17 +97,29 @@ impl Applied {
                 .into_iter()
                 .filter(|(key, _)| is_within_any(key, &RELOADED)),
         );
-        // New contents of a file may belong to other new values, such as a password to a user.
-        let differs_only_in_files = values.keys().eq(wanted.keys())
-            && wanted
-                .iter()
-                .all(|(key, value)| values[key] == *value || is_watched_file(key));
-        if differs_only_in_files {
-            wanted.clone()
-        } else {
-            values
+        let needs_restart = |key: &&String| match values.get(*key).zip(wanted.get(*key)) {
+            Some((old, new)) => old != new && !is_watched_file(key),
+            None => true,
+        };
+        // New contents of a file may belong to other new values of its table, such as a password to a user.
+        let waiting = Vec::from_iter(
+            self.values
+                .keys()
+                .chain(wanted.keys())
+                .filter(needs_restart)
+                .map(|key| table_of(key)),
+        );
+        for (key, value) in wanted {
+            if !waiting.contains(&table_of(key)) {
+                values.insert(key.clone(), value.clone());
+            }
         }
+        values
     }
+}
+
+fn table_of(key: &str) -> &str {
+    key.rsplit_once('.').map_or("", |(table, _)| table)
 }
 
 /// Whether a node reads this file again when it changes.

@@ -134,3 +134,21 @@ fn refused_edit_changes_nothing() {
     }
     edit(&mut all, 3, "quotas.a.prefix=a", 2).unwrap();
 }
+
+#[test]
+fn only_a_hub_can_retry_an_unset() {
+    let mut all = SharedSettings::default();
+    edit(&mut all, 0, "audit.file=audit", 1).unwrap();
+    edit(&mut all, 0, "audit", 1).unwrap();
+    let record = record();
+    let hub = &record.machines[0];
+    let again = Edit {
+        unset: vec!["audit".to_owned()],
+        ..Edit::default()
+    };
+    for caller in &record.machines {
+        let before = all.restart_digest_for(hub);
+        all.edit(&again, caller, &record, true, 1).unwrap();
+        assert_eq!(all.restart_digest_for(hub) != before, caller == hub);
+    }
+}

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::{Result, bail, ensure};
 use async_trait::async_trait;
+use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_runtime::unix_ms;
 use tokio::sync::Mutex;
 
@@ -112,6 +113,14 @@ impl Editor {
             let runs_here = region == me.region;
             let before = old.values_for(&there);
             let after = new.values_for(&there);
+            for (key, value) in &after {
+                ensure!(
+                    !key.ends_with(".cert")
+                        || before.get(key) == Some(value)
+                        || is_valid_now(value) != Some(false),
+                    "{key}: the certificate has expired or is not valid yet, so clients would refuse it. Use a current one"
+                );
+            }
             if after != before
                 && let Some(problem) = self.objection(&after, runs_here).await
                 && self.objection(&before, runs_here).await.as_ref() != Some(&problem)
@@ -135,5 +144,31 @@ impl Editor {
         };
         let removed = blocking(|| self.dir.remove_candidate());
         checked.and(removed).err().map(|error| format!("{error:#}"))
+    }
+}
+
+/// Returns `None` unless `file` starts with a certificate.
+fn is_valid_now(file: &toml::Value) -> Option<bool> {
+    let text = BASE64_STANDARD.decode(file.as_str()?).ok()?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;
+    Some(pem.parse_x509().ok()?.validity().is_valid())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_valid_only_between_its_dates() {
+        for (from, until, is_valid) in
+            [(2000, 2001, false), (2000, 4000, true), (3000, 4000, false)]
+        {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(from, 1, 1);
+            params.not_after = rcgen::date_time_ymd(until, 1, 1);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+            let file = BASE64_STANDARD.encode(certificate.unwrap().pem());
+            assert_eq!(is_valid_now(&file.into()), Some(is_valid));
+        }
     }
 }

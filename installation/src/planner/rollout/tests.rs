@@ -327,3 +327,41 @@ fn restarted_hub_calls_no_machine_unreachable_before_it_could_report() {
         );
     }
 }
+
+#[test]
+fn home_does_not_return_to_settings_that_were_taken_back() {
+    let mut applied = Applied::default();
+    applied.start(Values::from([(KEY.to_owned(), "off".into())]), 1);
+    applied.restart = Some(Restart {
+        was_serving: true,
+        returns_home: true,
+    });
+    let facts = Facts {
+        role: Role::Site,
+        applied,
+        wanted: Values::new(),
+        digest: 2,
+        is_tried_elsewhere: false,
+        objection: None,
+        health: Health::Good,
+    };
+    let start = Instant::now();
+    let mut planner = Planner::new(start);
+    let step = [start, start + SETTLE_TIME]
+        .into_iter()
+        .find_map(|now| planner.next(&facts, now).1);
+    assert!(matches!(step, Some(Step::Restart)), "{step:?}");
+}
+
+#[test]
+fn file_is_reloaded_unless_its_own_table_needs_a_restart() {
+    const CA: &str = "gateway.etcd.tls.client_ca";
+    let all = |value: &str| {
+        Values::from(
+            [KEY, CA, "home.user", "home.password_file"].map(|key| (key.to_owned(), value.into())),
+        )
+    };
+    let mut expected = all("old");
+    expected.insert(CA.to_owned(), "new".into());
+    assert_eq!(Applied::new(all("old")).reloadable(&all("new")), expected);
+}
