@@ -189,7 +189,7 @@ impl HubServer {
                 Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await
             }
             StreamKind::Tunnel => {
-                let target = *self.local.host.tunnel_target.lock();
+                let target = self.tunnel_target(&link);
                 if let (Some(hub), Ok(_slot)) = (target, self.tunnels.try_acquire()) {
                     Box::pin(tunnel::serve(hub, send, recv)).await;
                 }
@@ -307,12 +307,12 @@ impl HubServer {
     }
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
-        control.send(self.move_notice()).await?;
+        control.send(self.move_notice(control.link)).await?;
         // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
         // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             control.receive_topology(&hello.topology);
-            control.send(self.move_notice()).await?;
+            control.send(self.move_notice(control.link)).await?;
             if self.authority(serves) {
                 break;
             }
@@ -359,11 +359,11 @@ impl HubServer {
                 () = self.stopping.cancelled() => break,
                 () = self.wait_for(|authority| !serves(authority)), if leads => {
                     (leads, forwards) = (false, self.authority(is_forwarding));
-                    control.send(self.move_notice()).await?;
+                    control.send(self.move_notice(control.link)).await?;
                 }
                 () = self.wait_for(is_forwarding), if !leads && !forwards => {
                     forwards = true;
-                    control.send(self.move_notice()).await?;
+                    control.send(self.move_notice(control.link)).await?;
                 }
                 // The node starts a new session in the new epoch.
                 () = self.wait_for(serves), if !leads => {
@@ -384,7 +384,7 @@ impl HubServer {
         // After this notice, the node sends no new calls to this hub. It keeps the link until open calls finish.
         control
             .send
-            .finish_with(&Control::from(self.move_notice()))
+            .finish_with(&Control::from(self.move_notice(control.link)))
             .await?;
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
@@ -416,14 +416,20 @@ impl HubServer {
         }
     }
 
-    fn move_notice(&self) -> ControlBody {
+    /// The home's other hubs carry no tunnel for a site. If sites reach one of them better, it should be elected.
+    fn tunnel_target(&self, link: &Link) -> Option<std::net::SocketAddr> {
+        let target = (*self.local.host.tunnel_target.lock())?;
+        (!target.is_sibling || !link.peer_identity().is_hub).then_some(target.address)
+    }
+
+    fn move_notice(&self, link: &Link) -> ControlBody {
         // Read the state before the record. Otherwise an older record could be sent as confirmed.
         let state = self.state.borrow().clone();
         ControlBody::Moved(MoveNotice {
             is_confirmed: state.has_read_record,
             topology: self.local.topology_bytes(),
             forwards: is_forwarding(&state.authority),
-            offers_tunnel: self.local.host.tunnel_target.lock().is_some(),
+            offers_tunnel: self.tunnel_target(link).is_some(),
         })
     }
 

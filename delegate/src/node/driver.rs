@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     calls::client::LinkProvider,
+    host::TunnelTarget,
     link::{Link, wire::SubscribeRequest},
     machine::{
         Assignment, TICK, Term,
@@ -238,9 +239,10 @@ impl Driver {
         let leading = direct.filter(|index| self.phase(*index) == Some(SessionPhase::Leading));
         let link = leading.and_then(|index| self.link(index));
         (self.node.neighbours).set_hub(link.as_ref().map(Link::remote_address));
-        // The home's other hubs carry no tunnels. If they are easier to reach, one of them should be elected.
-        let remote = link.filter(|link| link.peer().region != self.node.local.me.region);
-        *self.node.local.host.tunnel_target.lock() = remote.as_ref().map(Link::remote_address);
+        *self.node.local.host.tunnel_target.lock() = link.map(|link| TunnelTarget {
+            address: link.remote_address(),
+            is_sibling: link.peer().region == self.node.local.me.region,
+        });
         let now = self.dial_clock();
         match self.phase(TUNNEL) {
             _ if leading.is_some() => self.tunnel_at = now + TUNNEL_DELAY,

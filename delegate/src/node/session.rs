@@ -44,7 +44,7 @@ const UNACKNOWLEDGED_MAX: u32 = 10;
 /// A node that carries a tunnel to the home's hub.
 pub(super) enum Carrier {
     Neighbour(Link),
-    /// The address of another site's hub.
+    /// The address of a hub that does not lead.
     Site(String),
 }
 
