@@ -194,8 +194,7 @@ async fn is_original(cx: &Context) -> Result<bool, CallError> {
     if differs && !was_home {
         return Ok(false);
     }
-    let base = local.record.map_or(0, |(record, _)| record.base);
-    Ok(!is_restored(&cx.copy.cluster, base).await?)
+    Ok(!is_restored(&cx.copy.cluster, local.epoch_start()).await?)
 }
 
 /// Whether `cluster` was restored from a backup after `base`, the first revision of its epoch. A restore skips revisions,

@@ -40,6 +40,19 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
+    /// Returns the revision at which the record's epoch began, or zero without a record.
+    pub(crate) fn epoch_start(&self) -> i64 {
+        self.record
+            .as_ref()
+            .map_or(0, |(record, _)| match &record.signature {
+                // The base of the first epoch is 1, also in an installation that has started from a backup.
+                Some(signature) if record.epoch == meridian_revlog::Epoch::FIRST => {
+                    signature.key.create_revision
+                }
+                Some(_) | None => record.base,
+            })
+    }
+
     /// Returns the last mirrored revision, if someone else has written later ones.
     pub(crate) fn direct_writes_after(&self) -> Option<Revision> {
         let mirrored = self.guard.mod_revision;

@@ -74,8 +74,7 @@ impl Site {
     pub async fn is_restored(&self) -> Result<bool, CallError> {
         let config = self.config();
         let local = record::read(self.cluster(), &config.trust, &config.region).await?;
-        let base = local.record.map_or(0, |(record, _)| record.base);
-        recovery::is_restored(self.cluster(), base).await
+        recovery::is_restored(self.cluster(), local.epoch_start()).await
     }
 
     /// Waits a few seconds at most until [`Site::is_paused`] includes what the other hubs have.
