@@ -1,15 +1,22 @@
 //! Quotas hold in every protocol, and through any number of gateways.
 
-use std::time::Instant;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use http::Method;
 use meridian_etcd_api::{
-    authpb::Permission, etcdserverpb as pb, v3electionpb::CampaignRequest, v3lockpb::LockRequest,
+    authpb::Permission,
+    etcdserverpb as pb,
+    v3electionpb::{CampaignRequest, ProclaimRequest},
+    v3lockpb::LockRequest,
 };
-use meridian_gateway_zookeeper::proto::{Error, Request};
+use meridian_gateway_zookeeper::proto::{Error, Operations, Request};
 use meridian_tests::{
+    campaign::env_number,
     client::Client,
     cluster::Cluster,
     consul::ConsulGateway,
@@ -20,6 +27,7 @@ use meridian_tests::{
     release::Release,
     request, users,
     wait::{TIMEOUT, eventually, within},
+    watching::WatchStream,
 };
 use tonic::Code;
 
@@ -91,6 +99,8 @@ async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Re
         errors == [vec![0; 10], vec![Error::QuotaExceeded as i32; 5]].concat(),
         "{errors:?}"
     );
+    // No checkpoint has stored those znodes yet.
+    ensure!(put_many(&two.connect()?, "/a/early", 5).await? == 0);
 
     wait_for_keys(&first, 30).await?;
     let error = etcd.put(request::put("/a/more", "")).await.unwrap_err();
@@ -239,4 +249,177 @@ async fn a_hub_applies_its_quotas_to_the_clients_of_all_gateways() -> Result<()>
     // A write can count twice for a moment, but never not at all.
     ensure!((5..=10).contains(&(eu + ap)), "{eu} + {ap}");
     Ok(())
+}
+
+/// Sends random writes under `/a/`, and ignores refusals.
+async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::Rng) -> Result<()> {
+    let etcd = target.connect()?;
+    let consul = target.consul.expect("the gateway serves Consul");
+    let mut zookeeper = target.open_session().await?;
+    for _ in 0..150 {
+        let [key, other] = [(); 2].map(|()| format!("/a/{}", rng.u8(..8)));
+        // Valid Base64, too.
+        let value = "A".repeat([0, 400, 2_000][rng.usize(..3)]);
+        let put = request::put(key.clone(), value.clone());
+        let set = Request::SetData {
+            path: key.clone(),
+            data: Some(value.clone().into()),
+            version: -1,
+        };
+        let delete = Request::Delete {
+            path: key.clone(),
+            version: -1,
+        };
+        match rng.u8(..if with_znodes { 16 } else { 12 }) {
+            0..3 => drop(etcd.put(put).await),
+            3..5 => drop(etcd.remove(key).await),
+            5..7 => drop(tokio::join!(
+                etcd.remove(key),
+                etcd.put(put),
+                etcd.write(other, value)
+            )),
+            7 => {
+                let nested = request::op_txn(request::txn(vec![request::op_put_request(put)]));
+                let operations = vec![nested, request::op_delete(request::delete(other))];
+                drop(etcd.txn(request::txn(operations)).await);
+            }
+            8 => {
+                let lease = etcd.grant(600).await?;
+                let name = format!("/a/election-{}", rng.u64(..));
+                drop(etcd.put(pb::PutRequest { lease, ..put }).await);
+                drop(
+                    etcd.lock(LockRequest {
+                        name: format!("{name}-lock").into(),
+                        lease,
+                    })
+                    .await,
+                );
+                if let Ok(won) = etcd
+                    .campaign(CampaignRequest {
+                        name: name.into(),
+                        lease,
+                        value: value.clone().into(),
+                    })
+                    .await
+                {
+                    drop(
+                        etcd.proclaim(ProclaimRequest {
+                            leader: won.leader,
+                            value: value.repeat(2).into(),
+                        })
+                        .await,
+                    );
+                }
+                etcd.lease_revoke(pb::LeaseRevokeRequest { id: lease })
+                    .await?;
+            }
+            9 => drop(
+                consul
+                    .request(Method::PUT, &format!("/v1/kv{key}"), &value)
+                    .await?,
+            ),
+            10 => drop(
+                consul
+                    .request(Method::DELETE, "/v1/kv/a/?recurse", "")
+                    .await?,
+            ),
+            11 => {
+                let operations =
+                    serde_json::json!([{"KV": {"Verb": "set", "Key": &key[1..], "Value": value}}]);
+                consul
+                    .request(Method::PUT, "/v1/txn", &operations.to_string())
+                    .await?;
+            }
+            12 => drop(zookeeper.pipeline(&[create(key), set]).await?),
+            13 => drop(
+                zookeeper
+                    .call(Request::Multi {
+                        operations: Operations(vec![delete, create(key), set]),
+                    })
+                    .await?,
+            ),
+            _ => drop(zookeeper.call(delete).await?),
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn random_writes_of_etcd_and_consul_clients_never_exceed_a_quota() -> Result<()> {
+    check_every_revision(false).await
+}
+
+#[tokio::test]
+async fn random_writes_of_all_protocols_never_exceed_a_quota() -> Result<()> {
+    check_every_revision(true).await
+}
+
+async fn check_every_revision(with_znodes: bool) -> Result<()> {
+    const KEYS: usize = 8;
+    const BYTES: usize = 6_000;
+    let seed = env_number("MERIDIAN_SEED").unwrap_or(1);
+    let home = Cluster::single(Release::newest()?).await?;
+    let (_node, target) = start(
+        &home,
+        "one",
+        &format!("[quotas.a]\nprefix = '/a/'\nkeys = {KEYS}\nbytes = {BYTES}"),
+    )
+    .await?;
+    target
+        .open_session()
+        .await?
+        .call(create("/a".into()))
+        .await?;
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let writers = try_join_all((0..8).map(|_| write_at_random(&target, with_znodes, rng.fork())));
+    within(Duration::from_secs(300), "the writes", writers).await??;
+
+    let direct = home.connect(0)?;
+    direct.write("end", "").await?;
+    let all = pb::WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision: 1,
+        ..Default::default()
+    };
+    let (mut history, _) = WatchStream::start(&direct, all).await?;
+    let [_, (node_data, _)] =
+        meridian_gateway_zookeeper::quota::ranges("meridian/v1/zookeeper/", "/a/");
+    let mut stored = BTreeMap::new();
+    let mut most = [0, 0];
+    loop {
+        let records = Vec::from_iter(
+            history
+                .next()
+                .await?
+                .events
+                .into_iter()
+                .filter_map(|event| event.kv),
+        );
+        for revision in records.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+            if revision[0].key == "end" {
+                ensure!(
+                    most[0] == KEYS && most[1] > BYTES / 2,
+                    "the quota was never full: {most:?}"
+                );
+                return Ok(());
+            }
+            for record in revision
+                .iter()
+                .filter(|it| String::from_utf8_lossy(&it.key).contains("/a/"))
+            {
+                match record.version {
+                    0 => stored.remove(&record.key),
+                    _ => stored.insert(record.key.clone(), record.key.len() + record.value.len()),
+                };
+            }
+            let keys = stored.keys().filter(|key| !node_data.contains(key)).count();
+            let bytes = stored.values().sum();
+            most = [most[0].max(keys), most[1].max(bytes)];
+            ensure!(
+                most[0] <= KEYS && most[1] <= BYTES,
+                "seed {seed}: {keys} keys and {bytes} bytes: {stored:?}"
+            );
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
     ops::{Add, Sub},
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -203,6 +203,14 @@ pub struct Write {
     pub users: Vec<Arc<str>>,
     /// The keys that it may change, and by how much each range can grow.
     pub changes: Vec<(KeyRange, Size)>,
+    /// The new sizes of those keys whose growth is only an estimate, because other writes can come first.
+    pub sizes: BTreeMap<Vec<u8>, Size>,
+}
+
+/// Has acknowledged writes to znodes that the replica shows only after the next checkpoint.
+pub trait Journal: Send + Sync {
+    /// Calls [`Quotas::admit`] with their growth.
+    fn admit(&self, quotas: &Arc<Quotas>, write: &Write) -> Result<Reservation, QuotaError>;
 }
 
 /// The quotas of one node.
@@ -213,6 +221,7 @@ pub struct Quotas {
     has_any: AtomicBool,
     has_users: AtomicBool,
     configured: Notify,
+    journal: OnceLock<Weak<dyn Journal>>,
     replica: Arc<Replica>,
     auth: Arc<Authorizer>,
 }
@@ -295,6 +304,7 @@ impl Quotas {
             has_any: AtomicBool::new(false),
             has_users: AtomicBool::new(false),
             configured: Notify::new(),
+            journal: OnceLock::new(),
             replica,
             auth,
         };
@@ -326,6 +336,11 @@ impl Quotas {
         self.configured.notify_one();
     }
 
+    /// Makes the calls of all protocols count what is in `journal`. Later calls are ignored.
+    pub fn attach(&self, journal: Weak<dyn Journal>) {
+        let _ = self.journal.set(journal);
+    }
+
     /// Whether none is configured.
     pub fn is_empty(&self) -> bool {
         !self.has_any.load(SeqCst)
@@ -350,11 +365,11 @@ impl Quotas {
             if is_own == Some(true) {
                 self.follow_permissions(quota);
             }
-            let changes = write.changes.iter().filter_map(|(range, growth)| {
-                Some(growth.counted_as(quota.content(range.span())?))
-            });
-            let growth = changes.reduce(Add::add);
-            let applies = is_own.unwrap_or(growth.is_some());
+            let is_covered = write
+                .changes
+                .iter()
+                .any(|(range, _)| quota.content(range.span()).is_some());
+            let applies = is_own.unwrap_or(is_covered);
             if applies {
                 let nodes = quota
                     .config
@@ -366,23 +381,36 @@ impl Quotas {
                 });
                 self.refresh(quota);
                 let rejections = |quota: &Quota| counter!(QUOTA_REJECTIONS, "quota" => quota.config.name.clone());
+                let changes = write.changes.iter().filter_map(|(range, estimate)| {
+                    let content = quota.content(range.span())?;
+                    Some(
+                        quota
+                            .growth(write, range)
+                            .unwrap_or(*estimate)
+                            .counted_as(content),
+                    )
+                });
                 quota
-                    .check(growth.unwrap_or_default(), unstored)
+                    .check(changes.fold(Size::default(), Add::add), unstored)
                     .inspect_err(|_| rejections(quota).increment(1))?;
             }
-            affected.extend((applies || growth.is_some()).then_some((index, applies, growth)));
+            affected.extend((applies || is_covered).then_some((index, applies, is_covered)));
         }
         let mut reservation = Reservation {
             quotas: Arc::clone(self),
             targets: Vec::new(),
             until: Revision::new(i64::MAX),
         };
-        for (index, applies, growth) in affected {
+        for (index, applies, is_covered) in affected {
             let quota = &mut all[index];
             quota.second.admitted += u64::from(applies);
-            quota.second.passed += u64::from(growth.is_some());
-            for (range, growth) in write.changes.iter().filter(|_| applies) {
-                let targets = quota.reserve(range, *growth);
+            quota.second.passed += u64::from(is_covered);
+            for (range, estimate) in write.changes.iter().filter(|_| applies) {
+                // A put that adds nothing now does so if a delete gets ahead of it.
+                let growth = quota
+                    .growth(write, range)
+                    .or(Some(*estimate).filter(|it| *it != Size::default()));
+                let targets = growth.and_then(|growth| quota.reserve(range, growth));
                 reservation
                     .targets
                     .extend(targets.map(|target| (quota.id, target)));
@@ -434,10 +462,7 @@ impl Quotas {
         if self.is_empty() || call.origin.connection == 0 || !may_write() {
             return Ok(None);
         }
-        let mut write = Write {
-            users: Vec::new(),
-            changes: self.changes(operations::list(call)?),
-        };
+        let mut write = self.describe(operations::list(call)?);
         let is_covered = |quota: &Quota| {
             write
                 .changes
@@ -486,7 +511,10 @@ impl Quotas {
                 })
             });
         }
-        Ok(Some(self.admit(&write, |_| Size::default())?))
+        Ok(Some(match self.journal.get().and_then(Weak::upgrade) {
+            Some(journal) => journal.admit(self, &write)?,
+            None => self.admit(&write, |_| Size::default())?,
+        }))
     }
 
     /// Returns the state of each quota.
@@ -504,7 +532,7 @@ impl Quotas {
     }
 
     /// Returns what the puts and deletes among `operations` can change.
-    fn changes(&self, operations: Vec<Operation>) -> Vec<(KeyRange, Size)> {
+    fn describe(&self, operations: Vec<Operation>) -> Write {
         // Both branches of a transaction may put the same key.
         let (mut puts, mut changes, keyspace) = (
             BTreeMap::<_, usize>::new(),
@@ -525,7 +553,11 @@ impl Quotas {
                 OperationKind::Read { .. } => {}
             }
         }
+        // A key must count once, also if the other branch deletes it.
+        changes.retain(|(range, _)| !is_single(range) || !puts.contains_key(range.span().start));
+        let mut sizes = BTreeMap::new();
         for (key, bytes) in puts {
+            sizes.insert(key.clone(), Size::of(&key, Some(bytes)));
             let old = keyspace
                 .as_ref()
                 .map(|keyspace| keyspace.read(|keyspace| Size::of_record(keyspace.get(&key))));
@@ -538,7 +570,11 @@ impl Quotas {
                 },
             ));
         }
-        changes
+        Write {
+            users: Vec::new(),
+            changes,
+            sizes,
+        }
     }
 
     /// Keeps the usage and its metrics current. Never returns.
@@ -677,11 +713,29 @@ impl Quota {
         found.map(|(_, content)| *content)
     }
 
-    /// Adds a pending write, unless it adds nothing to this quota.
+    /// Returns what a put of the key in `range` adds to `stored`, if `write` has its size.
+    fn growth(&self, write: &Write, range: &KeyRange) -> Option<Size> {
+        let new = write
+            .sizes
+            .get(range.span().start)
+            .filter(|_| is_single(range))?;
+        let (keyspace, _, revision) = self.counted.as_ref()?;
+        let query = RangeQuery {
+            revision: Some(*revision),
+            ..RangeQuery::of(range.span())
+        };
+        let mut old = Size::default();
+        let read = keyspace.upgrade()?.read(|keyspace| {
+            keyspace.range(&query, &mut |record| old = Size::of_record(Some(record)))
+        });
+        read.ok().map(|_| (*new - old).max(Size::default()))
+    }
+
+    /// Adds a pending write, if this quota covers it.
     fn reserve(&mut self, range: &KeyRange, growth: Size) -> Option<Target> {
         let span = range.span();
         let content = self.content(span)?;
-        let growth = Some(growth.counted_as(content)).filter(|size| *size != Size::default())?;
+        let growth = growth.counted_as(content);
         self.last_unnamed += 1;
         let target = match content {
             Content::Keys if is_single(range) => Target::Key(span.start.to_vec()),

@@ -2,13 +2,14 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use meridian_engine::quota::{Content, QuotaError, Quotas, Reservation, Size, Write};
+use meridian_engine::quota::{Content, Journal, QuotaError, Quotas, Reservation, Size, Write};
 use meridian_keyspace::{KeyRange, KeySpan};
 
 use crate::{
     jute::Encode,
     node::{Node, node_key},
     proto::{Acl, Error, Request},
+    state::State,
     store::{DATA, NODES, Store},
 };
 
@@ -19,6 +20,13 @@ pub fn ranges(prefix: &str, path: &str) -> [(KeyRange, Content); 2] {
         (range(NODES), Content::Nodes),
         (range(DATA), Content::NodeData),
     ]
+}
+
+impl Journal for State {
+    fn admit(&self, quotas: &Arc<Quotas>, write: &Write) -> Result<Reservation, QuotaError> {
+        let journal = self.journal.read();
+        quotas.admit(write, |span| journal.store.unstored(span.start))
+    }
 }
 
 /// Checks consecutive writes of one connection against one state of the tree.

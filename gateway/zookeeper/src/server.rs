@@ -101,6 +101,7 @@ pub fn serve(
     tasks: &TaskGroup,
 ) -> io::Result<FrontendHandle> {
     let _ = state.quotas.set(Arc::downgrade(engine.quotas()));
+    engine.quotas().attach(Arc::<State>::downgrade(&state));
     let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
     let frontend = Arc::new(Frontend {
         config,
