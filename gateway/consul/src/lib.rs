@@ -25,3 +25,11 @@ use meridian_catalog::{
 };
 pub use metrics::METRICS;
 pub use service_files::read_service_files;
+
+/// Parses a policy and a service file, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_hcl(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let _ = policy::parse(&text);
+    let _ = hcl1::parse(&text).map(|body| hcl1::to_json(&body));
+}

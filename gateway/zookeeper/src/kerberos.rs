@@ -458,5 +458,46 @@ pub(crate) fn initiate(mut cache: Bytes) -> Option<(Key, Vec<u8>)> {
     ))
 }
 
+/// Reads every kind of file and token, for `fuzz/`. The input also serves as the plaintext of a ticket and an authenticator.
+#[doc(hidden)]
+pub fn fuzz(input: &[u8]) {
+    let _ = Keytab::parse(Bytes::copy_from_slice(input));
+    let _ = initiate(Bytes::copy_from_slice(input));
+    let key = Key::new(17, &[1; 16]).expect("the length is that of the type");
+    assert!(
+        key.verify(CLIENT_SEAL, input).is_none(),
+        "a token needs no key"
+    );
+    let seal = |usage, field| key.encrypt(usage, Der(input).field(field)?.0);
+    let sealed = seal(TICKET, 0)
+        .zip(seal(AUTHENTICATOR, 1))
+        .map(|(ticket, proof)| {
+            let ticket = fields(&[
+                (1, der(TEXT, b"R")),
+                (2, fields(&[(1, der(SEQUENCE, &[]))])),
+                (3, ticket),
+            ]);
+            token(
+                1,
+                14,
+                &[
+                    (2, der(0x03, &[0; 5])),
+                    (3, der(APPLICATION + 1, &ticket)),
+                    (4, proof),
+                ],
+            )
+        });
+    let service = Principal {
+        realm: "R".to_owned(),
+        names: Vec::new(),
+    };
+    let keytab = Keytab(vec![(service, key)]);
+    let _ = Acceptor::new(
+        &keytab,
+        &Mutex::default(),
+        sealed.as_deref().unwrap_or(input),
+    );
+}
+
 #[cfg(test)]
 mod tests;

@@ -38,7 +38,9 @@ mod writer;
 
 pub use acl::digest_identity;
 pub use frontend::Config;
+pub use kerberos::fuzz as fuzz_kerberos;
 pub use metrics::METRICS;
+pub use sasl::fuzz as fuzz_sasl;
 pub use server::{FrontendHandle, serve};
 pub use simulation::fuzz;
 pub use state::State;

@@ -250,6 +250,17 @@ fn verify_digest(users: &HashMap<String, String>, nonce: &str, token: &[u8]) -> 
     Some((Some(proof.into()), Some(user.clone())))
 }
 
+/// Reads a users file and a DIGEST-MD5 response, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz(input: &[u8]) {
+    let _ = parse_users(Bytes::copy_from_slice(input));
+    let users = HashMap::from([("alice".to_owned(), new_nonce())]);
+    assert!(
+        verify_digest(&users, "nonce", input).is_none(),
+        "a login needs no password"
+    );
+}
+
 impl Client {
     /// Logs in with DIGEST-MD5.
     pub async fn log_in_with_password(&mut self, user: &str, password: &str) -> io::Result<()> {

@@ -38,4 +38,4 @@ pub use format::TestRestore;
 pub use restore::{Plan, Target};
 pub use source::{Owner, Source};
 pub use status::{ArchiveStatus, format_time};
-pub use store::{ArchiveError, Store};
+pub use store::{ArchiveError, Store, fuzz};

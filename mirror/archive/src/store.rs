@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 use crate::{
     bucket::connect,
-    format::{Body, to_json},
+    format::{Body, Header, parse_log_name, to_json},
 };
 
 const MAGIC: &[u8; 4] = b"MRA1";
@@ -378,6 +378,20 @@ fn explain(error: &Error) -> String {
 }
 
 /// Each key seals one header and one body.
+/// Reads an object, and the decrypted parts of one, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz(input: &[u8]) {
+    let store = Store::new("", Arc::new(object_store::memory::InMemory::new()), None);
+    let _ = store.unseal_header::<Header>("name", input);
+    let _ = serde_json::from_slice::<Header>(input).map(|header| header.position());
+    let _ = parse_log_name(&String::from_utf8_lossy(input));
+    let compressed = zstd::bulk::compress(input, 1).expect("the level is valid");
+    if let Some(body) = Body::decode(&compressed) {
+        let again = Body::decode(&body.encode()).expect("an encoded body is valid");
+        assert!(again.records == body.records);
+    }
+}
+
 fn nonce(index: u8) -> Nonce {
     Nonce::assume_unique_for_key([index; 12])
 }
