@@ -1,5 +1,6 @@
 //! A node's directory: its keys, its copy of the record, and the files that follow from the record.
 
+mod certificates;
 pub(crate) mod restore;
 mod settings;
 
@@ -22,10 +23,10 @@ use serde_json::{Value, json};
 use crate::{
     disk::{Disk, LocalDisk},
     etcd::{
-        ARBITER_NAME, Access, Kind,
+        Access, Kind,
         files::{MemberFiles, OFFERED, Origin},
     },
-    keys::{HUB_NAME, Key, PublicKey},
+    keys::Key,
     protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any, hash},
     record::{Address, Machine, Record, Removal, Role},
 };
@@ -41,6 +42,12 @@ const MISSED_REMOVALS: &str = "missed-removals.json";
 
 /// The chain of a hub's intermediate CA. It is empty on the hub that has the root key.
 const ISSUERS: &str = "issuers.crt";
+
+/// The root that etcd trusts, and that verifies etcd.
+const ETCD_ROOT: &str = "etcd-ca.crt";
+
+/// The roots of links, which also check the key of each certificate.
+const LINK_ROOTS: &str = "links-ca.crt";
 
 /// The secret of the token with which a transient gateway joins again.
 pub(crate) const TOKEN: &str = "token.json";
@@ -59,7 +66,7 @@ impl Directory {
     pub const NODE_KEY: &str = "node.key";
     /// The key of a hub's CAs.
     pub const CA_KEY: &str = "ca.key";
-    /// The root certificate.
+    /// The root certificate that clients trust, followed by the new one during a rotation.
     pub const ROOT: &str = "ca.crt";
     /// The password of the hubs' etcd user.
     pub const PASSWORD: &str = "password";
@@ -94,7 +101,7 @@ impl Directory {
     /// Returns this node's access to the arbiter.
     pub(crate) fn access(&self) -> Access {
         Access {
-            ca: self.path(Self::ROOT),
+            ca: self.path(ETCD_ROOT),
             identity: Identity {
                 cert: self.path(CERTIFICATE),
                 key: self.path(Self::NODE_KEY),
@@ -156,11 +163,6 @@ impl Directory {
             .with_context(|| format!("cannot use {}", self.path(file).display()))
     }
 
-    /// Returns the key of the root CA.
-    pub fn root(&self) -> Result<PublicKey> {
-        PublicKey::of_pem(&self.read(Self::ROOT)?)
-    }
-
     /// Reads the node's copy of the record, and its own entry.
     pub fn record(&self) -> Result<(Record, Machine)> {
         let record = self.with_own_address(&self.stored_record()?)?;
@@ -209,8 +211,23 @@ impl Directory {
 
     /// Sends a request as this node. See [`call_any`].
     pub async fn call(&self, request: &Request, limit: Duration) -> Result<Reply, Refusal> {
+        self.call_except(None, request, limit).await
+    }
+
+    /// Like [`Self::call`], but avoids the hub named `suspect` (`REGION/NAME`) unless it is the only one.
+    pub async fn call_except(
+        &self,
+        suspect: Option<&str>,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Reply, Refusal> {
         let read = || anyhow::Ok((self.key(Self::NODE_KEY)?, self.root()?, self.record()?));
-        let (key, root, (record, me)) = read().map_err(Refusal::unavailable)?;
+        let (key, root, (mut record, me)) = read().map_err(Refusal::unavailable)?;
+        if record.hubs().len() > 1 {
+            record
+                .machines
+                .retain(|one| Some(one.id().to_string().as_str()) != suspect);
+        }
         let hubs = record.hubs_near(&me.region);
         call_any(&key, &root, &hubs, request, limit).await
     }
@@ -239,7 +256,7 @@ impl Directory {
         let key = self.key(Self::NODE_KEY)?;
         let reply = call_any(
             &key,
-            &self.root()?,
+            &self.newest_root()?,
             &hubs,
             &Request::Fetch(-1),
             Duration::ZERO,
@@ -305,33 +322,6 @@ impl Directory {
         self.store(&record)
     }
 
-    /// Returns a new certificate chain for `machine`. Only hubs can do that.
-    pub(crate) fn certify(
-        &self,
-        record: &Record,
-        machine: &Machine,
-        now_ms: i64,
-    ) -> Result<String> {
-        let mut names = vec![machine.host.as_str(), "node.meridian.internal"];
-        names.extend((machine.role == Role::Site).then_some(HUB_NAME));
-        names.extend(machine.grant.hosts.iter().map(String::as_str));
-        names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
-
-        let leaf = self.key(Self::CA_KEY)?.certify_restricted(
-            &machine.key,
-            &machine.id().to_string(),
-            &names,
-            &machine.grant.prefixes,
-            now_ms,
-        )?;
-        Ok(leaf + &self.read(ISSUERS)? + &record.endorsement)
-    }
-
-    /// Returns the chain of an intermediate CA for another hub.
-    pub(crate) fn certify_ca(&self, key: &PublicKey) -> Result<String> {
-        Ok(self.key(Self::CA_KEY)?.certify_ca(key)? + &self.read(ISSUERS)?)
-    }
-
     /// Stores `record` after the files that follow from it, so that an interrupted update is repeated.
     pub(crate) fn store(&self, stored: &Record) -> Result<()> {
         let record = &self.with_own_address(stored)?;
@@ -348,7 +338,13 @@ impl Directory {
                 missed.extend(new);
                 self.write(MISSED_REMOVALS, serde_json::to_vec(&missed)?)?;
             }
+            // A recovery from an outdated record must not undo a revocation.
+            let is_recovery = record.recovery_epoch() > old.recovery_epoch();
+            if is_recovery && me.role == Role::Site && old.clients != record.clients {
+                self.keep_unlisted(&old.clients)?;
+            }
         }
+        self.store_roots(record)?;
         // A witness needs no link, and must not get the data.
         let members = record
             .machines
@@ -366,14 +362,11 @@ impl Directory {
             // Until then, a removed hub could still open a link and sign a topology record.
             meridian_runtime::tls::reload_file(&self.path("members"));
         }
-        ensure!(
-            !record.client_cas.is_empty(),
-            "the installation has no client CA"
-        );
-        self.write(
-            "clients-ca.crt",
-            String::from_iter(record.client_cas.iter().map(|ca| ca.pem.clone() + "\n")),
-        )?;
+        let client_cas = record.client_ca_file()?;
+        if self.read("clients-ca.crt").ok().as_ref() != Some(&client_cas) {
+            self.write("clients-ca.crt", client_cas)?;
+            meridian_runtime::tls::reload_file(&self.path("clients-ca.crt"));
+        }
         self.write(
             "etcd.crl",
             self.key(Self::NODE_KEY)?
@@ -441,7 +434,7 @@ impl Directory {
     fn configuration(&self, record: &Record, me: &Machine) -> Value {
         let listen = |port| SocketAddr::new(me.listen, port).to_string();
         let url = |address: String| format!("https://{address}");
-        let tls = json!({ "ca": self.path(Self::ROOT), "cert": self.path(CERTIFICATE), "key": self.path(Self::NODE_KEY) });
+        let tls = json!({ "ca": self.path(ETCD_ROOT), "cert": self.path(CERTIFICATE), "key": self.path(Self::NODE_KEY) });
         let member = |kind| {
             let is_member = |one: &&Machine| one.is_member(kind, &me.region);
             let members = Vec::from_iter(record.started().filter(is_member));
@@ -483,6 +476,7 @@ impl Directory {
             return conf;
         }
         conf["link"] = tls.clone();
+        conf["link"]["ca"] = json!(self.path(LINK_ROOTS));
         conf["link"]["members"] = json!(self.path("members"));
         conf["gateway"]["etcd"] = json!({
             "listen": listen(me.client_port),

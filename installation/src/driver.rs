@@ -96,6 +96,8 @@ trait Duty: Send {
 struct MemberState {
     /// The generation in which it runs or may be starting. `None` if it is neither running nor configured.
     generation: Option<i64>,
+    /// The [`Record::restart_version`] with which it has started.
+    restart_version: i64,
     is_voting: bool,
     /// Whether its process has ended by itself since it last had a quorum.
     has_ended: bool,
@@ -237,7 +239,11 @@ impl Driver {
         };
         let configuration = upkeep::Configuration::new(self.clone(), local.clone(), settings);
         self.spawn("configuration", configuration, &tasks);
-        self.spawn("certificate", upkeep::Certificate(local.clone()), &tasks);
+        self.spawn(
+            "certificate",
+            upkeep::Certificate::new(local.clone()),
+            &tasks,
+        );
         if let Ok(hub) = self.as_hub() {
             self.spawn("record", upkeep::RecordUpkeep(hub.clone()), &tasks);
             self.spawn("arbiter", arbiter::Arbiter::new(hub), &tasks);
@@ -302,6 +308,21 @@ impl Driver {
             }
         }
         cached.as_ref().map(|it| it.text.clone())
+    }
+
+    /// Whether the node's certificate and its members follow the roots and revocations in `record`.
+    pub(crate) fn enforces(&self, record: &Record) -> bool {
+        let has_restarted = |kind, state: MemberState| {
+            state.generation.is_none() || state.restart_version == record.restart_version(kind)
+        };
+        let site = *self.site_member.borrow();
+        let arbiter = *self.arbiter_member.borrow();
+        has_restarted(Kind::Site, site)
+            && has_restarted(Kind::Arbiter, arbiter)
+            && self
+                .local
+                .iter()
+                .all(|local| blocking(|| local.check_certificate()).is_ok())
     }
 
     /// Describes the restore that this machine is performing.

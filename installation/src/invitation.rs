@@ -68,6 +68,14 @@ pub(crate) fn is_valid_host(host: &str) -> bool {
         && !host.contains("meridian.internal")
 }
 
+/// Returns the same text for all spellings of a host that TLS clients take as equal.
+pub(crate) fn canonical_host(host: &str) -> String {
+    match host.parse::<std::net::IpAddr>() {
+        Ok(ip) => ip.to_canonical().to_string(),
+        Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
+    }
+}
+
 impl Grant {
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -94,10 +102,6 @@ impl Invitation {
         ensure!(
             prefixes.is_empty() || self.role == Role::Gateway,
             "only a gateway can be restricted with --prefix"
-        );
-        ensure!(
-            hosts.is_empty() || self.role != Role::Witness,
-            "a witness serves no clients. Omit --host"
         );
         for host in hosts {
             ensure!(

@@ -3,17 +3,23 @@
 //! The first hub has the root CA, and every other hub an intermediate CA. A CA's subject follows from its public
 //! key, so the root's public key is enough to verify a certificate.
 
+mod pinned;
+pub(crate) mod request;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::{
     digest::{SHA256, digest},
-    signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey},
+    encoding::AsBigEndian,
+    signature::{
+        ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, UnparsedPublicKey,
+    },
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use meridian_delegate::link::prefix_uri;
-use meridian_runtime::{unix_secs, unix_time};
+use meridian_runtime::{tls::common_name, unix_secs, unix_time};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -23,6 +29,10 @@ use rcgen::{
 use rustls::{
     RootCertStore,
     client::verify_server_name,
+    crypto::{
+        aws_lc_rs::hpke::DH_KEM_P256_HKDF_SHA256_AES_256 as HPKE,
+        hpke::{EncapsulatedSecret, Hpke, HpkePublicKey},
+    },
     pki_types::{CertificateDer, pem::PemObject},
     server::ParsedCertificate,
 };
@@ -34,6 +44,8 @@ pub(crate) const HUB_NAME: &str = "hub.meridian.internal";
 
 /// The length of a [`PublicKey`].
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
+
+const SEALING_CONTEXT: &[u8] = b"meridian CA key 1";
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7_300;
@@ -110,13 +122,18 @@ impl PublicKey {
         SerialNumber::from_slice(&[&[1], &digest(&SHA256, &self.0).as_ref()[..15]].concat())
     }
 
+    /// A hexadecimal hash of the key.
+    pub(crate) fn id(&self) -> String {
+        self.serial().to_string().replace(':', "")
+    }
+
+    /// The common name of the CA that has this key.
+    pub(crate) fn ca_name(&self, purpose: &str) -> String {
+        format!("Meridian {purpose} CA {}", self.id())
+    }
+
     pub(crate) fn ca_params(&self, purpose: &str) -> CertificateParams {
-        let id = self.serial().to_string().replace(':', "");
-        let mut params = params(
-            DnType::CommonName,
-            &format!("Meridian {purpose} CA {id}"),
-            CA_DAYS,
-        );
+        let mut params = params(DnType::CommonName, &self.ca_name(purpose), CA_DAYS);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params
@@ -155,6 +172,28 @@ impl Key {
         Ok(STANDARD.encode(self.0.sign(message)?))
     }
 
+    /// Encrypts this key for the holder of `recipient`, with HPKE (RFC 9180).
+    pub(crate) fn seal_for(&self, recipient: &PublicKey) -> Result<String> {
+        let recipient = HpkePublicKey(recipient.0.clone());
+        let (secret, ciphertext) =
+            HPKE.seal(SEALING_CONTEXT, &[], self.0.serialized_der(), &recipient)?;
+        Ok(STANDARD.encode([secret.0, ciphertext].concat()))
+    }
+
+    /// Decrypts a key that was sealed for this one.
+    pub(crate) fn unseal(&self, sealed: &str) -> Result<Self> {
+        let bytes = STANDARD.decode(sealed)?;
+        let (secret, ciphertext) = bytes
+            .split_at_checked(PUBLIC_KEY_BYTES)
+            .context("the sealed key is too short")?;
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, self.0.serialized_der())?;
+        let own = pair.private_key().as_be_bytes()?.as_ref().to_vec();
+        let secret = EncapsulatedSecret(secret.to_vec());
+        let der = HPKE.open(&secret, SEALING_CONTEXT, &[], ciphertext, &own.into())?;
+        Ok(Self(KeyPair::try_from(der)?))
+    }
+
     fn issuer(&self, purpose: &str) -> Issuer<'static, &KeyPair> {
         Issuer::new(self.public().ca_params(purpose), &self.0)
     }
@@ -165,6 +204,13 @@ impl Key {
             .ca_params("nodes")
             .signed_by(key, &self.issuer("nodes"))?
             .pem())
+    }
+
+    /// Like [`Self::certify_ca`], for a CA that can certify no further one.
+    pub(crate) fn certify_last_ca(&self, key: &PublicKey) -> Result<String> {
+        let mut params = key.ca_params("nodes");
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
     /// Signs a node's certificate. It has no common name, which etcd would take for a user.
@@ -219,8 +265,15 @@ impl Key {
     }
 
     /// Signs a client's certificate.
-    pub fn certify_client(&self, key: &PublicKey, name: &str, days: u32) -> Result<String> {
+    pub fn certify_client(
+        &self,
+        key: &impl PublicKeyData,
+        name: &str,
+        days: u32,
+    ) -> Result<String> {
         let mut params = params(DnType::CommonName, name, days);
+        // One key can have several certificates.
+        params.serial_number = Some(Self::generate()?.public().serial());
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         Ok(params.signed_by(key, &self.issuer("clients"))?.pem())
     }
@@ -247,6 +300,40 @@ impl Key {
         };
         Ok(list.signed_by(&self.issuer("nodes"))?.der().to_vec())
     }
+}
+
+/// Splits PEM that Meridian has written into its certificates.
+pub(crate) fn split_certificates(pem: &str) -> impl Iterator<Item = &str> {
+    pem.split_inclusive("-----END CERTIFICATE-----\n")
+        .filter(|block| block.contains("-----BEGIN"))
+}
+
+/// Whether `pem` is nothing but the certificate that [`Key::client_ca`] makes for `key`.
+pub(crate) fn is_client_ca(pem: &str, key: &PublicKey) -> bool {
+    let name = key.ca_name("clients");
+    let subject = CertificateDer::from_pem_slice(pem.as_bytes())
+        .ok()
+        .and_then(|der| common_name(&der));
+    !pem.contains('#')
+        && subject.as_ref() == Some(&name)
+        && issuer_names(pem).is_ok_and(|all| all == [name])
+}
+
+/// Returns the common name of the issuer of each certificate in a PEM chain.
+pub(crate) fn issuer_names(chain: &str) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for der in CertificateDer::pem_slice_iter(chain.as_bytes()) {
+        let der = der?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
+        names.push(
+            parsed
+                .issuer()
+                .iter_common_name()
+                .flat_map(|name| name.as_str())
+                .collect(),
+        );
+    }
+    Ok(names)
 }
 
 /// Fails if a node certificate (PEM) is unreadable, is not for `host`, or should be renewed at the Unix time `now_ms`.

@@ -18,11 +18,14 @@ macro_rules! planted {
     };
 }
 
+mod authorities;
+mod clients;
 mod directory;
 mod disk;
 mod driver;
 mod endorsement;
 pub mod etcd;
+mod fuzz;
 mod hub;
 mod invitation;
 mod keys;
@@ -35,6 +38,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use authorities::Authorities;
+pub use clients::{ClientCertificate, Clients, Revocation};
 pub use directory::{
     Directory,
     restore::{Backup, prepare_image},
@@ -44,9 +49,10 @@ pub use driver::{
     rollout::editor::{Editor, LocalNode},
 };
 pub use endorsement::{endorse, has_same_issuer};
+pub use fuzz::fuzz;
 pub use hub::site::{HomeConnector, SiteHub};
 pub use invitation::{Grant, Invitation};
-pub use keys::{Key, PublicKey};
+pub use keys::{Key, PublicKey, request::RequestedKey};
 pub use local::LocalRecord;
 pub use planner::{
     recovery::Order,
@@ -57,6 +63,6 @@ pub use record::{ClientCa, KEY, Machine, Record, Restore, Role};
 pub use server::listen;
 pub use settings::{
     Difference, Edit,
-    progress::{MachineSummary, Progress, Summary},
+    progress::{Lagging, MachineSummary, Progress, Summary},
     split_name,
 };

@@ -365,10 +365,8 @@ impl LocalRecord {
         for host in grant.hosts.iter().chain([&self.me.host]) {
             check_fresh(chain, host, self.now())?;
         }
-        ensure!(
-            chain.ends_with(&record.endorsement),
-            "it has another issuer"
-        );
+        ensure!(chain.contains(&record.endorsement), "it has another issuer");
+        record.authorities.check_paths(chain, &self.dir.root()?)?;
         check_prefixes(chain, &grant.prefixes)
     }
 
@@ -381,7 +379,11 @@ impl LocalRecord {
         };
         self.check_chain(&chain)
             .context("the new certificate is unusable, so a clock is wrong or a hub is cut off")?;
-        blocking(|| self.dir.write(CERTIFICATE, chain))
+        blocking(|| {
+            self.dir.write(CERTIFICATE, chain)?;
+            meridian_runtime::tls::reload_file(&self.dir.path(CERTIFICATE));
+            Ok(())
+        })
     }
 
     /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.

@@ -5,7 +5,7 @@
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -19,12 +19,13 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use crate::{
+    clients::Clients,
     invitation::{Grant, Invitation},
     keys::{HUB_NAME, Key, PUBLIC_KEY_BYTES, PublicKey},
     record::{Address, INVITATION_MS_MAX, Machine, Record, Role},
     settings::{
         Digest, Edit, SharedSettings,
-        progress::{Report, Summary},
+        progress::{Lagging, Report, Summary},
     },
 };
 
@@ -179,7 +180,27 @@ pub enum Request {
         id: String,
         /// Whether the client certificates that it has issued become invalid.
         revokes_clients: bool,
+        /// Whether its keys may be in other hands.
+        #[serde(default)]
+        locks_out: bool,
     },
+    /// Like `Remove` with `locks_out`, but spares the machine that has the name now. Only hubs may do that.
+    RemoveFormer {
+        /// `REGION/NAME`.
+        id: String,
+        /// As for `Remove`.
+        revokes_clients: bool,
+    },
+    /// Lists client certificates. Only hubs may do that.
+    AddClients(Clients),
+    /// Revokes the certificates of the client with this name. Only hubs may do that.
+    RevokeClient(String),
+    /// Creates a new root. Only hubs may do that.
+    RotateRoot,
+    /// Makes the new root, which has this key, the only one. Only hubs may do that.
+    RetireRoot(PublicKey),
+    /// Asks which machines do not enforce this [`Record::access_version`] yet.
+    Lagging(i64),
     /// Asks for the epoch of the last recovery that the hub knows. A removed machine may do that too.
     LastRecovery,
     /// The hub has removed the caller, but the caller follows a recovery that the hub has missed.
@@ -246,6 +267,8 @@ pub struct Reply {
     pub settings: Option<SharedSettings>,
     /// The answer to [`SettingsRequest::Edit`].
     pub summary: Option<Summary>,
+    /// The answer to [`Request::Lagging`].
+    pub lagging: Option<Lagging>,
     /// The answer to [`Request::Outlook`].
     pub outlook: Option<meridian_site::Outlook>,
 }
@@ -316,7 +339,7 @@ pub(crate) type HubAddress = (String, Option<PublicKey>);
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub(crate) key: &'a Key,
-    /// The hub must have a certificate from this CA.
+    /// The hub must have a certificate from this CA, unless its key is known.
     pub(crate) root: &'a PublicKey,
 }
 
@@ -381,10 +404,15 @@ async fn call(
     request: &Request,
 ) -> Result<Reply, Refusal> {
     let exchange = async {
-        let config = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])?
-            .with_root_certificates(root.as_root()?)
-            .with_no_client_auth();
+        let builder =
+            ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        let config = match hub_key {
+            Some(known) => builder
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(known.clone())),
+            None => builder.with_root_certificates(root.as_root()?),
+        };
+        let config = config.with_no_client_auth();
         let connect = async {
             let stream = connect::tcp(address).await?;
             anyhow::Ok(
@@ -397,15 +425,6 @@ async fn call(
             .await
             .map_err(|_| anyhow!("cannot connect in time"))??;
         let session = stream.get_ref().1;
-        let certificate = session
-            .peer_certificates()
-            .and_then(<[_]>::first)
-            .context("it has no certificate")?;
-        let actual = PublicKey::of_certificate(certificate)?;
-        ensure!(
-            hub_key.as_ref().is_none_or(|key| *key == actual),
-            "another machine has this address"
-        );
         let signature = key.sign(&challenge(session)?)?;
         send(
             &mut stream,

@@ -1,5 +1,7 @@
 //! The list of machines, and the rules for changing it. It does no I/O.
 
+mod access;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -14,9 +16,11 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::invitation::Role;
 use crate::{
+    authorities::Authorities,
+    clients::Clients,
     etcd::Kind,
-    invitation::{Grant, Invitation, is_valid_host},
-    keys::PublicKey,
+    invitation::{Grant, Invitation, canonical_host, is_valid_host},
+    keys::{PublicKey, is_client_ca},
 };
 
 /// The etcd key of the record.
@@ -88,6 +92,9 @@ pub struct MachineState {
     /// joins again if it returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transient: bool,
+    /// Whether `meridian remove` has taken back what a machine keeps when it only leaves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_locked_out: bool,
 }
 
 /// Where a machine is. See the same fields of [`Machine`].
@@ -153,6 +160,30 @@ impl Machine {
         !are_apart && self.host == other.host && self.port.abs_diff(other.port) <= 5
     }
 
+    /// Fails if one of the two is a witness whose certificate the other one's clients would accept.
+    fn check_names_against(&self, other: &Self) -> Result<()> {
+        for (witness, server) in [(self, other), (other, self)] {
+            let host = canonical_host(&witness.host);
+            let mut names = server.grant.hosts.iter().chain([&server.host]);
+            // A trial on one machine has only these.
+            let is_local = ["127.0.0.1", "::1", "localhost"].contains(&host.as_str());
+            let is_allowed = is_local || witness.grant.hosts.contains(&witness.host);
+            ensure!(
+                witness.role != Role::Witness
+                    || server.role == Role::Witness
+                    || is_allowed
+                    || names.all(|name| canonical_host(name) != host),
+                "the witness {} could pose as {} at {host}. Choose another --address, or join the witness with a token from \
+                 `meridian token --witness {} --host {}`",
+                witness.id(),
+                server.id(),
+                witness.region,
+                witness.host
+            );
+        }
+        Ok(())
+    }
+
     /// Checks the values that the machine has chosen.
     pub fn check(&self) -> Result<()> {
         check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;
@@ -177,6 +208,24 @@ pub struct ClientCa {
     pub hub: Option<PublicKey>,
     /// Its certificates.
     pub pem: String,
+    /// Whether [`Record::clients`] has its certificates. Release 0.3 kept no list.
+    #[serde(default)]
+    pub is_listed: bool,
+    /// Whether only the listed ones are valid, because its hub was removed.
+    #[serde(default)]
+    pub is_closed: bool,
+}
+
+impl ClientCa {
+    /// Describes a hub's new CA, or the operator's.
+    pub fn new(hub: Option<PublicKey>, pem: String) -> Self {
+        Self {
+            is_listed: hub.is_some(),
+            is_closed: false,
+            hub,
+            pem,
+        }
+    }
 }
 
 /// The removal of a machine.
@@ -243,6 +292,21 @@ pub struct Record {
     /// The generation of the arbiter, which every recovery replaces.
     #[serde(default)]
     pub arbiter_generation: i64,
+    /// The certificates of clients.
+    #[serde(default, skip_serializing_if = "Clients::is_empty")]
+    pub clients: Clients,
+    /// The CAs that the hubs share.
+    #[serde(default, skip_serializing_if = "Authorities::is_empty")]
+    pub authorities: Authorities,
+    /// The last version that has revoked something or replaced a root.
+    #[serde(default)]
+    pub access_version: i64,
+    /// See [`Self::restart_version`].
+    #[serde(default)]
+    pub site_restart: i64,
+    /// The same for the arbiter.
+    #[serde(default)]
+    pub arbiter_restart: i64,
 }
 
 impl Record {
@@ -366,6 +430,9 @@ impl Record {
         };
         if let Some(other) = self.machines.iter().find(is_taken) {
             bail!("{} has the address {}", other.id(), moved.host);
+        }
+        for other in &self.machines {
+            moved.check_names_against(other)?;
         }
         self.machines[index] = moved;
         Ok(())
@@ -525,6 +592,10 @@ impl Record {
             self.machines.len() < limit,
             "the installation has {limit} machines. Remove one first"
         );
+        let new = Machine {
+            grant,
+            ..new.clone()
+        };
         for old in &self.machines {
             let id = old.id();
             ensure!(
@@ -532,9 +603,10 @@ impl Record {
                 "{id} exists already. Choose another --name, or run `meridian remove {id}` on a hub if this machine replaces it"
             );
             ensure!(
-                !old.shares_ports_with(new),
+                !old.shares_ports_with(&new),
                 "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub"
             );
+            new.check_names_against(old)?;
             let is_sibling =
                 old.region == new.region && (old.role, new.role) == (Role::Site, Role::Site);
             ensure!(
@@ -554,31 +626,32 @@ impl Record {
         };
         if new.role == Role::Site {
             ensure!(
-                depth < DEPTH_MAX,
-                "this hub's CA is {DEPTH_MAX} levels below the root and cannot certify another hub. Start an older hub"
+                depth < DEPTH_MAX || self.authorities.current.is_some(),
+                "this hub's CA is {DEPTH_MAX} levels below the root and cannot certify another hub. Run `meridian credentials --rotate-root`, and retire the old root"
             );
+            if self.client_cas.len() >= CLIENT_CAS_MAX {
+                self.drop_unused_cas(now);
+            }
             ensure!(
                 self.client_cas.len() < CLIENT_CAS_MAX,
                 "the installation has {CLIENT_CAS_MAX} client CAs. Run `meridian remove --revoke-clients` for a former hub"
             );
+            let key = PublicKey::of_pem(client_ca).context("the client CA is not a certificate")?;
+            state.depth = DEPTH_MAX.min(depth + 1);
+            // A further CA, or one with another name, would stay valid after the hub's removal.
             ensure!(
-                PublicKey::of_pem(client_ca).is_ok(),
-                "the client CA is not a certificate"
+                is_client_ca(client_ca, &key),
+                "Meridian has not created the client CA"
             );
-            state.depth = depth + 1;
             self.client_cas.push(ClientCa {
-                hub: Some(new.key.clone()),
-                pem: client_ca.to_owned(),
+                is_listed: self.format > 0,
+                ..ClientCa::new(Some(new.key.clone()), client_ca.to_owned())
             });
         }
         if !is_reusable {
             self.invitations.remove(token);
         }
-        self.machines.push(Machine {
-            grant,
-            state,
-            ..new.clone()
-        });
+        self.machines.push(Machine { state, ..new });
         Ok(())
     }
 
@@ -649,15 +722,25 @@ impl Record {
                 ..old
             });
         }
-        let old = self.removed.iter().rfind(|old| has_id(old));
-        let old = old.with_context(|| {
-            format!("there is no machine {id}. `meridian status` lists them as REGION/NAME")
-        })?;
-        if revokes_clients && old.role == Role::Site {
+        self.remove_former(id, revokes_clients)
+    }
+
+    /// Like [`Self::remove`], for all machines named `id` that have been removed.
+    pub(crate) fn remove_former(&mut self, id: &str, revokes_clients: bool) -> Result<()> {
+        let all = Vec::from_iter(self.removed.iter().filter(|old| old.id().to_string() == id));
+        ensure!(
+            !all.is_empty(),
+            "there is no machine {id}. `meridian status` lists them as REGION/NAME"
+        );
+        for old in all
+            .iter()
+            .filter(|old| revokes_clients && old.role == Role::Site)
+        {
             self.invitations.clear();
+            self.client_cas
+                .retain(|ca| ca.hub.as_ref() != Some(&old.key));
         }
-        self.client_cas
-            .retain(|ca| !revokes_clients || ca.hub.as_ref() != Some(&old.key));
+        self.drop_orphaned_clients();
         Ok(())
     }
 
@@ -752,6 +835,59 @@ pub(crate) mod tests {
             .arbiter()
             .map(|member| member.id().to_string())
             .collect()
+    }
+
+    #[test]
+    fn former_hubs_lose_their_access_after_their_name_is_reused() -> Result<()> {
+        let mut record = Record {
+            format: Record::FORMAT,
+            ..Record::default()
+        };
+        join(&mut record, "us", "a", Role::Site);
+        for _ in 0..2 {
+            join(&mut record, "us", "b", Role::Site);
+            record.remove("us/b", Some("us"), false)?;
+        }
+        join(&mut record, "us", "b", Role::Site);
+        record.lock_out("us/b")?;
+        assert_eq!(
+            Vec::from_iter(record.client_cas.iter().map(|ca| ca.is_closed)),
+            [false, true, true, false]
+        );
+        record.remove_former("us/b", true)?;
+        assert_eq!([record.machines.len(), record.client_cas.len()], [2, 2]);
+        Ok(())
+    }
+
+    #[test]
+    fn witness_gets_no_certificate_for_a_name_that_clients_use() {
+        for (name, claimed) in [
+            ("10.0.0.1", "10.0.0.1"),
+            ("10.0.0.1", "::ffff:10.0.0.1"),
+            ("us.example.org", "us.example.org"),
+        ] {
+            let site = Machine {
+                host: name.into(),
+                ..machine("us", "a", Role::Site)
+            };
+            let mut witness = Machine {
+                host: claimed.into(),
+                port: 9_000,
+                ..machine("ap", "w", Role::Witness)
+            };
+            for [first, second] in [[&site, &witness], [&witness, &site]] {
+                let mut record = Record::default();
+                admit(&mut record, first, (&first.region, first.role), 0).unwrap();
+                let error =
+                    admit(&mut record, second, (&second.region, second.role), 0).unwrap_err();
+                assert!(error.to_string().contains("could pose as us/a"), "{error}");
+            }
+            let mut balanced = machine("eu", "g", Role::Gateway);
+            balanced.grant.hosts.push(name.into());
+            witness.check_names_against(&balanced).unwrap_err();
+            witness.grant.hosts.push(claimed.into());
+            witness.check_names_against(&site).unwrap();
+        }
     }
 
     #[test]

@@ -161,13 +161,18 @@ impl Server {
                         *format >= record.format,
                         "this machine has an older release than the installation. Upgrade it first"
                     );
+                    let is_new_hub = machine.role == Role::Site && record.machine(key).is_none();
                     record.admit(
                         machine,
                         &hash(secret),
                         client_ca,
                         local.me.state.depth,
                         local.now(),
-                    )
+                    )?;
+                    if is_new_hub {
+                        local.dir.share_cas(record)?;
+                    }
+                    Ok(())
                 };
                 // A stranger must not cause requests to etcd.
                 admit(&mut (*known).clone()).map_err(Refusal::rejected)?;
@@ -225,21 +230,72 @@ impl Server {
             }
             (Request::Endorse(chain), Some(caller)) if caller.role == Role::Site => {
                 let endorse = |record: &mut Record| {
-                    endorsement::check(chain, &local.dir.root()?)?;
-                    record.endorsement.clone_from(chain);
+                    endorsement::check(chain, &local.dir.newest_root()?)?;
+                    match record.is_rotating() {
+                        true => record.authorities.next_endorsement.clone_from(chain),
+                        false => record.endorsement.clone_from(chain),
+                    }
                     Ok(())
                 };
                 reply.record = Some(local.change(&**hub, commit, endorse).await?);
+            }
+            (Request::AddClients(new), Some(caller)) if caller.role == Role::Site => {
+                let add = |record: &mut Record| record.add_clients(new, local.now());
+                reply.record = Some(self.change_access(key, commit, add).await?);
+            }
+            (Request::RevokeClient(name), Some(caller)) if caller.role == Role::Site => {
+                let revoke = |record: &mut Record| {
+                    // It may be one that this hub has just issued. A full list must not prevent a revocation.
+                    if !record.lists_client(name) {
+                        local
+                            .dir
+                            .add_unlisted(&local.dir.unlisted_files(), record, local.now())?;
+                    }
+                    record.revoke_client(name, local.now())
+                };
+                reply.record = Some(self.change_access(key, commit, revoke).await?);
+            }
+            (
+                Request::RemoveFormer {
+                    id,
+                    revokes_clients,
+                },
+                Some(caller),
+            ) if caller.role == Role::Site => {
+                let remove = |record: &mut Record| {
+                    let removed = record.remove_former(id, *revokes_clients);
+                    removed.with_context(|| {
+                        format!("no machine named {id} has left or was removed. Omit --former")
+                    })?;
+                    record.lock_out(id)
+                };
+                reply.record = Some(self.change_access(key, commit, remove).await?);
+            }
+            (Request::RotateRoot, Some(caller)) if caller.role == Role::Site => {
+                reply.record = Some(self.change_access(key, commit, Record::rotate_root).await?);
+            }
+            (Request::RetireRoot(next), Some(caller)) if caller.role == Role::Site => {
+                let retire =
+                    |record: &mut Record| record.retire_root(local.dir.root_in(record)?, next);
+                reply.record = Some(self.change_access(key, commit, retire).await?);
+            }
+            (Request::Lagging(version), Some(caller)) if caller.role == Role::Site => {
+                let exchange = self.machine.exchange().map_err(Refusal::unavailable)?;
+                reply.lagging =
+                    Some(exchange.with_reports(|reports, at| reports.lagging(*version, at)));
             }
             (Request::RaiseFormat, _) => reply.record = Some(self.raise_format(commit).await?),
             (
                 Request::Remove {
                     id,
                     revokes_clients,
+                    locks_out,
                 },
                 Some(caller),
             ) if caller.role == Role::Site || caller.id().to_string() == *id => {
-                reply.record = Some(self.remove(id, *revokes_clients, commit).await?);
+                // A machine must not choose the root that locks it out.
+                let locks_out = *locks_out && local.me.id().to_string() != *id;
+                reply.record = Some(self.remove(id, *revokes_clients, locks_out, commit).await?);
             }
             _ => {
                 return Err(Refusal::Rejected(
@@ -250,6 +306,22 @@ impl Server {
         Ok(reply)
     }
 
+    /// Changes fields that an older hub would drop, for the hub that has `key`.
+    async fn change_access(
+        &self,
+        key: &PublicKey,
+        commit: Commit,
+        change: impl Fn(&mut Record) -> Result<()>,
+    ) -> Result<Record, Refusal> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        self.raise_format(commit).await?;
+        let checked = |record: &mut Record| {
+            ensure!(record.machine(key).is_some(), "this machine was removed");
+            change(record)
+        };
+        local.change(&**hub, commit, checked).await
+    }
+
     /// Returns the certificates and secrets for a machine that has joined.
     fn welcome(&self, new: &Machine, client_ca: &str, record: Record) -> Result<Reply> {
         let local = &self.machine.local;
@@ -258,7 +330,9 @@ impl Server {
             ..Reply::default()
         };
         if new.role == Role::Site {
-            reply.chain = local.dir.certify_ca(&PublicKey::of_pem(client_ca)?)?;
+            reply.chain = local
+                .dir
+                .certify_ca(&record, &PublicKey::of_pem(client_ca)?)?;
             let archive_key = local
                 .dir
                 .has(Directory::ARCHIVE_KEY)
@@ -342,12 +416,17 @@ impl Server {
         &self,
         id: &str,
         revokes_clients: bool,
+        locks_out: bool,
         commit: Commit,
     ) -> Result<Record, Refusal> {
         let HubMachine { local, hub, .. } = &self.machine;
         let known = local.get();
         let remove = |record: &mut Record| {
-            record.remove(id, self.machine.home().as_deref(), revokes_clients)
+            record.remove(id, self.machine.home().as_deref(), revokes_clients)?;
+            if locks_out {
+                record.lock_out(id)?;
+            }
+            Ok(())
         };
         tokio::try_join!(
             self.check_majority_without(id, &known),

@@ -7,10 +7,12 @@
 //! - `losses` loses or removes every subset of the machines.
 //! - `liveness` injects random faults, and keeps some of them for ever.
 //! - `gateways` lets gateways with a reusable token come and go.
+//! - `access` revokes clients and machines, and rotates the root.
 //! - `planted` proves that these find bugs.
 //!
 //! By default they run a sample. `cargo xtask test-all` runs every case, and `installation-sim` adds many seeds.
 
+mod access;
 mod crashes;
 mod disk;
 mod etcd;

@@ -70,3 +70,8 @@ fn own_ca_and_reusable_tokens_work_for_real_clients() -> Result<()> {
 fn settings_are_rolled_out_without_a_failed_write_and_can_be_taken_back() -> Result<()> {
     run("settings")
 }
+
+#[test]
+fn clients_and_machines_lose_their_access_and_the_root_rotates_while_clients_write() -> Result<()> {
+    run("access")
+}

@@ -250,6 +250,12 @@ identity() {
     eventually prints OK at us-1 root put eu/key visible
     eventually prints OK at us-1 root put us/key hidden
     refuses Error anonymous --endpoints "https://${address[us-1]}:7381" --cacert root.crt --cert other.crt --key other.key get us/key
+    refuses Error anonymous --endpoints "https://${address[us-1]}:2379" --cacert root.crt --cert us-1/node.crt --key us-1/node.key get us/key
+    issue 'Bob Smith' -CA root.crt -CAkey root.key -addext extendedKeyUsage=clientAuth
+    local bob=(anonymous --endpoints "https://${address[us-1]}:2379" --cacert root.crt --cert 'Bob Smith.crt' --key 'Bob Smith.key' get us/key)
+    eventually prints hidden "${bob[@]}"
+    meridian credentials 'Bob Smith' --revoke
+    refuses Error "${bob[@]}"
 
     echo "$SECONDS s: one token admits two restricted gateways, one of them with its own certificate for clients"
     sudo meridian token --gateway eu --reusable --prefix eu/ --host etcd.example.org
@@ -378,6 +384,86 @@ keep_writing() {
     done
 }
 
+# forge MACHINE PURPOSE EXTENSION: makes forged.crt and forged.key with a hub's CA for nodes or for clients.
+forge() {
+    local id=$(openssl pkey -in "$1/ca.key" -pubout -outform DER | tail -c 65 | sha256sum | head -c 30) new=(openssl req -x509 -config /dev/null)
+    "${new[@]}" -subj "/CN=Meridian $2 CA 01$id" -key "$1/ca.key" -out issuer.crt
+    "${new[@]}" -subj /O=thief -newkey rsa:2048 -noenc -keyout forged.key -CA issuer.crt -CAkey "$1/ca.key" -addext "$3" -addext authorityKeyIdentifier=none -out forged.crt 2>/dev/null
+}
+
+# access [MACHINE...]: the arguments are further machines of the site eu.
+access() {
+    # as FILES MACHINE PORT COMMAND...
+    as() { anonymous --cert "$1.crt" --key "$1.key" --cacert app/ca.crt --endpoints "https://${address[$2]}:$3" "${@:4}"; }
+    on us-1 && sudo meridian init --region us && client && systemctl
+    for name in eu-1 "$@"; do on us-1 && join "$name" site eu; done
+    on us-1 && join ap-1 witness ap
+    on us-1 && join sa-1 gateway sa
+    on eu-1 && eventually is_protected
+    eventually prints 'app ' meridian credentials --list
+
+    echo "$SECONDS s: a revoked client loses its watch, and its name can get a new certificate"
+    meridian credentials billing --out stolen
+    eventually prints OK as stolen/client sa-1 2379 put secret early
+    as stolen/client sa-1 2379 watch secret --rev 1 >watched 2>/dev/null &
+    eventually grep early watched
+    section security.md 'Take access back'
+    eventually grep 'no longer accepted' sa-1.log
+    for name in us-1 eu-1 sa-1; do
+        refuses Error as stolen/client $name 2379 get secret
+        eventually prints OK as billing/client $name 2379 put secret late
+    done
+    lacks late watched
+
+    echo "$SECONDS s: the keys of the removed first hub open nothing, and its clients go on"
+    keep_writing eu-1 &
+    local writer=$!
+    meridian move switchover --to eu
+    forge us-1 clients extendedKeyUsage=clientAuth && mv forged.crt fake.crt && mv forged.key fake.key
+    forge us-1 nodes "subjectAltName=DNS:hub.meridian.internal,DNS:arbiter.meridian.internal"
+    eventually prints late as fake eu-1 2379 get secret
+    as forged eu-1 7381 watch secret --rev 1 >direct 2>/dev/null &
+    eventually grep late direct
+    prints rotate-root meridian remove us/us-1
+    eventually prints OK as app/client eu-1 2379 put secret removed
+    sed '1,/END/d' eu-1/node.crt >>forged.crt
+    refuses Error as forged eu-1 7381 get secret
+    refuses Error as forged ap-1 7383 member list
+    refuses Error as fake eu-1 2379 get secret
+    lacks removed direct
+    prints 'earlier machines' meridian remove us/us-1 --former
+    # Clients get a linear chain, in which no subject repeats.
+    openssl s_client -connect "${address[eu-1]}:2379" -cert app/client.crt -key app/client.key </dev/null 2>&1 | grep -o ' s:.*' >subjects
+    test -z "$(sort subjects | uniq -d)"
+
+    echo "$SECONDS s: the root rotates while a gateway is down, and a hub joins"
+    lose sa-1
+    join us-2 site us && eventually is_protected
+    on eu-1 && refuses 'no new root' meridian credentials --retire-root
+    prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt forged.crt
+    prints sa/sa-1 meridian credentials --rotate-root
+    prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
+    cp eu-1/ca.crt roots && mv roots app/ca.crt
+    sudo meridian token --site us
+    meridian credentials --retire-root
+    cp eu-1/ca.crt roots && mv roots app/ca.crt
+    prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
+    refuses error openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt forged.crt
+    touch stop && wait $writer
+    # A write can fail while etcd restarts, but no handshake may.
+    touch failed && lacks x509 failed && lacks tls: failed
+    on us-3 && sudo meridian join && systemctl
+    on sa-1 && systemctl
+    eventually has_voters 2 us-3 7381
+    eventually prints OK as app/client sa-1 2379 put secret rotated
+
+    echo "$SECONDS s: the installation still survives the loss of its home"
+    on us-2 && eventually is_protected
+    lose eu-1 "$@"
+    eventually prints rotated as app/client sa-1 2379 get secret
+    eventually prints OK as app/client us-2 2379 put secret last
+}
+
 # settings [MACHINE...]: the arguments are further machines of the sites.
 settings() {
     on us-1 && sudo meridian init --region us
@@ -481,7 +567,7 @@ adopt() {
         prints "\"count\":$(<writer-$name/count)}" "${eu[@]}" --user root:secret get $name/ --prefix --limit 1 -w json
     done
     prints OK "${eu[@]}" --user root:secret put old changed
-    refuses 'permission denied' "${eu[@]}" get old
+    refuses 'user name is empty' "${eu[@]}" get old
     local lease=$("${eu[@]}" --user root:secret lease grant 600 | cut -d' ' -f2)
     for call in 'lease grant 60' "lease revoke $lease" "lease keep-alive --once $lease" "lease timetolive $lease" 'lease list' 'member list' 'alarm list' 'endpoint status'; do
         refuses 'user name is empty' "${eu[@]}" $call

@@ -1,4 +1,4 @@
-//! Users who have only a certificate get etcd's verdicts: directly, behind a hub and after a move.
+//! Clients with a certificate, a password or neither get etcd's verdicts: directly, behind a hub and after a move.
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{
@@ -54,20 +54,7 @@ async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
     prepare(&direct[2]).await?;
     let expected = verdicts(&direct).await?;
     ensure!(!expected.concat().contains("no response"), "{expected:#?}");
-    let check = async |what: &str, clients: &[Client]| {
-        let found = verdicts(clients).await.context(what.to_owned())?;
-        let different = Vec::from_iter(
-            found
-                .iter()
-                .zip(&expected)
-                .filter(|(ours, etcd)| ours != etcd),
-        );
-        ensure!(
-            different.is_empty(),
-            "{what}, with etcd's verdict second: {different:#?}"
-        );
-        Ok(())
-    };
+    let check = async |what: &str, clients: &[Client]| compare(what, clients, &expected).await;
 
     let files = format!("cert = {:?}\nkey = {:?}", own.cert, own.key);
     let tables = format!(
@@ -138,6 +125,64 @@ async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
             unlisted.range(request::get("app/k")).await?;
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn password_users_and_anonymous_clients_get_the_verdicts_of_etcd_from_managed_sites()
+-> Result<()> {
+    let _permit = all_permits().await;
+    let log_in = async |client: Client| {
+        anyhow::Ok([
+            users::login(&client, "app").await?,
+            client.clone(),
+            users::login(&client, "root").await?,
+        ])
+    };
+    let set_up = async |client: Client| {
+        users::enable_through(&client).await?;
+        prepare(&users::login(&client, "root").await?).await
+    };
+    let alone = Cluster::single(Release::newest()?).await?;
+    set_up(alone.connect(0)?).await?;
+    let expected = verdicts(&log_in(alone.connect(0)?).await?).await?;
+    drop(alone);
+
+    let plan = Plan::two_sites()?
+        .managed()
+        .set(TOLERANT)
+        .set("gateway.etcd.tls.client_auth = 'optional'")
+        .set("etcd.flags = ['--bcrypt-cost=4']");
+    let sites = Installation::start(&plan).await?;
+    set_up(sites.site("us").connect()?).await?;
+    for home in ["us", "eu"] {
+        if home != "us" {
+            sites.switch_over("us", home, &[]).await?;
+        }
+        for machine in [sites.site("us"), &sites.gateways[0]] {
+            let url = format!("https://{}", machine.client_address());
+            let without = Client::connect_tls(&url, &sites.credentials().0, None)?;
+            for (kind, client) in [("with", machine.connect()?), ("without", without)] {
+                let what = format!("at {url} {kind} a certificate, while {home} is the home");
+                compare(&what, &log_in(client).await?, &expected).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn compare(what: &str, clients: &[Client], expected: &[String]) -> Result<()> {
+    let found = verdicts(clients).await.context(what.to_owned())?;
+    let different = Vec::from_iter(
+        found
+            .iter()
+            .zip(expected)
+            .filter(|(ours, etcd)| ours != etcd),
+    );
+    ensure!(
+        different.is_empty(),
+        "{what}, with etcd's verdict second: {different:#?}"
+    );
     Ok(())
 }
 
@@ -350,6 +395,8 @@ async fn verdicts(clients: &[Client]) -> Result<Vec<String>> {
                 alarm,
                 pb::AlarmRequest {
                     action,
+                    // A managed cluster refuses the other kinds to every user.
+                    alarm: pb::AlarmType::Nospace.into(),
                     ..Default::default()
                 }
             );

@@ -2,6 +2,7 @@
 //! `remove`.
 
 mod archive;
+mod credentials;
 mod machine;
 mod token;
 
@@ -15,17 +16,21 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
-use meridian_installation::{Directory, Key, Machine, Refusal, Request, Role};
+use meridian_installation::{Directory, Machine, Record, Refusal, Request, Role};
 use serde_json::json;
 
-use crate::command::{Exit, block_on, report, show_warning};
+use crate::command::{Exit, block_on, report, show_note, show_warning};
 
 /// How long a command waits for a hub. That includes the start of the first one.
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long `leave` waits for the node to drain, to take its etcd members out of their clusters, and to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Longer than an etcd member waits for its turn to restart.
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(120);
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 pub(crate) struct Dir {
@@ -57,26 +62,18 @@ pub(crate) enum Command {
         #[command(flatten)]
         options: machine::Join,
     },
-    /// Create a client's certificate and key, and list the endpoints to use
+    /// Create, list or revoke the certificates of clients, or rotate the root that they trust
     Credentials {
         #[command(flatten)]
         dir: Dir,
-        /// The client's name, which becomes the certificate's common name
-        #[arg(value_parser = name)]
-        name: String,
-        /// The new directory for the files [default: the client's name]
-        #[arg(long, value_name = "DIR")]
-        out: Option<PathBuf>,
-        /// A region whose gateways the client uses (repeatable) [default: this machine's]
-        #[arg(long)]
-        region: Vec<String>,
-        /// Validity period
-        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
-        days: u32,
+        #[command(flatten)]
+        options: credentials::Options,
     },
     /// Remove this machine from the installation and stop its node. Its data stays on disk
     Leave(Dir),
-    /// Remove a dead or stolen machine from the installation, and revoke its certificate
+    /// Remove a dead or stolen machine from the installation, and revoke its keys
+    ///
+    /// The etcd members that it could reach restart. After the removal of a site's machine, writes can pause for a few seconds.
     Remove {
         #[command(flatten)]
         dir: Dir,
@@ -86,6 +83,9 @@ pub(crate) enum Command {
         /// Also revoke all client certificates that the machine has issued, and all reusable tokens
         #[arg(long)]
         revoke_clients: bool,
+        /// Act only on the earlier machines with this name, and keep the one that has replaced them
+        #[arg(long)]
+        former: bool,
     },
 }
 
@@ -101,15 +101,8 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
         Command::Token { dir, options } => {
             block_on(async |_| token::run(&open(&dir)?, &options).await)?
         }
-        Command::Credentials {
-            dir,
-            name,
-            out,
-            region,
-            days,
-        } => {
-            let out = Directory::new(out.as_deref().unwrap_or(name.as_ref()))?;
-            credentials(&open(&dir)?, (&name, days), region, &out)?;
+        Command::Credentials { dir, options } => {
+            block_on(async |_| credentials::run(&open(&dir)?, &options).await)?
         }
         Command::Leave(dir) => {
             become_owner(&dir.dir)?;
@@ -119,24 +112,8 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
             dir,
             id,
             revoke_clients,
-        } => {
-            let request = Request::Remove {
-                id: id.clone(),
-                revokes_clients: revoke_clients,
-            };
-            let reply = block_on(async |_| Ok(open(&dir)?.call(&request, HUB_TIMEOUT).await?))?;
-            if reply
-                .record
-                .iter()
-                .flat_map(|record| &record.invitations)
-                .any(|token| token.is_reusable)
-            {
-                show_warning(
-                    "reusable tokens stay valid. If the machine was stolen, revoke those that it had: see `meridian token --list`",
-                );
-            }
-            show_removed(&id, reply.record);
-        }
+            former,
+        } => block_on(async |_| remove(&open(&dir)?, &id, revoke_clients, former).await)?,
     }
     Ok(Exit::Success)
 }
@@ -163,92 +140,118 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     meridian_conf::check_name(text).map(|()| text.to_owned())
 }
 
-fn credentials(
-    dir: &Directory,
-    (name, days): (&str, u32),
-    mut regions: Vec<String>,
-    out: &Directory,
-) -> Result<()> {
-    let (record, me) = dir.record()?;
-    ensure!(
-        me.role == Role::Site,
-        "only a machine with the role site has a CA. Run the command there"
-    );
-    if regions.is_empty() {
-        regions.push(me.region);
+async fn remove(dir: &Directory, id: &str, revokes_clients: bool, is_former: bool) -> Result<()> {
+    let suspect = (!is_former).then_some(id);
+    let request = match is_former {
+        true => Request::RemoveFormer {
+            id: id.to_owned(),
+            revokes_clients,
+        },
+        false => Request::Remove {
+            id: id.to_owned(),
+            revokes_clients,
+            locks_out: true,
+        },
+    };
+    let call = async |request| {
+        let reply = dir.call_except(suspect, request, HUB_TIMEOUT).await?;
+        reply.record.context("the hub sent no record")
+    };
+    let (before, me) = dir.record()?;
+    let mut record = call(&request).await?;
+    // A machine that has removed itself gets no further response.
+    if record.machine(&me.key).is_some() {
+        if record.format < Record::FORMAT {
+            let raised = call(&Request::RaiseFormat).await;
+            raised.with_context(|| {
+                format!("{id} is removed, but can reach etcd until you repeat this command")
+            })?;
+            record = call(&request).await?;
+        }
+        wait_for_machines(dir, &record, suspect).await?;
     }
-    let mut endpoints = Vec::new();
-    for region in &regions {
-        let serves =
-            |machine: &&Machine| machine.region == *region && machine.role != Role::Witness;
-        let mut gateways = Vec::from_iter(record.machines.iter().filter(serves));
-        // A client must get the same keys at all its endpoints.
-        if gateways.iter().any(|one| one.grant.prefixes.is_empty()) {
-            gateways.retain(|one| one.grant.prefixes.is_empty());
+    if before.is_rotating() && !record.is_rotating() {
+        show_warning(
+            "the machine had the key of the new root, so the rotation is cancelled. Run `meridian credentials --rotate-root` again",
+        );
+    }
+    if let Some(old) = record
+        .removed
+        .iter()
+        .rfind(|old| old.id().to_string() == id)
+    {
+        warn_of_remaining_access(old, &record);
+    }
+    match is_former {
+        true => report(
+            &format!("The keys of the earlier machines named {id} are revoked."),
+            json!({ "removed": id }),
+        ),
+        false => show_removed(id, Some(record)),
+    }
+    Ok(())
+}
+
+fn warn_of_remaining_access(old: &Machine, record: &Record) {
+    let mut steps = Vec::new();
+    if old.role != Role::Witness {
+        steps.push("run `meridian credentials --rotate-root`, because clients accept its certificates until they have a new root".to_owned());
+    }
+    if record
+        .client_cas
+        .iter()
+        .any(|ca| ca.hub.as_ref() == Some(&old.key))
+    {
+        steps.push(format!("run `meridian remove {} --former --revoke-clients`, because the clients that it has certified stay valid", old.id()));
+    }
+    if record.invitations.iter().any(|token| token.is_reusable) {
+        steps
+            .push("revoke the reusable tokens that it had: see `meridian token --list`".to_owned());
+    }
+    if old.role != Role::Witness {
+        steps.push(
+            "replace the passwords that it had: see docs/security.md#take-access-back".to_owned(),
+        );
+    }
+    if !steps.is_empty() {
+        show_warning(&format!(
+            "if the machine was stolen:\n- {}",
+            steps.join("\n- ")
+        ));
+    }
+}
+
+/// Waits until all running machines enforce the revocations and roots in `record`. The hub `suspect` is not asked.
+async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&str>) -> Result<()> {
+    let started = Instant::now();
+    let request = Request::Lagging(record.access_version);
+    let mut shown = String::new();
+    loop {
+        let reply = dir.call_except(suspect, &request, HUB_TIMEOUT).await;
+        let reply = reply.context("the change is stored, but not confirmed")?;
+        let lagging = reply.lagging.context("the hub sent no list of machines")?;
+        let running = lagging.running.join(", ");
+        if running.is_empty() {
+            if !lagging.unreachable.is_empty() {
+                show_warning(&format!(
+                    "these machines follow only when they reach a hub again: {}",
+                    lagging.unreachable.join(", ")
+                ));
+            }
+            return Ok(());
         }
         ensure!(
-            !gateways.is_empty(),
-            "--region {region} has no gateway. `meridian status` lists the machines"
+            started.elapsed() < ENFORCEMENT_TIMEOUT,
+            "the change is stored, but not in force on {running}. See `meridian status`, upgrade any older release there, and repeat this command"
         );
-        for one in gateways {
-            // The gateways behind a load balancer come and go.
-            let host = one.grant.hosts.first().unwrap_or(&one.host).clone();
-            let url = format!(
-                "https://{}",
-                Machine {
-                    host,
-                    ..one.clone()
-                }
-                .address(one.client_port)
-            );
-            if !endpoints.contains(&url) {
-                endpoints.push(url);
-            }
+        if running != shown && started.elapsed() > PROGRESS_DELAY {
+            show_note(&format!(
+                "Waiting for {running}. An etcd member waits up to a minute for its turn to restart"
+            ));
+            shown = running;
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let [ca, cert, key, env] =
-        ["ca.crt", "client.crt", "client.key", "env"].map(|file| out.path(file));
-    ensure!(
-        [&ca, &cert, &key, &env].iter().all(|file| !file.exists()),
-        "{} has credentials or a file named env, which would be lost. Choose another --out",
-        out.path("").display()
-    );
-    let (issuer, private) = (dir.key(Directory::CA_KEY)?, Key::generate()?);
-    fs::create_dir_all(out.path("")).context("cannot create the directory of --out")?;
-    let files = [("CACERT", &ca), ("CERT", &cert), ("KEY", &key)];
-    let files = files.map(|(name, path)| {
-        format!(
-            "export ETCDCTL_{name}='{}'\n",
-            path.display().to_string().replace('\'', "'\\''")
-        )
-    });
-    out.write(
-        "env",
-        format!(
-            "export ETCDCTL_ENDPOINTS='{}'\n{}",
-            endpoints.join(","),
-            files.concat()
-        ),
-    )?;
-    out.write(
-        "client.crt",
-        issuer.certify_client(&private.public(), name, days)?,
-    )?;
-    out.write("client.key", private.to_pem())?;
-    out.write("ca.crt", dir.read(Directory::ROOT)?)?;
-    report(
-        &format!(
-            "Wrote ca.crt, client.crt, client.key and env to {}. They are valid for {days} days.\nEndpoints: {}\nFor etcdctl, run: . {}",
-            out.path("").display(),
-            endpoints.join(","),
-            env.display()
-        ),
-        json!({
-            "endpoints": endpoints, "ca": ca, "cert": cert, "key": key, "env": env,
-            "pem": { "ca": out.read("ca.crt")?, "cert": out.read("client.crt")?, "key": private.to_pem() },
-        }),
-    );
-    Ok(())
 }
 
 async fn leave(dir: &Directory) -> Result<()> {
@@ -257,6 +260,7 @@ async fn leave(dir: &Directory) -> Result<()> {
     let request = Request::Remove {
         id: id.clone(),
         revokes_clients: false,
+        locks_out: false,
     };
     let remove = async {
         ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
@@ -287,7 +291,7 @@ async fn wait_for_stop(dir: &Directory) -> Result<()> {
     Ok(())
 }
 
-fn show_removed(id: &str, record: Option<meridian_installation::Record>) {
+fn show_removed(id: &str, record: Option<Record>) {
     if let Some(record) = record
         && record.has_arbiter
         && record.started().filter(|one| one.state.in_arbiter).count() < 3

@@ -15,7 +15,11 @@ use indicatif::HumanBytes;
 use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
 use meridian_delegate::SPOOL_DIR;
-use meridian_runtime::{tls::pem, unix_ms};
+use meridian_installation::Directory;
+use meridian_runtime::{
+    tls::{pem, publish_expiry},
+    unix_ms,
+};
 use rustix::fs::{Access, access, statvfs};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,12 +28,24 @@ const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
 const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
 
+/// Nodes send their findings to each other.
+const CLIENTS_MAX: usize = 20;
+
 /// Repeats the checks, so that a status request never waits for a disk. Never returns.
 pub(crate) async fn monitor(conf: Arc<Conf>, store: impl Fn(HostReport)) {
+    let mut published = BTreeMap::new();
     loop {
         let conf = conf.clone();
-        if let Ok(report) = tokio::task::spawn_blocking(move || inspect(&conf)).await {
+        let check = move || (inspect(&conf), expiring_clients(&conf));
+        if let Ok((report, clients)) = tokio::task::spawn_blocking(check).await {
             store(report);
+            for name in published.keys().chain(clients.keys()) {
+                publish_expiry(
+                    format!("{name}/client.crt"),
+                    clients.get(name).map(|ms| ms / 1_000),
+                );
+            }
+            published = clients;
         }
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
@@ -58,6 +74,13 @@ pub fn inspect(conf: &Conf) -> HostReport {
             Some(Check::Configuration.error(format!("cannot use {key}: {error}"), fix))
         }));
     }
+    report.findings.extend(expiring_clients(conf).into_iter().map(|(name, ms)| {
+        let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()));
+        Check::Certificates.warning(
+            format!("the certificate of the client {name} is valid until {date}"),
+            &format!("Give it a new one from `meridian credentials {name} --out DIR`. If it is gone, run `meridian credentials {name} --revoke`."),
+        )
+    }));
     if conf.roles.hub().is_some() {
         let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR));
         report.findings.extend(found.map(|found| Finding {
@@ -90,6 +113,20 @@ pub fn inspect(conf: &Conf) -> HostReport {
             .retain(|key, _| conf.node.installation.is_none() || !is_recorded(key));
     }
     report
+}
+
+/// On a hub, returns the clients that most urgently need a new certificate, with the expiry in Unix milliseconds.
+fn expiring_clients(conf: &Conf) -> BTreeMap<String, i64> {
+    let path = conf.roles.hub().and(conf.node.installation.as_ref());
+    let record = path.and_then(|path| Directory::new(path).ok()?.record().ok());
+    let now = unix_ms();
+    let mut all = Vec::from_iter(
+        record
+            .iter()
+            .flat_map(|(record, _)| record.clients.expiring(now)),
+    );
+    all.sort_by_key(|(_, expiry)| expiry.abs_diff(now));
+    all.into_iter().take(CLIENTS_MAX).collect()
 }
 
 /// Returns all settings whose value is a string, by dotted key.

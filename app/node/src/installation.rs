@@ -119,6 +119,7 @@ fn members(conf: &Conf, record: &Record) -> Result<Members> {
             },
             others: member.others.clone(),
             removed: [member.removed.clone(), record.former_peers(kind, region)].concat(),
+            restart_version: record.restart_version(kind),
             login,
         }
     };

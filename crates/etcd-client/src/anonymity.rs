@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use meridian_etcd_api::Method;
+use meridian_home::{Call, CallError, EtcdError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -31,13 +32,7 @@ impl Anonymity {
     /// Makes etcd ignore the certificate for a call. A token in `metadata` still counts.
     pub(crate) fn apply(&self, method: Method, metadata: &mut MetadataMap) {
         let is_needed = match method {
-            // These need a role for every key.
-            Method::KvRange
-            | Method::KvRangeStream
-            | Method::KvPut
-            | Method::KvDeleteRange
-            | Method::KvTxn
-            | Method::Watch => false,
+            _ if needs_role(method) => false,
             Method::AuthEnable => {
                 self.observe(false);
                 true
@@ -49,5 +44,36 @@ impl Anonymity {
         if is_needed {
             metadata.insert(PROXY_HEADER, MetadataValue::from_static("*/*"));
         }
+    }
+}
+
+/// Whether the method needs a role for every key, so that the certificate gains it nothing.
+fn needs_role(method: Method) -> bool {
+    matches!(
+        method,
+        Method::KvRange
+            | Method::KvRangeStream
+            | Method::KvPut
+            | Method::KvDeleteRange
+            | Method::KvTxn
+            | Method::Watch
+    )
+}
+
+/// Whether etcd takes the certificate for the login of this call.
+pub(crate) fn is_made_as_certificate(call: &Call) -> bool {
+    needs_role(call.method)
+        && !call.metadata.contains_key("token")
+        && !call.metadata.contains_key("authorization")
+}
+
+/// Returns the error that a call without a token would have got without the certificate. etcd's clients log in after it.
+pub(crate) fn without_certificate(error: CallError) -> CallError {
+    match error.is(EtcdError::PERMISSION_DENIED) {
+        true => CallError {
+            outcome: error.outcome,
+            ..EtcdError::USER_EMPTY.into()
+        },
+        false => error,
     }
 }

@@ -194,7 +194,14 @@ impl Home for RemoteHome {
         }
         match certificate_user::of(&call.metadata) {
             Some(user) => Box::pin(self.impersonate(user).unary(call)).await,
-            None => calls::unary(&self.pool, call, self.call_timeout).await,
+            None => {
+                let is_anonymous =
+                    self.anonymity.is_some() && anonymity::is_made_as_certificate(&call);
+                match calls::unary(&self.pool, call, self.call_timeout).await {
+                    Err(error) if is_anonymous => Err(anonymity::without_certificate(error)),
+                    result => result,
+                }
+            }
         }
     }
 

@@ -3,9 +3,11 @@
 //! All of them use the aws-lc-rs provider. If changed files are invalid, the previous ones stay in use.
 
 mod advice;
+mod nodes;
 pub mod pem;
 mod pinned;
 mod reload;
+mod revocations;
 mod server;
 
 use std::{
@@ -25,7 +27,8 @@ use pem::SYSTEM_AUTHORITIES;
 pub use pem::TlsError;
 use pinned::Pinned;
 pub(crate) use reload::{ExpiryMonitor, reload_all};
-pub use reload::{METRICS, Reloading, reload_file};
+pub use reload::{METRICS, Reloading, publish_expiry, reload_file};
+pub use revocations::{Revocations, fingerprint};
 pub use server::serve;
 pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
 

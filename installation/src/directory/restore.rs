@@ -10,8 +10,9 @@ use meridian_standby::{bootstrap::Image, leases::extension, reserved};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use super::{Directory, ISSUERS};
+use super::Directory;
 use crate::{
+    clients::Clients,
     disk::blocking,
     etcd::files::RESTORED,
     keys::{Key, PublicKey},
@@ -33,6 +34,11 @@ pub struct Backup {
     depth: u8,
     endorsement: String,
     client_cas: Vec<ClientCa>,
+    #[serde(default)]
+    clients: Clients,
+    /// Whether etcd must not trust `root`, because a removed hub may have a key under it.
+    #[serde(default)]
+    has_etcd_root: bool,
     allows_password_clients: bool,
     /// The present and former machines whose certificates etcd would accept.
     machines: Vec<Machine>,
@@ -68,6 +74,9 @@ impl Backup {
         };
         record.machines[0].state.depth = depth;
         record.client_cas.extend(self.client_cas);
+        if self.has_etcd_root {
+            record.replace_etcd_root()?;
+        }
         Ok(Reply {
             root: self.root,
             chain,
@@ -75,6 +84,7 @@ impl Backup {
             record: Some(Record {
                 format: Record::FORMAT,
                 endorsement: self.endorsement,
+                clients: self.clients,
                 allows_password_clients: self.allows_password_clients,
                 // One that returns must not join the etcd of a new machine at an old address.
                 removed: self.machines,
@@ -88,20 +98,24 @@ impl Backup {
 impl Directory {
     /// Returns a number that differs between installations, also if one was restored from the other.
     pub fn installation_id(&self) -> Result<u64> {
-        let of_root = hash(&self.root()?.0);
+        let of_root = hash(&PublicKey::of_pem(&self.first_root()?)?.0);
         let original = u64::from_be_bytes(*of_root.first_chunk().expect("the hash has 32 bytes"));
         Ok(self.stored_record()?.restore.map_or(original, |it| it.id))
     }
 
     /// Returns a hub's [`Backup`] as text.
     pub(crate) fn backup(&self) -> Result<Arc<str>> {
-        let (record, me) = self.record()?;
+        let (record, _) = self.record()?;
+        let issuer = self.issuer(&record)?;
+        let root = self.root_in(&record)?;
         let all = record.removed.into_iter().chain(record.machines);
         let backup = Backup {
-            root: self.read(Self::ROOT)?,
-            ca_key: self.read(Self::CA_KEY)?,
-            issuers: self.read(ISSUERS)?,
-            depth: me.state.depth,
+            root,
+            ca_key: issuer.key.to_pem(),
+            depth: issuer.depth(),
+            issuers: issuer.chain,
+            clients: record.clients,
+            has_etcd_root: record.authorities.etcd.is_some(),
             endorsement: record.endorsement,
             client_cas: record.client_cas,
             allows_password_clients: record.allows_password_clients,
@@ -191,6 +205,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        directory::ISSUERS,
         etcd::files::Origin,
         record::{Restore, tests::machine},
     };
@@ -218,10 +233,7 @@ mod tests {
         me.state.founds_site = true;
         let record = Record {
             machines: vec![me],
-            client_cas: vec![ClientCa {
-                hub: Some(key.public()),
-                pem: ca.client_ca()?,
-            }],
+            client_cas: vec![ClientCa::new(Some(key.public()), ca.client_ca()?)],
             restore: Some(Restore {
                 id,
                 revision: 7,

@@ -18,7 +18,10 @@ use crate::{
     },
     planner::{
         Next,
-        member::{Facts, Planner, ProcessState, Program, Replacement, Step, Upgrade, known_others},
+        member::{
+            ELECTION_TIME, Facts, Planner, ProcessState, Program, RESTART_TIMEOUT, Replacement,
+            Step, Upgrade, known_others,
+        },
     },
 };
 
@@ -27,6 +30,8 @@ pub(super) struct Member {
     kind: Kind,
     planner: Planner,
     running: Option<Running>,
+    /// When the planner has last stopped the process.
+    stopped: Option<Instant>,
     configs: watch::Receiver<Members>,
     requests: watch::Receiver<Option<ReplacementRequest>>,
 }
@@ -71,7 +76,12 @@ impl Duty for Member {
         self.publish_process(config.as_ref(), &process);
         let mut files = Contents::default();
         let mut quorum = Vec::new();
+        let mut must_restart = false;
         if let Some(config) = &config {
+            must_restart = self
+                .running
+                .iter()
+                .any(|it| it.config.restart_version != config.restart_version);
             if self.running.is_none() {
                 etcd.prepare(&config.launch).await?;
             }
@@ -79,7 +89,8 @@ impl Duty for Member {
                 .driver
                 .files(&config.launch)
                 .contents(config.launch.generation);
-            if !matches!(process, ProcessState::Voting(..) | ProcessState::Outdated) {
+            if must_restart || !matches!(process, ProcessState::Voting(..) | ProcessState::Outdated)
+            {
                 quorum = survey(&*etcd, config, known_others(config, &files)).await;
             }
         }
@@ -88,6 +99,7 @@ impl Duty for Member {
             files,
             process,
             quorum,
+            must_restart,
             replacement,
         })
     }
@@ -180,7 +192,13 @@ impl Duty for Member {
             Step::RemoveAny(members) => remove_any(self.client()?, &members).await,
             Step::Stop(limit) => {
                 self.stop(limit).await;
+                self.stopped = Some(Instant::now());
                 Ok(())
+            }
+            Step::Restart => {
+                self.stop(RESTART_TIMEOUT).await;
+                self.stopped = Some(Instant::now());
+                self.spawn(config, Start::Resume).await
             }
             Step::Replace(replacement) => {
                 let result = self.replace(&replacement).await;
@@ -213,6 +231,7 @@ impl Member {
             kind,
             planner: Planner::default(),
             running: None,
+            stopped: None,
         }
     }
 
@@ -297,6 +316,12 @@ impl Member {
                 };
             }
             state.is_voting = matches!(process, ProcessState::Voting(..));
+            // A command that waits for the restart returns to a cluster that works again.
+            let is_starting =
+                !state.is_voting && self.stopped.is_some_and(|at| at.elapsed() < ELECTION_TIME);
+            if let Some(config) = running.or(configured).filter(|_| !is_starting) {
+                state.restart_version = config.restart_version;
+            }
             state.has_ended =
                 matches!(process, ProcessState::Ended(_)) || state.has_ended && !state.is_voting;
         });

@@ -68,6 +68,7 @@ impl Driver {
             last_check: None,
             is_password_unconfirmed: false,
             digest: 0,
+            enforced: 0,
             must_restart: must_restart.clone(),
         };
         let own = tasks.child("settings");
@@ -86,6 +87,8 @@ struct Rollout {
     settings: watch::Receiver<Arc<SharedSettings>>,
     /// Identifies the settings in the last facts.
     digest: Digest,
+    /// See [`Report::enforced`].
+    enforced: i64,
     applied: Applied,
     overrides: BTreeMap<String, String>,
     planner: Planner,
@@ -132,6 +135,10 @@ impl Duty for Rollout {
         if self.is_password_unconfirmed {
             let checked = tokio::time::timeout(RECHECK_INTERVAL, self.node.has_valid_password());
             self.is_password_unconfirmed = checked.await != Ok(Some(true));
+        }
+        let record = self.exchange.local.get();
+        if self.enforced != record.access_version && self.driver.enforces(&record) {
+            self.enforced = record.access_version;
         }
         Ok(Facts {
             role: me.role,
@@ -215,6 +222,7 @@ impl Rollout {
             progress,
             is_healthy: facts.health == Health::Good,
             overrides: self.overrides.clone(),
+            enforced: self.enforced,
         }
     }
 

@@ -110,7 +110,19 @@ impl Duty for Configuration {
     }
 }
 
-pub(super) struct Certificate(pub(super) Arc<LocalRecord>);
+pub(super) struct Certificate {
+    local: Arc<LocalRecord>,
+    records: watch::Receiver<Arc<Record>>,
+}
+
+impl Certificate {
+    pub(super) fn new(local: Arc<LocalRecord>) -> Self {
+        Self {
+            records: local.subscribe(),
+            local,
+        }
+    }
+}
 
 #[async_trait]
 impl Duty for Certificate {
@@ -126,7 +138,7 @@ impl Duty for Certificate {
     }
 
     async fn observe(&mut self) -> Result<Option<String>> {
-        let checked = blocking(|| self.0.check_certificate());
+        let checked = blocking(|| self.local.check_certificate());
         Ok(checked.err().map(|reason| reason.to_string()))
     }
 
@@ -135,9 +147,13 @@ impl Duty for Certificate {
     }
 
     async fn perform(&mut self, (): (), reason: &Option<String>) -> Result<()> {
-        self.0.renew_certificate().await?;
+        self.local.renew_certificate().await?;
         tracing::info!(reason, "certificate renewed");
         Ok(())
+    }
+
+    async fn changed(&mut self) {
+        let _ = self.records.changed().await;
     }
 }
 
@@ -171,6 +187,7 @@ impl Duty for RecordUpkeep {
             is_paused: member.lacks_peers_since.is_some() && hub.is_paused().await,
             gateway_contacts: local.gateway_contacts(&**hub),
             missed_removals: blocking(|| local.dir.missed_removals(&record)),
+            unlisted: blocking(|| local.dir.unlisted_files()),
             record,
             me: local.me.clone(),
             home: self.0.home(),
@@ -187,11 +204,11 @@ impl Duty for RecordUpkeep {
             RecordStep::Remove(removal) => {
                 let remove =
                     |record: &mut Record| match record.machine(&removal.key).map(Machine::id) {
-                        Some(id) => record.remove(
-                            &id.to_string(),
-                            facts.home.as_deref(),
-                            removal.revokes_clients,
-                        ),
+                        Some(id) => {
+                            let id = id.to_string();
+                            record.remove(&id, facts.home.as_deref(), removal.revokes_clients)?;
+                            record.lock_out(&id)
+                        }
                         None => Ok(()),
                     };
                 self.0
@@ -209,6 +226,14 @@ impl Duty for RecordUpkeep {
                 local.change(&**hub, Commit::Normal, change).await?;
                 tracing::info!(count = keys.len(), "dropped gateways that are gone");
                 Ok(())
+            }
+            RecordStep::AddClients => {
+                let HubMachine { local, hub, .. } = &self.0;
+                let add = |record: &mut Record| {
+                    blocking(|| local.dir.add_unlisted(&facts.unlisted, record, local.now()))
+                };
+                local.change(&**hub, Commit::Normal, add).await?;
+                blocking(|| local.dir.remove_unlisted(&facts.unlisted))
             }
             RecordStep::Rebuild => self.0.rebuild(&facts.record).await,
         }

@@ -71,6 +71,8 @@ pub struct MemberConfig {
     pub others: Vec<HostPort>,
     /// The names or peer URLs of members to remove from the cluster.
     pub removed: Vec<String>,
+    /// A change restarts the cluster's members, one at a time.
+    pub restart_version: i64,
     /// A user with the role root, if the cluster has users.
     pub login: Option<Credentials>,
 }

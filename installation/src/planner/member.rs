@@ -29,10 +29,19 @@ pub(crate) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const LEARNER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Enough to hand over the leadership. etcd would then wait 7 s for the hub's watches, and the home would fail over.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longer than a normal start or join. Until then, a wait is no reason to advise a command.
 const ADVICE_DELAY: Duration = Duration::from_secs(20);
+
+/// Time for a member to start, and for its cluster to elect a leader.
+pub(crate) const ELECTION_TIME: Duration = Duration::from_secs(10);
+
+/// The time between the turns of two members that must restart. Each checks the others twice in it.
+const TURN_TIME: Duration = Duration::from_secs(4);
+
+/// A member then restarts even if that costs the quorum, because a removed machine may still be connected to it.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many times in a row etcd must report damaged files.
 const DAMAGED_EXITS: u32 = 2;
@@ -42,8 +51,11 @@ pub(crate) struct Facts {
     pub(crate) config: Option<MemberConfig>,
     pub(crate) files: Contents,
     pub(crate) process: ProcessState,
-    /// The other members that are part of a quorum of the configured generation. Not asked while this one is, too.
+    /// The other members that are part of a quorum of the configured generation. Not asked while this one is, too,
+    /// unless it must restart.
     pub(crate) quorum: Vec<(HostPort, View)>,
+    /// Whether it has run since before the removal of a machine, or with a replaced root.
+    pub(crate) must_restart: bool,
     /// What a repair has prepared.
     pub(crate) replacement: Option<Replacement>,
 }
@@ -126,6 +138,8 @@ pub(crate) enum Step {
     /// Removes the first of these members that etcd lets go. It refuses a removal that would end its quorum.
     RemoveAny(Vec<MemberInfo>),
     Stop(Duration),
+    /// Stops a voter, and resumes it without waiting for the others, which may be restarting too.
+    Restart,
     Replace(Box<Replacement>),
     RejectReplacement(&'static str),
 }
@@ -140,6 +154,10 @@ pub(crate) struct Planner {
     needs_snapshot: bool,
     /// Since when the member has not been a voter in a quorum.
     waiting_since: Option<Instant>,
+    /// Since when it must restart.
+    due_since: Option<Instant>,
+    /// Since when all other voters have worked while that is so.
+    complete_since: Option<Instant>,
 }
 
 impl Planner {
@@ -185,6 +203,13 @@ impl Planner {
         {
             return next;
         }
+        if self.has_turn(config, facts, now) {
+            return Next::Do(if is_waiting {
+                Step::Stop(RESTART_TIMEOUT)
+            } else {
+                Step::Restart
+            });
+        }
         match &facts.process {
             ProcessState::Stopped => self.start(config, facts, now),
             ProcessState::Ended(exit) => Next::wait(&exit.message),
@@ -204,6 +229,42 @@ impl Planner {
                     (None, Program::Unchanged) => Next::Idle,
                 }
             }
+        }
+    }
+
+    /// Whether a member that must restart does so now. Voters go in the order of their ids.
+    fn has_turn(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> bool {
+        planted!(KeepsConnectionsOfARemovedMachine, return false);
+        let complete_since = self.complete_since.take().unwrap_or(now);
+        self.due_since = facts.must_restart.then(|| self.due_since.unwrap_or(now));
+        match (self.due_since, &facts.process) {
+            (None, _) => false,
+            (Some(since), _) if now - since > TURN_TIMEOUT => true,
+            (_, ProcessState::Voting(view, _))
+                if view.members.iter().any(|one| is_removed(one, config)) =>
+            {
+                false
+            }
+            // Two members have no quorum during either restart.
+            (_, ProcessState::Voting(view, _)) if view.voters().count() < 3 => true,
+            (_, ProcessState::Voting(view, _)) => {
+                planted!(RestartsAllMembersAtOnce, return true);
+                let works = |id| {
+                    id == view.member_id
+                        || facts.quorum.iter().any(|(_, other)| other.member_id == id)
+                };
+                self.complete_since = view
+                    .voters()
+                    .all(|one| works(one.id))
+                    .then_some(complete_since);
+                let earlier = view.voters().filter(|one| one.id < view.member_id);
+                let delay: Duration = earlier.map(|_| TURN_TIME).sum();
+                self.complete_since
+                    .is_some_and(|since| now - since >= delay)
+            }
+            _ => self
+                .waiting_since
+                .is_some_and(|since| now - since > ELECTION_TIME),
         }
     }
 
@@ -310,12 +371,9 @@ impl Planner {
             _ => (learner.id, now),
         });
         let is_unwanted = |member: &&MemberInfo| {
-            // A member that has never started has no name.
-            let name = split_name(&member.name).0;
-            let is_removed = |old: &String| old == name || member.peer_urls.contains(old);
             let is_abandoned =
                 |(id, since): (u64, Instant)| id == member.id && now - since > LEARNER_TIMEOUT;
-            config.removed.iter().any(is_removed) || self.learner.is_some_and(is_abandoned)
+            is_removed(member, config) || self.learner.is_some_and(is_abandoned)
         };
         let unwanted = Vec::from_iter(view.members.iter().filter(is_unwanted).cloned());
         (!unwanted.is_empty()).then_some(Step::RemoveAny(unwanted))
@@ -377,6 +435,15 @@ impl Planner {
         };
         Some(Next::Do(step))
     }
+}
+
+fn is_removed(member: &MemberInfo, config: &MemberConfig) -> bool {
+    // A member that has never started has no name.
+    let name = split_name(&member.name).0;
+    config
+        .removed
+        .iter()
+        .any(|old| old == name || member.peer_urls.contains(old))
 }
 
 /// Whether `others` working voters are a quorum after the removal of one more voter, but not before.

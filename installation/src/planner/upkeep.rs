@@ -1,6 +1,6 @@
 //! The small duties: applying the record to the node, and what a hub changes in the record by itself.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -57,6 +57,8 @@ pub(crate) struct RecordFacts {
     pub(crate) me: Machine,
     /// The removals that a recovery from an outdated record has undone.
     pub(crate) missed_removals: Vec<Removal>,
+    /// The files with clients that the record may lack.
+    pub(crate) unlisted: Vec<PathBuf>,
     pub(crate) home: Option<String>,
     /// Since when this machine's member of the site's cluster has waited for other members.
     pub(crate) lacks_peers_since: Option<Instant>,
@@ -70,6 +72,7 @@ pub(crate) struct RecordFacts {
 pub(crate) enum RecordStep {
     Remove(Removal),
     DropGateways(Vec<PublicKey>),
+    AddClients,
     /// Founds the site's cluster again, from the home's data.
     Rebuild,
 }
@@ -90,7 +93,10 @@ pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordS
     match facts.missed_removals.first() {
         _ if is_standby && is_abandoned && !facts.is_paused => Next::Do(RecordStep::Rebuild),
         Some(removal) => Next::Do(RecordStep::Remove(removal.clone())),
-        None if gone.is_empty() => Next::Idle,
-        None => Next::Do(RecordStep::DropGateways(gone)),
+        None if !gone.is_empty() => Next::Do(RecordStep::DropGateways(gone)),
+        None if !facts.unlisted.is_empty() && record.format > 0 && facts.home.is_some() => {
+            Next::Do(RecordStep::AddClients)
+        }
+        None => Next::Idle,
     }
 }

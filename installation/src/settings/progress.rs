@@ -34,6 +34,18 @@ pub struct Report {
     /// Whether other machines can rely on this one during their restart.
     pub(crate) is_healthy: bool,
     pub(crate) overrides: BTreeMap<String, String>,
+    /// The record's last `access_version` that its ports, its certificate and its etcd members follow.
+    #[serde(default)]
+    pub(crate) enforced: i64,
+}
+
+/// The machines that have not confirmed a revocation or a new root, as `REGION/NAME`.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Lagging {
+    /// Those that are in contact with the hub.
+    pub running: Vec<String>,
+    /// The others.
+    pub unreachable: Vec<String>,
 }
 
 /// The settings and their rollout, as one hub sees them. Secrets are hidden.

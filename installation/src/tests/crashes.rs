@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::{
     Shape, check_all, hubs::RESTORE_GAP, sample, secs, simulate, state::State, world::World,
 };
-use crate::{Order, Role};
+use crate::{Order, Request, Role};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operation {
@@ -20,6 +20,9 @@ pub(super) enum Operation {
     Leave,
     LeaveSiteOfTwo,
     LeaveArbiterOfTwo,
+    Remove,
+    RemoveStandby,
+    RotateRoot,
     MoveSeat,
     RepairFormerHome,
     ReplaceLostDisk,
@@ -48,8 +51,11 @@ impl Operation {
             Self::LeaveArbiterOfTwo
             | Self::ReplaceDamagedData
             | Self::RenewCertificates
+            | Self::RemoveStandby
+            | Self::RotateRoot
             | Self::RecoverLastSite => Shape(&[1, 1], true),
             Self::Leave
+            | Self::Remove
             | Self::MoveSeat
             | Self::RepairFormerHome
             | Self::ReplaceLostDisk
@@ -94,6 +100,14 @@ impl Operation {
             Self::Leave | Self::LeaveSiteOfTwo => {
                 arm();
                 return repeat(world, async || world.remove(0, 0).await).await;
+            }
+            Self::Remove | Self::RemoveStandby => {
+                arm();
+                return repeat(world, async || world.remove(0, 1).await).await;
+            }
+            Self::RotateRoot => {
+                arm();
+                return repeat(world, async || world.request(0, Request::RotateRoot).await).await;
             }
             Self::RecoverLastSite => return recover(&[0, 2], 1).await,
             Self::RecoverLastMachine => return recover(&[0, 1], 2).await,
@@ -175,7 +189,8 @@ pub(super) fn run(operation: Operation, crash: Crash) -> Result<usize> {
         operation
             .start(world, || world.lock().fuse = Some(step))
             .await?;
-        let settled = match is_fatal {
+        // If the home crashes just then, the standby takes over before it learns of its removal. That loses the new home.
+        let settled = match is_fatal || matches!(operation, Operation::RemoveStandby) {
             false => world.settle().await,
             true => world.settle_with_operator().await,
         };
@@ -238,4 +253,17 @@ fn recoveries_survive_a_crash_at_every_step() {
         RecoverArbiter,
         Restore,
     ]);
+}
+
+#[test]
+fn changes_of_the_roots_survive_a_crash_at_every_step() {
+    crash_at_every_step(&[Operation::Remove, Operation::RotateRoot]);
+}
+
+/// No machine is lost for good here: only the removed hub might remain, and the witness must not follow that.
+#[test]
+fn crash_during_the_removal_of_the_only_standby_has_a_way_out() {
+    let steps = run(Operation::RemoveStandby, Crash(usize::MAX, false)).unwrap();
+    let crashes = (0..steps).step_by(sample(23));
+    check_all(crashes.map(|step| run(Operation::RemoveStandby, Crash(step, false)).map(drop)));
 }

@@ -55,7 +55,7 @@ pub(super) struct Member {
     pub(super) cluster: usize,
     pub(super) launch: Launch,
     id: u64,
-    started: Instant,
+    pub(super) started: Instant,
     /// Until a member has had a quorum, it serves no request.
     is_ready: bool,
     _running: DropGuard,

@@ -112,10 +112,7 @@ impl Env {
             machine.state.founds_site = true;
             dir.create(Record {
                 first: machine.region.clone(),
-                client_cas: vec![ClientCa {
-                    hub: None,
-                    pem: client_ca,
-                }],
+                client_cas: vec![ClientCa::new(Some(machine.key.clone()), client_ca)],
                 machines: vec![machine],
                 ..Record::default()
             })?;
@@ -220,6 +217,7 @@ impl Settings for Env {
                     .map(|other| other.parse().unwrap())
                     .collect(),
                 removed: [table.removed, record.former_peers(kind, &me.region)].concat(),
+                restart_version: record.restart_version(kind),
                 login: None,
             })
         };

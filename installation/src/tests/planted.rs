@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
 use super::{
-    Shape,
+    Shape, access,
     crashes::{self, Crash, Operation},
     losses::lose,
     secs, simulate,
@@ -31,6 +31,8 @@ pub(crate) enum Bug {
     StoresARestoreFirst,
     /// A machine is removed while its cluster of two still needs its vote.
     RevokesADecidingMember,
+    KeepsConnectionsOfARemovedMachine,
+    RestartsAllMembersAtOnce,
     DiscardsDataThatWasLeftOut,
     /// A long copy that a recovery has left out counts as newer than the writes after that recovery.
     OverratesDataThatWasLeftOut,
@@ -138,4 +140,17 @@ fn recovery_from_the_wrong_copy_is_found() {
             Ok(())
         })
     });
+}
+
+#[test]
+fn missing_and_hasty_restarts_are_found() {
+    for (bug, symptom) in [
+        (
+            Bug::KeepsConnectionsOfARemovedMachine,
+            "keeps its connections",
+        ),
+        (Bug::RestartsAllMembersAtOnce, "down together"),
+    ] {
+        assert_found(bug, symptom, access::remove_and_watch_the_restarts);
+    }
 }

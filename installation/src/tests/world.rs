@@ -235,6 +235,7 @@ impl World {
                 Request::Remove {
                     id,
                     revokes_clients: false,
+                    locks_out: via != host,
                 },
             )
             .await;

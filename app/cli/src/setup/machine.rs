@@ -138,7 +138,7 @@ pub(super) fn init(
     let options = &init.machine;
     if let Some(done) = finished(dir, (Role::Site, &init.region), options)? {
         init.archives.check_repeated(dir)?;
-        let endorsement = init.endorsement(&dir.root()?, &done)?;
+        let endorsement = init.endorsement(&dir.newest_root()?, &done)?;
         become_owner()?;
         let outcome = match endorsement {
             Some(chain) if !options.dry_run => replace_issuer(dir, chain)?,
@@ -160,10 +160,7 @@ pub(super) fn init(
                 &block[block.find("-----BEGIN CERTIFICATE-----")?..]
             ))
         });
-        client_cas.push(ClientCa {
-            hub: None,
-            pem: blocks.collect(),
-        });
+        client_cas.push(ClientCa::new(None, blocks.collect()));
     }
     let mut login = json!({});
     if let (Some(user), Some(file)) = (&init.user, &init.password_file) {
@@ -205,10 +202,7 @@ pub(super) fn init(
         plan.machine.state.founds_site,
     ) = (true, true);
     let _lock = plan.write_keys(dir)?;
-    let own_ca = ClientCa {
-        hub: Some(plan.machine.key.clone()),
-        pem: plan.ca_key.client_ca()?,
-    };
+    let own_ca = ClientCa::new(Some(plan.machine.key.clone()), plan.ca_key.client_ca()?);
     client_cas.insert(0, own_ca);
     let record = Record {
         first: init.region.clone(),
@@ -331,7 +325,7 @@ fn repeat(
 
 /// Gives a running installation another endorsement, and returns the outcome.
 fn replace_issuer(dir: &Directory, chain: String) -> Result<&'static str> {
-    if meridian_installation::has_same_issuer(&dir.record()?.0.endorsement, &chain) {
+    if meridian_installation::has_same_issuer(dir.record()?.0.newest_endorsement(), &chain) {
         return Ok("unchanged");
     }
     block_on(async |_| {
@@ -351,7 +345,7 @@ fn listen_address(host: &str) -> IpAddr {
 }
 
 fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
-    let is_foreign = dir.root().is_ok_and(|found| found != *root);
+    let is_foreign = dir.root().is_ok() && !dir.knows_root(root);
     ensure!(
         !is_foreign,
         "{} belongs to another installation. Choose another --dir",

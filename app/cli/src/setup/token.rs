@@ -47,7 +47,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["site", "witness"], value_parser = NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
     /// Make the machines' certificates also valid for this DNS name or IP address (repeatable)
-    #[arg(long, conflicts_with = "witness")]
+    #[arg(long)]
     host: Vec<String>,
     /// List the valid tokens, without their secrets
     #[arg(long, group = "existing")]
@@ -84,6 +84,12 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
             humantime::format_duration(ttl)
         ))
     );
+    ensure!(
+        options.host.is_empty()
+            || options.witness.is_empty()
+            || options.site.len() + options.gateway.len() == 0,
+        "with --host, the witness could pose as the other machines. Create its token separately"
+    );
     let mut invitations = Vec::new();
     let mut tokens = Vec::new();
     for (role, regions) in [
@@ -95,7 +101,7 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
             let (token, mut invitation) = Token::new(
                 &record,
                 &me.key,
-                dir.root()?,
+                dir.newest_root()?,
                 (role, region),
                 ttl.unwrap_or_default(),
             )?;
@@ -189,8 +195,13 @@ fn describe(token: &Invitation) -> Value {
 }
 
 fn expiry(token: &Invitation) -> Option<String> {
-    (0..DATE_MAX).contains(&token.expires).then(|| {
-        let time = UNIX_EPOCH + Duration::from_millis(token.expires.unsigned_abs());
+    date(token.expires)
+}
+
+/// Formats Unix milliseconds, unless they are out of range.
+pub(super) fn date(ms: i64) -> Option<String> {
+    (0..DATE_MAX).contains(&ms).then(|| {
+        let time = UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs());
         humantime::format_rfc3339_seconds(time).to_string()
     })
 }

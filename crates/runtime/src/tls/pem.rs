@@ -102,7 +102,7 @@ fn malformed(error: &pem::Error) -> String {
     format!("is not well-formed PEM ({error})")
 }
 
-fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     const REMEDY: &str = "check the path and the file's permissions";
     let unreadable =
         |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);

@@ -94,6 +94,8 @@ macro_rules! verify_signatures {
     };
 }
 
+pub(super) use verify_signatures;
+
 impl ServerCertVerifier for Pinned<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,

@@ -17,7 +17,7 @@ use x509_parser::time::ASN1Time;
 use super::pem::{self, SYSTEM_AUTHORITIES, TlsError};
 
 crate::declare_metrics! {
-    /// Unix time of the earliest expiry among the certificates that are loaded from a file.
+    /// Unix time of the earliest expiry among the certificates that are loaded from a file. Hubs add `NAME/client.crt` for clients that are due.
     Gauge EXPIRY = "meridian_certificate_expiry_timestamp_seconds" { file };
 }
 
@@ -210,6 +210,11 @@ fn read_expiries(files: &[PathBuf]) -> Expiries {
     own.filter_map(earliest).collect()
 }
 
+/// Sets the metric for `file` to a Unix time in seconds. `None` triggers no alert.
+pub fn publish_expiry(file: String, time: Option<i64>) {
+    metrics::gauge!(EXPIRY, "file" => file).set(time.map_or(f64::NAN, |time| time as f64));
+}
+
 /// Updates the metric, and warns once a day per file.
 #[derive(Default)]
 pub(crate) struct ExpiryMonitor {
@@ -228,7 +233,7 @@ impl ExpiryMonitor {
         let now = ASN1Time::now().timestamp();
         for (path, expiry) in expiries {
             let file = path.display().to_string();
-            metrics::gauge!(EXPIRY, "file" => file.clone()).set(expiry.timestamp() as f64);
+            publish_expiry(file.clone(), Some(expiry.timestamp()));
             let days_left = (expiry.timestamp() - now).div_euclid(DAY_SECONDS);
             if self.days_left.insert(path, days_left) == Some(days_left) {
                 continue;

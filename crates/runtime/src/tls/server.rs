@@ -22,10 +22,11 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    Identity, Reloading, TlsError, authorities, common_name, describe, key_error, pem,
+    Identity, Reloading, TlsError, authorities, common_name, describe, key_error, nodes, pem,
     pinned::{Pinned, is_revoked},
     provider,
     reload::RELOAD_INTERVAL,
+    revocations::{self, Revocations},
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How a server verifies client certificates.
 #[derive(Clone, Debug)]
 pub struct ClientAuth {
-    /// PEM file of the CAs that issue them.
+    /// PEM file of the CAs that issue them. It may contain [`Revocations`].
     pub ca: PathBuf,
     /// PEM file with a revocation list for every CA in a client's chain.
     pub crl: Option<PathBuf>,
@@ -69,6 +70,8 @@ impl Protocol {
 #[derive(Debug)]
 pub struct ReloadableServer(Reloading<LoadedConfig>);
 
+type ChainEdit = fn(&mut Vec<CertificateDer<'static>>);
+
 struct LoadedConfig {
     config: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -84,12 +87,24 @@ impl ReloadableServer {
         clients: Option<ClientAuth>,
         protocol: Protocol,
     ) -> Result<Self, TlsError> {
+        Self::with_chain(identity, clients, protocol, nodes::keep_first_path)
+    }
+
+    fn with_chain(
+        identity: Identity,
+        clients: Option<ClientAuth>,
+        protocol: Protocol,
+        edit: ChainEdit,
+    ) -> Result<Self, TlsError> {
         let mut files = vec![identity.cert.clone(), identity.key.clone()];
         if let Some(clients) = &clients {
             files.push(clients.ca.clone());
             files.extend(clients.crl.clone());
         }
-        Reloading::new(files, move || load(&identity, clients.as_ref(), protocol)).map(Self)
+        Reloading::new(files, move || {
+            load(&identity, clients.as_ref(), protocol, edit)
+        })
+        .map(Self)
     }
 
     /// Returns the configuration in use.
@@ -128,7 +143,7 @@ impl ReloadableServer {
     }
 }
 
-/// Loads an HTTP server's configuration. With `client_ca`, clients need a certificate from that CA.
+/// Loads an HTTP server's configuration, with all certificates in `cert`. With `client_ca`, clients need a certificate from that CA.
 pub fn server_config(
     cert: &Path,
     key: &Path,
@@ -143,7 +158,7 @@ pub fn server_config(
         crl: None,
         required: true,
     });
-    ReloadableServer::new(identity, clients, Protocol::Http)
+    ReloadableServer::with_chain(identity, clients, Protocol::Http, |_| {})
 }
 
 /// Runs `handler` on an accepted connection, after a handshake if the port has TLS.
@@ -201,16 +216,16 @@ fn load(
     identity: &Identity,
     clients: Option<&ClientAuth>,
     protocol: Protocol,
+    edit: ChainEdit,
 ) -> Result<LoadedConfig, TlsError> {
+    let mut chain = pem::chain(&identity.cert)?;
+    edit(&mut chain);
     let verifier = clients.map_or_else(|| Ok(WebPkiClientVerifier::no_client_auth()), verifier)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("aws-lc-rs supports the default protocol versions")
         .with_client_cert_verifier(Arc::clone(&verifier))
-        .with_single_cert(
-            pem::chain(&identity.cert)?,
-            pem::private_key(&identity.key)?,
-        )
+        .with_single_cert(chain, pem::private_key(&identity.key)?)
         .map_err(|error| key_error(identity, error))?;
     config.alpn_protocols = protocol.alpn();
     if clients.is_some() {
@@ -245,8 +260,11 @@ fn verifier(clients: &ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, TlsErro
         ),
         _ => TlsError::new(ca, error, "use a PEM file of CA certificates"),
     })?;
-    Ok(Arc::new(Pinned {
-        certificates,
-        inner,
+    Ok(Arc::new(revocations::Verifier {
+        revocations: Revocations::read(ca)?,
+        inner: Arc::new(Pinned {
+            certificates,
+            inner,
+        }),
     }))
 }

@@ -197,7 +197,7 @@ impl Exchange {
         self.settings.borrow().clone()
     }
 
-    pub(super) fn with_reports<T>(&self, work: impl FnOnce(&mut Reports, Situation<'_>) -> T) -> T {
+    pub(crate) fn with_reports<T>(&self, work: impl FnOnce(&mut Reports, Situation<'_>) -> T) -> T {
         let record = self.local.get();
         let settings = self.current();
         let home = self.home();

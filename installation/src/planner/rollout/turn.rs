@@ -9,7 +9,7 @@ use crate::{
     record::{Machine, Record, Role},
     settings::{
         SharedSettings, is_restricted,
-        progress::{MachineSummary, Progress, Report},
+        progress::{Lagging, MachineSummary, Progress, Report},
     },
 };
 
@@ -122,6 +122,18 @@ impl Reports {
                 .unwrap_or_default(),
         };
         at.record.started().map(describe).collect()
+    }
+
+    pub(crate) fn lagging(&self, access_version: i64, at: Situation<'_>) -> Lagging {
+        let mut lagging = Lagging::default();
+        for machine in at.record.started() {
+            match self.of(machine, at.now) {
+                Some(report) if report.enforced >= access_version => {}
+                Some(_) => lagging.running.push(machine.id().to_string()),
+                None => lagging.unreachable.push(machine.id().to_string()),
+            }
+        }
+        lagging
     }
 
     /// Whether a hub other than `me` is restarting, or has failed with the settings.

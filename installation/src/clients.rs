@@ -1,0 +1,195 @@
+//! The record's list of client certificates, and of the clients whose access was revoked (decision 0040).
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
+
+/// With up to 250 bytes for each certificate or revocation, this keeps the record below etcd's request limit.
+const ENTRIES_MAX: usize = 2_000;
+const NAME_BYTES_MAX: usize = 192;
+
+pub(crate) const DAY_MS: i64 = 86_400_000;
+const WARNING_MS_MAX: i64 = 30 * DAY_MS;
+
+/// Certificates and revocations. Two lists can be merged in any order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clients {
+    /// The certificates that are not revoked, by their [fingerprint](meridian_runtime::tls::fingerprint).
+    pub certificates: BTreeMap<String, ClientCertificate>,
+    /// By name. Of such a client's certificates, only the listed ones are valid.
+    pub revoked: BTreeMap<String, Revocation>,
+}
+
+/// A certificate from `meridian credentials`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// Its common name.
+    pub name: String,
+    /// In Unix milliseconds.
+    pub expires: i64,
+    pub(crate) days: u32,
+    /// The id of its CA's key.
+    pub(crate) ca: String,
+    /// The time of the name's last revocation that its issuer knew.
+    pub(crate) after: i64,
+}
+
+/// The last revocation of a name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocation {
+    /// In Unix milliseconds.
+    pub time: i64,
+    /// When the last revoked certificate expires.
+    pub(crate) until: i64,
+}
+
+impl Clients {
+    /// The longest validity of a certificate.
+    pub const DAYS_MAX: u32 = 3_650;
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn len(&self) -> usize {
+        self.certificates.len() + self.revoked.len()
+    }
+
+    /// Adds `other`. The list must be discarded after an error.
+    pub(crate) fn merge(&mut self, other: &Self, now: i64) -> Result<()> {
+        let names = other.certificates.values().map(|it| &it.name);
+        for name in names.chain(other.revoked.keys()) {
+            // The operator's CA can issue any common name.
+            ensure!(
+                (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control),
+                "a client's name must have 1 to {NAME_BYTES_MAX} bytes, and no control character"
+            );
+        }
+        for (name, new) in &other.revoked {
+            let own = self.revoked.entry(name.clone()).or_default();
+            own.time = own.time.max(new.time);
+            own.until = own.until.max(new.until);
+        }
+        self.certificates.extend(other.certificates.clone());
+        self.certificates
+            .retain(|_, it| match self.revoked.get_mut(&it.name) {
+                Some(revocation) if revocation.time > it.after => {
+                    revocation.until = revocation.until.max(it.expires);
+                    false
+                }
+                Some(_) | None => true,
+            });
+        // Not earlier, because a clock that is ahead would end revocations.
+        if self.len() > ENTRIES_MAX {
+            self.certificates.retain(|_, it| it.expires > now);
+        }
+        if self.len() > ENTRIES_MAX {
+            self.revoked.retain(|_, it| it.until > now);
+        }
+        ensure!(
+            self.len() <= ENTRIES_MAX,
+            "the installation lists {ENTRIES_MAX} client certificates and revocations that have not expired. Let clients \
+             share a certificate, or use your own CA for them (docs/security.md)"
+        );
+        Ok(())
+    }
+
+    /// Returns the names and expiries of the clients whose last certificate expires soon, or has just expired.
+    pub fn expiring(&self, now: i64) -> BTreeMap<String, i64> {
+        let mut all = Vec::from_iter(self.certificates.values());
+        all.sort_by_key(|it| it.expires);
+        let mut expiring = BTreeMap::new();
+        for it in all {
+            let period = WARNING_MS_MAX.min(i64::from(it.days) * DAY_MS / 4);
+            match it.expires.abs_diff(now) < period.unsigned_abs() {
+                true => expiring.insert(it.name.clone(), it.expires),
+                false => expiring.remove(&it.name),
+            };
+        }
+        expiring
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn issued(name: &str, days: u32, after: i64) -> Clients {
+        let certificate = ClientCertificate {
+            name: name.to_owned(),
+            expires: i64::from(days) * DAY_MS,
+            days,
+            ca: String::new(),
+            after,
+        };
+        Clients {
+            certificates: [(format!("{name}-{days}"), certificate)].into(),
+            ..Clients::default()
+        }
+    }
+
+    fn revoked(name: &str, time: i64) -> Clients {
+        Clients {
+            revoked: [(name.to_owned(), Revocation { time, until: 0 })].into(),
+            ..Clients::default()
+        }
+    }
+
+    fn merged(parts: impl IntoIterator<Item = Clients>) -> Clients {
+        let mut all = Clients::default();
+        for part in parts {
+            all.merge(&part, 0).unwrap();
+        }
+        all
+    }
+
+    #[test]
+    fn revocation_ends_earlier_certificates_whenever_they_are_listed() {
+        let mut parts = [
+            issued("a", 9, 0),
+            revoked("a", 3),
+            issued("a", 2, 3),
+            revoked("a", 5),
+            issued("a", 1, 5),
+        ];
+        for seed in 0..50 {
+            fastrand::Rng::with_seed(seed).shuffle(&mut parts);
+            let all = merged(parts.clone());
+            assert_eq!(Vec::from_iter(all.certificates.keys()), ["a-1"]);
+            assert_eq!(all.revoked["a"].until, 9 * DAY_MS);
+        }
+    }
+
+    #[test]
+    fn full_list_accepts_revocations_and_makes_room_only_by_expiry() {
+        let mut all = merged((0..ENTRIES_MAX).map(|index| issued(&format!("c{index}"), 1, 0)));
+        all.merge(&revoked("c0", 1), 0).unwrap();
+        all.clone().merge(&issued("new", 9, 0), 0).unwrap_err();
+        all.merge(&issued("new", 9, 0), DAY_MS).unwrap();
+        assert_eq!(all.len(), 2);
+    }
+
+    #[test]
+    fn only_the_last_certificate_of_a_client_counts_as_expiring() {
+        let all = merged([
+            issued("a", 365, 0),
+            issued("b", 365, 0),
+            issued("b", 700, 0),
+            issued("short", 8, 0),
+        ]);
+        for (day, names) in [
+            (1, ""),
+            (7, "short"),
+            (300, ""),
+            (350, "a"),
+            (370, "a"),
+            (400, ""),
+        ] {
+            assert_eq!(
+                String::from_iter(all.expiring(day * DAY_MS).into_keys()),
+                names
+            );
+        }
+    }
+}

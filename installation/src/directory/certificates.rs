@@ -1,0 +1,251 @@
+//! The certificates that a hub issues, and the roots that a machine trusts (decision 0040).
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use meridian_runtime::tls::fingerprint;
+use rcgen::PublicKeyData;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+
+use super::{Directory, ETCD_ROOT, ISSUERS, LINK_ROOTS};
+use crate::{
+    authorities::SharedCa,
+    clients::{ClientCertificate, Clients, DAY_MS},
+    etcd::ARBITER_NAME,
+    keys::{HUB_NAME, Key, PublicKey, split_certificates},
+    protocol::hash,
+    record::{DEPTH_MAX, Machine, Record, Role},
+};
+
+/// The extension of the files with [`Clients`] that the record may lack.
+const UNLISTED: &str = "clients";
+
+/// The CA with which a hub issues certificates that clients accept.
+pub(super) struct Issuer {
+    pub(super) key: Key,
+    /// Its chain without the root.
+    pub(super) chain: String,
+}
+
+impl Issuer {
+    pub(super) fn depth(&self) -> u8 {
+        split_certificates(&self.chain)
+            .count()
+            .try_into()
+            .unwrap_or(u8::MAX)
+    }
+}
+
+impl Directory {
+    /// Returns the key of the root that clients trust.
+    pub fn root(&self) -> Result<PublicKey> {
+        PublicKey::of_pem(&self.read(Self::ROOT)?)
+    }
+
+    /// Like [`Self::root`], but returns the new one during a rotation.
+    pub fn newest_root(&self) -> Result<PublicKey> {
+        PublicKey::of_pem(
+            split_certificates(&self.read(Self::ROOT)?)
+                .last()
+                .unwrap_or_default(),
+        )
+    }
+
+    /// Whether the installation has or has had this root.
+    pub fn knows_root(&self, root: &PublicKey) -> bool {
+        let all = String::from_iter(
+            [Self::ROOT, LINK_ROOTS]
+                .iter()
+                .flat_map(|file| self.read(file)),
+        );
+        split_certificates(&all).any(|pem| PublicKey::of_pem(pem).is_ok_and(|key| key == *root))
+    }
+
+    /// Returns the root certificate with which the installation was created.
+    pub(super) fn first_root(&self) -> Result<String> {
+        let stored = self.stored_record().unwrap_or_default();
+        match stored.authorities.retired.into_iter().next() {
+            Some(first) => Ok(first),
+            None => {
+                let file = self.read(Self::ROOT)?;
+                let first = split_certificates(&file).next();
+                Ok(first
+                    .with_context(|| format!("{} has no certificate", Self::ROOT))?
+                    .to_owned())
+            }
+        }
+    }
+
+    /// Returns the root certificate that clients trust according to `record`.
+    pub(crate) fn root_in(&self, record: &Record) -> Result<String> {
+        match &record.authorities.current {
+            Some(ca) => Ok(ca.root.clone()),
+            None => self.first_root(),
+        }
+    }
+
+    /// Returns the CA file for clients according to `record`.
+    pub fn roots_in(&self, record: &Record) -> Result<String> {
+        let next = record.authorities.next.as_ref();
+        Ok(self.root_in(record)? + next.map_or("", |ca| &ca.root))
+    }
+
+    pub(super) fn store_roots(&self, record: &Record) -> Result<()> {
+        let all = &record.authorities;
+        let roots = self.roots_in(record)?;
+        self.write(LINK_ROOTS, roots.clone() + &all.retired.concat())?;
+        self.write(ETCD_ROOT, all.etcd.as_ref().map_or(&roots, |ca| &ca.root))?;
+        self.write(Self::ROOT, roots)
+    }
+
+    pub(super) fn issuer(&self, record: &Record) -> Result<Issuer> {
+        Ok(match &record.authorities.current {
+            Some(ca) => Issuer {
+                key: ca.key(&self.key(Self::NODE_KEY)?)?,
+                chain: ca.issuers.clone(),
+            },
+            None => Issuer {
+                key: self.key(Self::CA_KEY)?,
+                chain: self.read(ISSUERS)?,
+            },
+        })
+    }
+
+    /// Returns a new certificate chain for `machine`. Only hubs can do that.
+    pub(crate) fn certify(
+        &self,
+        record: &Record,
+        machine: &Machine,
+        now_ms: i64,
+    ) -> Result<String> {
+        let mut names = vec![machine.host.as_str(), "node.meridian.internal"];
+        names.extend((machine.role == Role::Site).then_some(HUB_NAME));
+        names.extend(machine.grant.hosts.iter().map(String::as_str));
+        names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
+
+        let mut issuer = self.issuer(record)?;
+        // A certificate has one issuer. That gets a path to each root, so its key must not outlive any of them.
+        if !record.authorities.is_empty() && issuer.depth() < DEPTH_MAX {
+            let key = Key::generate()?;
+            let chain = issuer.key.certify_last_ca(&key.public())? + &issuer.chain;
+            issuer = Issuer { key, chain };
+        }
+        let leaf = issuer.key.certify_restricted(
+            &machine.key,
+            &machine.id().to_string(),
+            &names,
+            &machine.grant.prefixes,
+            now_ms,
+        )?;
+        let mut chain = leaf + &issuer.chain + &record.endorsement;
+        for ca in record.authorities.further() {
+            chain += &ca
+                .key(&self.key(Self::NODE_KEY)?)?
+                .certify_last_ca(&issuer.key.public())?;
+        }
+        Ok(chain)
+    }
+
+    /// Returns the chain of an intermediate CA for another hub. It needs none if the hubs share one.
+    pub(crate) fn certify_ca(&self, record: &Record, key: &PublicKey) -> Result<String> {
+        if record.authorities.current.is_some() {
+            return Ok(String::new());
+        }
+        let issuer = self.issuer(record)?;
+        Ok(issuer.key.certify_ca(key)? + &issuer.chain)
+    }
+
+    /// Gives a new hub in `record` the shared CAs. If this hub's own CA is an intermediate one, it creates a shared CA
+    /// below that, so that the chains stop growing.
+    pub(crate) fn share_cas(&self, record: &mut Record) -> Result<()> {
+        let hubs = record.hub_keys();
+        let has_room = (1..DEPTH_MAX - 1).contains(&self.issuer(record)?.depth());
+        if record.authorities.current.is_none() && record.format > 0 && has_room {
+            let key = Key::generate()?;
+            let issuers = self.certify_ca(record, &key.public())?;
+            record.authorities.current =
+                Some(SharedCa::new(&key, self.first_root()?, issuers, &hubs)?);
+        }
+        record.authorities.share(&self.key(Self::NODE_KEY)?, &hubs)
+    }
+
+    /// Returns a client's certificate, and its entry for [`Request::AddClients`](crate::Request::AddClients). Only hubs
+    /// can do that.
+    pub fn certify_client(
+        &self,
+        key: &impl PublicKeyData,
+        name: &str,
+        days: u32,
+    ) -> Result<(String, Clients)> {
+        let ca = self.key(Self::CA_KEY)?;
+        let pem = ca.certify_client(key, name, days)?;
+        let revoked = self.stored_record()?.clients.revoked;
+        let entry = ClientCertificate {
+            name: name.to_owned(),
+            expires: meridian_runtime::unix_ms() + i64::from(days) * DAY_MS,
+            days,
+            ca: ca.public().id(),
+            after: revoked.get(name).map_or(0, |last| last.time),
+        };
+        let id = fingerprint(&CertificateDer::from_pem_slice(pem.as_bytes())?);
+        let clients = Clients {
+            certificates: [(id.context("the certificate is malformed")?, entry)].into(),
+            ..Clients::default()
+        };
+        Ok((pem, clients))
+    }
+
+    /// Stores `clients` until this machine's node has added them to the record. Returns the file.
+    pub fn keep_unlisted(&self, clients: &Clients) -> Result<PathBuf> {
+        let text = serde_json::to_vec(clients)?;
+        let id = String::from_iter(hash(&text)[..8].iter().map(|byte| format!("{byte:02x}")));
+        let file = format!("{id}.{UNLISTED}");
+        self.write(&file, text)?;
+        Ok(self.path(&file))
+    }
+
+    /// Returns the files from [`Self::keep_unlisted`].
+    pub(crate) fn unlisted_files(&self) -> Vec<PathBuf> {
+        let mut files = self.disk.list(&self.path);
+        files.retain(|file| file.extension().is_some_and(|it| it == UNLISTED));
+        files
+    }
+
+    /// Adds the clients in those `files` to `record`.
+    pub(crate) fn add_unlisted(
+        &self,
+        files: &[PathBuf],
+        record: &mut Record,
+        now: i64,
+    ) -> Result<()> {
+        for file in files {
+            let read = || anyhow::Ok(serde_json::from_slice(&self.disk.read(file)?)?);
+            let clients = match read() {
+                // Another request has added it.
+                Err(_) if !self.disk.exists(file)? => continue,
+                result => result.with_context(|| {
+                    format!(
+                        "cannot read {}. Give it to the node's user, or delete it",
+                        file.display()
+                    )
+                })?,
+            };
+            record.add_clients(&clients, now)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_unlisted(&self, files: &[PathBuf]) -> Result<()> {
+        Ok(files.iter().try_for_each(|file| self.disk.remove(file))?)
+    }
+
+    /// Returns the clients in `record`, and those that this machine has not added to it yet.
+    pub fn known_clients(&self, mut record: Record) -> Result<Clients> {
+        self.add_unlisted(
+            &self.unlisted_files(),
+            &mut record,
+            meridian_runtime::unix_ms(),
+        )?;
+        Ok(record.clients)
+    }
+}

@@ -1,0 +1,204 @@
+//! The changes of the record that take access back (decision 0040). The record's version must be new for each.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use meridian_runtime::tls::Revocations;
+
+use super::{Record, Role};
+use crate::{
+    authorities::SharedCa,
+    clients::{Clients, DAY_MS, Revocation},
+    etcd::Kind,
+    keys::PublicKey,
+};
+
+impl Record {
+    /// Returns the version after which a member of this kind must have started. A running etcd keeps its connections
+    /// and its root.
+    pub fn restart_version(&self, kind: Kind) -> i64 {
+        match kind {
+            Kind::Site => self.site_restart,
+            Kind::Arbiter => self.arbiter_restart,
+        }
+    }
+
+    /// Whether a new root has been created, and the old one is not retired yet.
+    pub fn is_rotating(&self) -> bool {
+        self.authorities.next.is_some()
+    }
+
+    /// The endorsement of the newest root.
+    pub fn newest_endorsement(&self) -> &str {
+        match self.is_rotating() {
+            true => &self.authorities.next_endorsement,
+            false => &self.endorsement,
+        }
+    }
+
+    /// The keys of the sites' machines, including those that have not started.
+    pub(crate) fn hub_keys(&self) -> Vec<PublicKey> {
+        let hubs = self.machines.iter().filter(|one| one.role == Role::Site);
+        hubs.map(|hub| hub.key.clone()).collect()
+    }
+
+    /// Ends the connections to etcd of the removed machines named `id`, and the validity of what their CAs issue from now on.
+    pub(crate) fn lock_out(&mut self, id: &str) -> Result<()> {
+        let mut has_hub = false;
+        for old in &mut self.removed {
+            if old.id().to_string() != id || old.state.is_locked_out || self.format == 0 {
+                continue;
+            }
+            old.state.is_locked_out = true;
+            has_hub |= old.role == Role::Site;
+            self.access_version = self.version;
+            if old.role == Role::Witness {
+                self.arbiter_restart = self.version;
+            }
+            for ca in &mut self.client_cas {
+                ca.is_closed |= ca.is_listed && ca.hub.as_ref() == Some(&old.key);
+            }
+        }
+        if has_hub {
+            // It has that key too.
+            self.authorities.next = None;
+            self.authorities.next_endorsement.clear();
+            self.replace_etcd_root()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn replace_etcd_root(&mut self) -> Result<()> {
+        let new = SharedCa::new_root(&self.hub_keys())?;
+        self.authorities.former_etcd = self.authorities.etcd.replace(new);
+        self.access_version = self.version;
+        self.site_restart = self.version;
+        self.arbiter_restart = self.version;
+        Ok(())
+    }
+
+    /// Creates the next root, unless there is one.
+    pub(crate) fn rotate_root(&mut self) -> Result<()> {
+        if self.is_rotating() {
+            return Ok(());
+        }
+        self.authorities.next = Some(SharedCa::new_root(&self.hub_keys())?);
+        self.replace_etcd_root()
+    }
+
+    /// Replaces `root` with the root that has the key `next`. Does nothing if that has been done.
+    pub(crate) fn retire_root(&mut self, root: String, next: &PublicKey) -> Result<()> {
+        let all = &mut self.authorities;
+        let is_next = |ca: &SharedCa| ca.public == *next;
+        if all.current.iter().any(is_next) {
+            return Ok(());
+        }
+        ensure!(
+            all.next.iter().any(is_next),
+            "there is no new root. Run `meridian credentials --rotate-root` first"
+        );
+        ensure!(
+            self.endorsement.is_empty() || !all.next_endorsement.is_empty(),
+            "your own CA has not certified the new root, so its clients would reject all machines. Repeat your init \
+             command with --issuer-cert and --issuer-key first"
+        );
+        self.endorsement = std::mem::take(&mut all.next_endorsement);
+        all.retire(root);
+        self.access_version = self.version;
+        Ok(())
+    }
+
+    /// Merges `new` into the list of clients, and drops the certificates of CAs that are gone.
+    pub(crate) fn add_clients(&mut self, new: &Clients, now: i64) -> Result<()> {
+        self.clients.merge(new, now)?;
+        self.drop_orphaned_clients();
+        Ok(())
+    }
+
+    pub(super) fn drop_orphaned_clients(&mut self) {
+        let keys = self
+            .client_cas
+            .iter()
+            .flat_map(|ca| PublicKey::of_pem(&ca.pem));
+        let cas = BTreeSet::from_iter(keys.map(|key| key.id()));
+        self.clients
+            .certificates
+            .retain(|_, it| cas.contains(&it.ca));
+    }
+
+    /// Drops the client CAs of former hubs that have no valid certificate left.
+    pub(super) fn drop_unused_cas(&mut self, now: i64) {
+        let hubs = self.hub_keys();
+        let valid = self
+            .clients
+            .certificates
+            .values()
+            .filter(|it| it.expires > now);
+        let used = BTreeSet::from_iter(valid.map(|it| &it.ca));
+        self.client_cas.retain(|ca| {
+            !ca.is_listed
+                || ca.hub.iter().all(|hub| hubs.contains(hub))
+                || PublicKey::of_pem(&ca.pem).is_ok_and(|key| used.contains(&key.id()))
+        });
+    }
+
+    /// Whether a certificate or a revocation has this name.
+    pub fn lists_client(&self, name: &str) -> bool {
+        let Clients {
+            certificates,
+            revoked,
+        } = &self.clients;
+        revoked.contains_key(name) || certificates.values().any(|it| it.name == name)
+    }
+
+    /// Revokes all certificates that have been issued for `name`, listed or not.
+    pub(crate) fn revoke_client(&mut self, name: &str, now: i64) -> Result<()> {
+        let is_complete = self.client_cas.iter().all(|ca| ca.is_listed);
+        ensure!(
+            self.lists_client(name) || !is_complete,
+            "no client has this name. `meridian credentials --list` shows them"
+        );
+        let last = self.clients.revoked.get(name).map_or(0, |last| last.time);
+        let revocation = Revocation {
+            time: now.max(last + 1),
+            until: if is_complete {
+                now
+            } else {
+                now + i64::from(Clients::DAYS_MAX) * DAY_MS
+            },
+        };
+        let new = Clients {
+            revoked: [(name.to_owned(), revocation)].into(),
+            ..Clients::default()
+        };
+        self.access_version = self.version;
+        self.add_clients(&new, now)
+    }
+
+    /// Returns the CA file of the client ports.
+    pub(crate) fn client_ca_file(&self) -> Result<String> {
+        ensure!(
+            !self.client_cas.is_empty(),
+            "the installation has no client CA"
+        );
+        let mut revocations = Revocations::default();
+        let mut closed = BTreeSet::new();
+        for ca in self.client_cas.iter().filter(|ca| ca.is_closed) {
+            let key = PublicKey::of_pem(&ca.pem)?;
+            revocations.issuers.insert(key.ca_name("clients"));
+            closed.insert(key.id());
+        }
+        for (name, revocation) in &self.clients.revoked {
+            revocations
+                .names
+                .insert(name.clone(), revocation.time / 1_000);
+        }
+        for (fingerprint, it) in &self.clients.certificates {
+            if closed.contains(&it.ca) || self.clients.revoked.contains_key(&it.name) {
+                revocations.exceptions.insert(fingerprint.clone());
+            }
+        }
+        let cas = String::from_iter(self.client_cas.iter().map(|ca| ca.pem.clone() + "\n"));
+        Ok(format!("{cas}{revocations}"))
+    }
+}
