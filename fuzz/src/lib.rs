@@ -16,15 +16,20 @@ use prost::Message;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 15] = [
+    ("archive", meridian_archive::fuzz),
     ("consul-http", gateway::consul_http),
     ("dns", gateway::dns),
     ("etcd-connection", gateway::etcd_connection),
     ("etcd-request", gateway::etcd_request),
     ("etcd-response", etcd_response),
+    ("hcl", meridian_gateway_consul::fuzz_hcl),
+    ("join", meridian_installation::fuzz),
+    ("kerberos", meridian_gateway_zookeeper::fuzz_kerberos),
     ("link", link),
     ("log", log::all),
     ("reserved-key", reserved_key),
+    ("sasl", meridian_gateway_zookeeper::fuzz_sasl),
     ("snapshot", snapshot),
     ("zookeeper", meridian_gateway_zookeeper::fuzz),
 ];
