@@ -141,7 +141,11 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
     for request in [request::get("k"), local("k")] {
         let response =
             meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
-        expect::refused_with(response, Code::PermissionDenied, |_| true)?;
+        expect::refused(
+            response,
+            Code::InvalidArgument,
+            "etcdserver: user name is empty",
+        )?;
     }
     Ok(())
 }
