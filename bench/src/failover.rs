@@ -22,7 +22,7 @@ use crate::{
     delay::DelayProxy,
     grpc::Client,
     load::{Schedule, Throughput},
-    measure::{CpuTimer, median},
+    measure::{CpuTimer, median, wake_ups},
     report::{Goal, Report},
     servers::{Cluster, Launcher, endpoints, three_sites},
     workload::{Dataset, Operation, Workload},
@@ -234,7 +234,7 @@ impl Benchmark<'_> {
     }
 
     /// Measures all [`cases`]. `servers` has the address and process id for each of the [`ORIGINS`].
-    /// For the most writers, it also reports the CPU time per write of each of `processes`.
+    /// For the most writers, it also reports the CPU time and wake-ups per write of each of `processes`.
     async fn measure(
         &self,
         system: &str,
@@ -255,6 +255,10 @@ impl Benchmark<'_> {
                 .chain([("clients and WAN", std::process::id())])
                 .map(|(name, pid)| Ok((name, CpuTimer::start([pid])?)))
                 .collect::<Result<Vec<_>>>()?;
+            let woken = processes
+                .iter()
+                .map(|(_, pid)| wake_ups(*pid))
+                .collect::<Result<Vec<_>>>()?;
             let load = workload.run(Schedule::For(self.round)).await?;
             if count == 512 && !processes.is_empty() {
                 let micros =
@@ -262,6 +266,16 @@ impl Benchmark<'_> {
                 let micros = timers.iter().map(micros).collect::<Result<Vec<_>>>()?;
                 self.report
                     .compare(format!("{name}, CPU of {system}"), "µs", micros, Goal::None);
+                let mut counts = Vec::new();
+                for ((name, pid), before) in processes.iter().zip(woken) {
+                    counts.push((*name, (wake_ups(*pid)? - before) / load.operations as f64));
+                }
+                self.report.compare(
+                    format!("{name}, wake-ups of {system}"),
+                    "",
+                    counts,
+                    Goal::None,
+                );
             }
             self.report.detail(format!("{name}, {system}"), load);
             samples.push(Sample {

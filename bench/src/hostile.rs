@@ -3,29 +3,30 @@
 
 use std::{
     cell::{Cell, RefCell},
+    fs,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
-use meridian_testkit::{
-    ports,
-    wait::{TIMEOUT, eventually},
-};
+use meridian_testkit::{Identity, ports};
 use meridian_tests::{
-    client::{Client, PASSWORD},
+    client::Client,
     consul::Consul,
-    hostile::{self, Attack, Protocol, Target},
-    installation::{ASYNCHRONOUS, Group, Installation},
+    hostile::{self, Attack, MANAGEMENT_TOKEN, Protocol, Target},
+    installation::{Group, HUB_PORT, Installation, Plan, Role},
+    tls_proxy::TlsProxies,
     users,
 };
 use serde::Serialize;
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::{
     load::Schedule,
     measure::{Latencies, Latency, peak_mib},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, endpoints, restart_without_tls},
+    servers::{Cluster, Launcher},
 };
 
 /// The well-behaved client's requests per second, and its timeout, which is etcdctl's.
@@ -47,13 +48,10 @@ pub(crate) struct Options {
     meridian_only: bool,
 }
 
-/// Two sites with automatic failover. `us` is the home.
+/// Two sites and a witness with managed etcd, an audit log and the default timeouts. `us` is the home.
 struct Deployment {
     target: Target,
-    /// The home's hub, the standby's hub, and possibly a gateway.
     installation: Installation,
-    /// The home, the standby and the arbiter.
-    clusters: Vec<Cluster>,
 }
 
 #[derive(Serialize)]
@@ -77,10 +75,7 @@ pub(crate) async fn run(
         let row = async {
             let sites =
                 Deployment::start(launcher, options.behind_hub, attack.protocol, keys).await?;
-            let mut samples = vec![(
-                "meridian",
-                measure(attack, &sites.target, &sites.clusters[0], duration).await?,
-            )];
+            let mut samples = vec![("meridian", sites.measure(attack, duration).await?)];
             let epoch = sites.installation.site("eu").site_status().await?["epoch"].as_u64();
             let memory = sites
                 .installation
@@ -88,6 +83,7 @@ pub(crate) async fn run(
                 .iter()
                 .map(|machine| peak_mib(machine.process.id()?))
                 .collect::<Result<Vec<_>>>()?;
+            let audit_mib = sites.audit_mib()?;
             drop(sites);
             if matches!(attack.protocol, Protocol::Etcd | Protocol::EtcdLogin)
                 && !options.meridian_only
@@ -95,7 +91,10 @@ pub(crate) async fn run(
                 let cluster = launcher.cluster(1, true).await?;
                 let target = etcd_alone(&cluster);
                 prepare_cluster(&target, attack.protocol, keys).await?;
-                samples.push(("etcd", measure(attack, &target, &cluster, duration).await?));
+                samples.push((
+                    "etcd",
+                    measure(attack, &target, None, cluster.pids(), duration).await?,
+                ));
             }
             let compare = |metric, unit, value: fn(&Sample) -> f64, goal| {
                 let values = samples
@@ -127,6 +126,12 @@ pub(crate) async fn run(
                 Goal::AtMost(MEMORY_MIB_MAX),
             );
             report.value(
+                format!("{}: audit log", attack.name),
+                "MiB",
+                audit_mib,
+                Goal::None,
+            );
+            report.value(
                 format!("{}: failovers", attack.name),
                 "",
                 f64::from(epoch != Some(1)),
@@ -141,16 +146,19 @@ pub(crate) async fn run(
 
 async fn measure(
     attack: &Attack,
-    target: &Target,
-    cluster: &Cluster,
+    server: &Target,
+    credentials: Option<(PathBuf, Identity)>,
+    mut etcd_pids: impl Iterator<Item = u32>,
     duration: Duration,
 ) -> Result<Sample> {
+    let mut proxies = TlsProxies::default();
+    let target = &server.through(&mut proxies, credentials.clone()).await?;
     let mut client = target.connect()?;
     if attack.protocol == Protocol::EtcdLogin {
         client = users::login(&client, "root").await?;
     }
     client.write("good", "x").await?;
-    let attacker = attack.clone().start(target.clone())?;
+    let attacker = attack.clone().start_with_tls(server.clone(), credentials)?;
     let (latencies, failed, first_error) = (
         RefCell::new(Latencies::default()),
         Cell::new(0),
@@ -179,7 +187,7 @@ async fn measure(
         failed: failed.get(),
         first_error: first_error.into_inner(),
         hostile_served: attacker.served(),
-        etcd_mib: peak_mib(cluster.members[0].process.id())?,
+        etcd_mib: etcd_pids.try_fold(0.0, |most, pid| peak_mib(pid).map(|mib| mib.max(most)))?,
     })
 }
 
@@ -194,6 +202,18 @@ async fn behave(protocol: Protocol, target: &Target, client: &Client, number: us
         (0, ..) => drop(client.write("good", "x").await?),
         (2, Protocol::Etcd, _) => drop(target.connect()?.revision().await?),
         (2, Protocol::Consul, Some(consul)) => drop(consul.get("/v1/kv/hostile/1").await?),
+        (2, Protocol::ConsulAcl, Some(consul)) => drop(
+            consul
+                .get(&format!("/v1/kv/hostile/1?token={MANAGEMENT_TOKEN}"))
+                .await?,
+        ),
+        (2, Protocol::ZooKeeperSasl, _) => {
+            target
+                .open_session()
+                .await?
+                .log_in_with_password("good", users::PASSWORD)
+                .await?
+        }
         (2, Protocol::Dns, _) => {
             ensure!(target.resolve("hostile-1.node.consul.").await?, "truncated")
         }
@@ -217,6 +237,7 @@ fn etcd_alone(cluster: &Cluster) -> Target {
         consul: None,
         dns: None,
         zookeeper: None,
+        join: None,
     }
 }
 
@@ -235,62 +256,80 @@ impl Deployment {
         protocol: Protocol,
         keys: usize,
     ) -> Result<Self> {
-        let mut clusters = Vec::new();
-        for _ in 0..3 {
-            clusters.push(launcher.cluster(1, true).await?);
-        }
-        let [http, dns, zookeeper] = ports::free()?;
-        let frontends = match protocol {
-            Protocol::Etcd | Protocol::EtcdLogin => String::new(),
-            Protocol::Consul | Protocol::Dns => {
-                format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n")
-            }
-            Protocol::ZooKeeper => format!("[gateway.zookeeper]\nlisten = '{zookeeper}'\n"),
-        };
-        let mut plan = launcher
-            .plan(&[&clusters[0], &clusters[1]])?
-            .set(ASYNCHRONOUS);
-        if behind_hub {
-            plan = plan.with(Group::gateways("us", 1));
-        }
-        if protocol == Protocol::EtcdLogin {
-            let login = users::login_config(&launcher.new_dir("login")?, "root", PASSWORD)?;
-            plan = plan.set(&format!("[home]\n{login}"));
-        }
+        launcher.check_installation_binary()?;
+        let plan = Plan::new(&[Group::site("us", 1)]).set("audit.file = 'audit.log'");
         let mut installation = Installation::start(&plan).await?;
+        let [http, dns, zookeeper] = ports::free()?;
+        let consul = format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n");
+        let frontends = match protocol {
+            Protocol::Etcd | Protocol::EtcdLogin | Protocol::Join => String::new(),
+            Protocol::Consul | Protocol::Dns => consul,
+            Protocol::ConsulAcl => {
+                format!("{consul}tokens = ['{MANAGEMENT_TOKEN}']\nacl.default_policy = 'deny'")
+            }
+            Protocol::ZooKeeper | Protocol::ZooKeeperSasl => {
+                let file = installation.dir().join("users");
+                fs::write(&file, format!("good:{}", users::PASSWORD))?;
+                format!("[gateway.zookeeper]\nlisten = '{zookeeper}'\nsasl.users_file = {file:?}")
+            }
+        };
+        // Once there is a standby, a restart would move the home.
+        if behind_hub {
+            installation.add_gateway("us", &frontends).await?;
+        } else if !frontends.is_empty() {
+            installation.hubs[0].restart_with(&frontends).await?;
+        }
+        installation.join("us/us-1", Role::Site, "eu").await?;
+        installation.join("us/us-1", Role::Witness, "ap").await?;
+        installation.ready().await?;
+        installation.wait_settled("us").await?;
         let attacked = installation
             .gateways
             .first()
             .unwrap_or(&installation.hubs[0]);
-        attacked.set(&frontends)?;
-        let etcd = attacked.client_address();
-        let arbiter = format!("arbiter.{}", endpoints(clusters[2].addresses()));
-        restart_without_tls(&mut installation, &arbiter).await?;
         let target = Target {
-            etcd,
+            etcd: attacked.client_address(),
             logs_in: false,
             consul: Some(Consul { address: http }),
             dns: Some(dns),
             zookeeper: Some(zookeeper),
+            join: Some((installation.hubs[0].address, HUB_PORT).into()),
         };
-        let client = target.connect()?;
-        let is_in_sync = || async {
-            let status = installation.site("eu").site_status().await?;
-            ensure!(status["failover"]["in_sync"] == "eu", "{status}");
-            anyhow::Ok(())
-        };
-        eventually(TIMEOUT, "the first write", || client.write("good", "x")).await?;
-        if protocol == Protocol::EtcdLogin {
-            users::enable_through(&etcd_alone(&clusters[1]).connect()?).await?;
-        }
-        prepare_cluster(&target, protocol, keys).await?;
+        attacked.write("good", "x").await?;
+        let mut proxies = TlsProxies::default();
+        let plaintext = target
+            .through(&mut proxies, Some(installation.credentials()))
+            .await?;
+        prepare_cluster(&plaintext, protocol, keys).await?;
         // The standby may have dropped out of sync during the writes.
         sleep(Duration::from_secs(1)).await;
-        eventually(TIMEOUT, "the standby is in sync", is_in_sync).await?;
+        let is_in_sync = |status: &Value| status["failover"]["in_sync"] == "eu";
+        installation
+            .site("eu")
+            .wait_until("the standby is in sync", is_in_sync)
+            .await?;
         Ok(Self {
             target,
             installation,
-            clusters,
         })
+    }
+
+    async fn measure(&self, attack: &Attack, duration: Duration) -> Result<Sample> {
+        let pids = self.installation.hubs[0].member_ids();
+        measure(
+            attack,
+            &self.target,
+            Some(self.installation.credentials()),
+            pids,
+            duration,
+        )
+        .await
+    }
+
+    /// Returns the size of the attacked node's current audit file.
+    fn audit_mib(&self) -> Result<f64> {
+        let Installation { gateways, hubs, .. } = &self.installation;
+        let file = gateways.first().unwrap_or(&hubs[0]).dir.join("audit.log");
+        Ok(fs::metadata(file)?.len() as f64 / f64::from(1 << 20))
     }
 }

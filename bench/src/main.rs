@@ -11,6 +11,7 @@ mod failover;
 mod gateway;
 mod grpc;
 mod hostile;
+mod idle;
 mod instructions;
 mod load;
 mod measure;
@@ -78,6 +79,8 @@ enum Command {
     Failover(failover::Options),
     /// Measure what a hostile client does to a well-behaved one, with Meridian and with etcd alone.
     Hostile(hostile::Options),
+    /// Compare the cost of an installation without clients with that of an etcd cluster.
+    Idle,
     /// Measure the cost of an archive, and compare a restore with `etcdutl snapshot restore`.
     Archive(archive::Options),
     /// Count a gateway's instructions per operation, and compare them with the recorded counts.
@@ -100,6 +103,7 @@ fn main() -> Result<()> {
         | Command::Query(_)
         | Command::Zookeeper(_)
         | Command::Hostile(_)
+        | Command::Idle
         | Command::Instructions(_) => Builder::new_current_thread(),
         Command::Relay(_)
         | Command::Mirror(_)
@@ -145,6 +149,7 @@ async fn run(cli: &Cli) -> Result<()> {
             failover::run(options, cli.quick, &launcher()?, report).await?
         }
         Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Idle => idle::run(cli.quick, &launcher()?, report).await?,
         Command::Archive(options) => archive::run(options, cli.quick, &launcher()?, report).await?,
         Command::Instructions(options) => instructions::run(options, &launcher()?, report).await?,
         Command::Scale(options) => scale::run(options, cli.quick, &launcher()?, report).await?,

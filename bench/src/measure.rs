@@ -48,6 +48,19 @@ impl CpuTimer {
     }
 }
 
+/// Returns how often the current threads of a process have gone to sleep.
+pub(crate) fn wake_ups(pid: u32) -> Result<f64> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let counts = threads.filter_map(|thread| {
+        let status = fs::read_to_string(thread.path().join("status")).ok()?;
+        let count = status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+        count.trim().parse::<f64>().ok()
+    });
+    Ok(counts.sum())
+}
+
 pub(crate) fn resident_mib(pid: u32) -> Result<f64> {
     memory_mib(pid, "VmRSS:")
 }

@@ -177,6 +177,19 @@ impl Launcher {
         Cluster::wait_for_leader(members).await
     }
 
+    /// Starts three members with etcd's default timeouts.
+    pub(crate) async fn default_cluster(&self) -> Result<Cluster> {
+        let layout = layout(3, &self.new_dir("cluster")?)?;
+        let mut members = Vec::new();
+        for member in &layout {
+            members.push(Server {
+                process: self.spawn("etcd", &mut member.command(&self.etcd, &layout))?,
+                address: member.client,
+            });
+        }
+        Cluster::wait_for_leader(members).await
+    }
+
     /// Starts three members that are `rtt` apart, with etcd's default timeouts. Also returns the WAN between them.
     pub(crate) async fn stretched_cluster(
         &self,

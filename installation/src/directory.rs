@@ -354,6 +354,7 @@ impl Directory {
                 member_line(
                     &one.id(),
                     &one.key.subject_public_key_info(),
+                    one.role == Role::Site,
                     &one.grant.prefixes,
                 ) + "\n"
             });

@@ -513,6 +513,7 @@ impl<'a> Run<'a> {
         attacks.retain(|attack| {
             !["large-writes", "zookeeper-writes", "watches"].contains(&attack.name)
         });
+        attacks.retain(|attack| attack.protocol != Protocol::Join);
         let mut attack = self.rng.choice(attacks).context("no attack")?;
         let n = self
             .rng

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use http::Method;
 use meridian_etcd_api::{
@@ -14,7 +15,11 @@ use meridian_etcd_api::{
     v3electionpb::{CampaignRequest, ProclaimRequest},
     v3lockpb::LockRequest,
 };
-use meridian_gateway_zookeeper::proto::{Error, Operations, Request};
+use meridian_gateway_zookeeper::{
+    history::PastTree,
+    proto::{Acl, Error, Identity, NewNode, Operations, Request},
+};
+use meridian_keyspace::{Record, Revision};
 use meridian_tests::{
     campaign::env_number,
     client::Client,
@@ -29,7 +34,10 @@ use meridian_tests::{
     wait::{TIMEOUT, eventually, within},
     watching::WatchStream,
 };
+use prost::Message;
 use tonic::Code;
+
+const TREE: &str = "meridian/v1/zookeeper/";
 
 async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGateway, Target)> {
     let [zookeeper] = ports::free()?;
@@ -45,6 +53,7 @@ async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGatewa
         consul: Some(node.consul),
         dns: None,
         zookeeper: Some(zookeeper),
+        join: None,
     };
     Ok((node, target))
 }
@@ -256,6 +265,19 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
     let etcd = target.connect()?;
     let consul = target.consul.expect("the gateway serves Consul");
     let mut zookeeper = target.open_session().await?;
+    zookeeper
+        .call(Request::Auth {
+            kind: 0,
+            scheme: "digest".into(),
+            credentials: format!("{:400}:secret", "user").into(),
+        })
+        .await?;
+    // The stored ACL is much longer.
+    let mut acl = Acl::world(Acl::ALL);
+    acl.push(Acl {
+        permissions: Acl::ALL,
+        identity: Identity::new("auth", ""),
+    });
     for _ in 0..150 {
         let [key, other] = [(); 2].map(|()| format!("/a/{}", rng.u8(..8)));
         // Valid Base64, too.
@@ -270,7 +292,7 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
             path: key.clone(),
             version: -1,
         };
-        match rng.u8(..if with_znodes { 16 } else { 12 }) {
+        match rng.u8(..if with_znodes { 20 } else { 12 }) {
             0..3 => drop(etcd.put(put).await),
             3..5 => drop(etcd.remove(key).await),
             5..7 => drop(tokio::join!(
@@ -338,6 +360,35 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
                     })
                     .await?,
             ),
+            14 => drop(zookeeper.call(set).await?),
+            15 => drop(
+                zookeeper
+                    .call(Request::SetAcl {
+                        path: key,
+                        acl: acl.clone(),
+                        version: -1,
+                    })
+                    .await?,
+            ),
+            16 => {
+                let node = NewNode {
+                    path: key,
+                    data: Some(value.into()),
+                    acl: acl.clone(),
+                    flags: 2,
+                };
+                let sequential = Request::Create { node };
+                for response in zookeeper
+                    .pipeline(&[sequential.clone(), sequential])
+                    .await?
+                {
+                    if let Ok(path) = response.parse() {
+                        zookeeper
+                            .call(Request::Delete { path, version: -1 })
+                            .await?;
+                    }
+                }
+            }
             _ => drop(zookeeper.call(delete).await?),
         }
     }
@@ -383,8 +434,6 @@ async fn check_every_revision(with_znodes: bool) -> Result<()> {
         ..Default::default()
     };
     let (mut history, _) = WatchStream::start(&direct, all).await?;
-    let [_, (node_data, _)] =
-        meridian_gateway_zookeeper::quota::ranges("meridian/v1/zookeeper/", "/a/");
     let mut stored = BTreeMap::new();
     let mut most = [0, 0];
     loop {
@@ -404,22 +453,53 @@ async fn check_every_revision(with_znodes: bool) -> Result<()> {
                 );
                 return Ok(());
             }
-            for record in revision
-                .iter()
-                .filter(|it| String::from_utf8_lossy(&it.key).contains("/a/"))
-            {
+            for record in revision {
                 match record.version {
                     0 => stored.remove(&record.key),
-                    _ => stored.insert(record.key.clone(), record.key.len() + record.value.len()),
+                    _ => stored.insert(
+                        record.key.clone(),
+                        Record::from_encoded(&record.encode_to_vec())?,
+                    ),
                 };
             }
-            let keys = stored.keys().filter(|key| !node_data.contains(key)).count();
-            let bytes = stored.values().sum();
+            let current = current_keys(&stored, Revision::new(revision[0].mod_revision));
+            let node_data = format!("{TREE}data");
+            let keys = current
+                .keys()
+                .filter(|key| !key.starts_with(node_data.as_bytes()))
+                .count();
+            let bytes = current.iter().map(|(key, value)| key.len() + value).sum();
             most = [most[0].max(keys), most[1].max(bytes)];
             ensure!(
                 most[0] <= KEYS && most[1] <= BYTES,
-                "seed {seed}: {keys} keys and {bytes} bytes: {stored:?}"
+                "seed {seed}: {keys} keys and {bytes} bytes: {current:?}"
             );
         }
     }
+}
+
+/// Returns the keys under `/a/` and the lengths of their values. As for a client, a znode changes with its journal entry.
+fn current_keys(stored: &BTreeMap<Bytes, Record>, revision: Revision) -> BTreeMap<Bytes, usize> {
+    let mut keys =
+        PastTree::new(TREE, revision, stored.values().cloned().collect()).checkpointed_keys();
+    let others = stored
+        .iter()
+        .filter(|(key, _)| !key.starts_with(TREE.as_bytes()));
+    keys.extend(others.map(|(key, record)| (key.clone(), record.fields().value.len())));
+    keys.retain(|key, _| String::from_utf8_lossy(key).contains("/a/"));
+    keys
+}
+
+#[tokio::test]
+async fn a_prefix_can_end_within_the_name_of_a_znode() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (_node, target) = start(&home, "one", "[quotas.a]\nprefix = '/team'\nkeys = 2").await?;
+    let creates = ["/team", "/team/a", "/other", "/team-b"].map(|path| create(path.into()));
+    let responses = target.open_session().await?.pipeline(&creates).await?;
+    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    ensure!(
+        errors == [0, 0, 0, Error::QuotaExceeded as i32],
+        "{errors:?}"
+    );
+    Ok(())
 }

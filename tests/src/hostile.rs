@@ -2,6 +2,7 @@
 
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -22,9 +23,11 @@ use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
     proto::{Acl, ConnectRequest, NewNode, Operations, Request},
 };
+use meridian_testkit::Identity;
 use prost::Message;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
     sync::oneshot,
     time::{sleep, timeout},
@@ -34,12 +37,21 @@ use crate::{
     client::{Client, as_root},
     consul::Consul,
     plain_http, request,
+    tls_proxy::TlsProxies,
 };
 
 const SMALL: Bytes = Bytes::from_static(b"hostile/small/");
 const LARGE: &str = "hostile/large";
 const LEASE: i64 = 0x4057;
 const BATCH: usize = 64;
+
+pub const MANAGEMENT_TOKEN: &str = "management-token";
+
+/// A Consul token with a thousand rules.
+const HOSTILE_TOKEN: &str = "40574057-4057-4057-4057-405740574057";
+
+/// How long a connection holds what it was given.
+const HOLD_TIME: Duration = Duration::from_secs(3);
 
 /// The ports of one gateway, or of etcd alone.
 #[derive(Clone, Debug)]
@@ -50,6 +62,8 @@ pub struct Target {
     pub consul: Option<Consul>,
     pub dns: Option<SocketAddr>,
     pub zookeeper: Option<SocketAddr>,
+    /// A hub's TCP port.
+    pub join: Option<SocketAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +72,14 @@ pub enum Protocol {
     /// etcd with authentication enabled. The attacker has no valid credentials.
     EtcdLogin,
     Consul,
+    /// Consul with ACLs, where [`MANAGEMENT_TOKEN`] is configured. The attacker does not have it.
+    ConsulAcl,
     Dns,
     ZooKeeper,
+    /// ZooKeeper with SASL. The attacker has no valid credentials.
+    ZooKeeperSasl,
+    /// The port at which machines join. The attacker has no token.
+    Join,
 }
 
 /// One kind of request, repeated `in_flight` times at once on each of `connections`.
@@ -86,11 +106,17 @@ enum Action {
     Dns,
     ZooKeeper(Request),
     ZooKeeperWatches,
+    /// Opens a WebSocket at this path, sends these bytes, and reads.
+    WebSocket(&'static str, Bytes),
+    /// Sends this response to a challenge of DIGEST-MD5.
+    Sasl(Bytes),
+    /// Sends these bytes to the join port, and reads.
+    Join(Bytes),
 }
 
 /// Returns all attacks.
 pub fn attacks() -> Vec<Attack> {
-    use Protocol::{Consul, Dns, Etcd, EtcdLogin, ZooKeeper};
+    use Protocol::{Consul, ConsulAcl, Dns, Etcd, EtcdLogin, Join, ZooKeeper, ZooKeeperSasl};
     fn call(method: Method, message: impl Message) -> Action {
         Action::Call(method, message.encode_to_vec().into())
     }
@@ -148,6 +174,14 @@ pub fn attacks() -> Vec<Attack> {
         data: Some(vec![0; 100_000].into()),
         version: -1,
     };
+    let watch = json!({"create_request": {"key": base64(b"hostile/none")}}).to_string();
+    let watch = [&frame_header(watch.len())[..], watch.as_bytes()].concat();
+    let denied = json!(vec![
+        json!({"KV": {"Verb": "set", "Key": "x".repeat(500)}});
+        64
+    ]);
+    let directives = String::from_iter((0..7_000).map(|n| format!("a{n}=b,")));
+    let join = json!({"signature": vec![0; 60_000]}).to_string() + "\n";
     let rows = [
         (
             "point-reads",
@@ -306,6 +340,58 @@ pub fn attacks() -> Vec<Attack> {
             1,
             Action::ZooKeeperWatches,
         ),
+        (
+            "websocket-headers",
+            Etcd,
+            1000,
+            1,
+            Action::WebSocket("/v3/kv/put", frame_header(2 << 20).into()),
+        ),
+        (
+            "websocket-messages",
+            Etcd,
+            32,
+            1,
+            Action::WebSocket("/v3/watch", watch.repeat(10_000).into()),
+        ),
+        (
+            "acl-lists",
+            ConsulAcl,
+            64,
+            1,
+            get(format!(
+                "/v1/kv/hostile/?recurse&stale&token={HOSTILE_TOKEN}"
+            )),
+        ),
+        (
+            "acl-guesses",
+            ConsulAcl,
+            200,
+            1,
+            get("/v1/kv/hostile/1?token=RANDOM".into()),
+        ),
+        (
+            "audit-denials",
+            ConsulAcl,
+            64,
+            1,
+            Action::Consul(http::Method::PUT, "/v1/txn".into(), denied.to_string()),
+        ),
+        (
+            "sasl-logins",
+            ZooKeeperSasl,
+            200,
+            1,
+            Action::Sasl(directives.into()),
+        ),
+        ("join-requests", Join, 200, 1, Action::Join(join.into())),
+        (
+            "join-connections",
+            Join,
+            1000,
+            1,
+            Action::Join("{\"key\"".into()),
+        ),
     ];
     let attack = |(name, protocol, connections, in_flight, action)| Attack {
         name,
@@ -336,15 +422,37 @@ impl Target {
                     client.txn(small_puts(batch, LEASE)).await?;
                 }
             }
+            Protocol::ZooKeeperSasl | Protocol::Join => {}
+            Protocol::ConsulAcl => {
+                let consul = self.consul.context("no Consul port")?;
+                let put = async |path: &str, body: Value| {
+                    consul
+                        .put(
+                            &format!("/v1/{path}?token={MANAGEMENT_TOKEN}"),
+                            &body.to_string(),
+                        )
+                        .await
+                };
+                for batch in batches(keys / 4) {
+                    put("txn", consul_sets(batch)).await?;
+                }
+                let rule = |n| format!("key_prefix \"hostile/{n}\" {{ policy = \"read\" }}\n");
+                put(
+                    "acl/policy",
+                    json!({"Name": "hostile", "Rules": String::from_iter((0..1000).map(rule))}),
+                )
+                .await?;
+                put(
+                    "acl/token",
+                    json!({"SecretID": HOSTILE_TOKEN, "Policies": [{"Name": "hostile"}]}),
+                )
+                .await?;
+            }
             Protocol::Consul | Protocol::Dns => {
                 let consul = self.consul.context("no Consul port")?;
                 for batch in batches(keys / 4) {
-                    let set = |n| json!({"KV": {"Verb": "set", "Key": format!("hostile/{n}")}});
                     consul
-                        .put(
-                            "/v1/txn",
-                            &json!(Vec::from_iter(batch.map(set))).to_string(),
-                        )
+                        .put("/v1/txn", &consul_sets(batch).to_string())
                         .await?;
                 }
                 let register = |n: usize| async move {
@@ -369,6 +477,21 @@ impl Target {
             }
         }
         Ok(())
+    }
+
+    /// Returns a target for clients without TLS, if the etcd port and the join port of this one need `credentials`.
+    pub async fn through(
+        &self,
+        proxies: &mut TlsProxies,
+        credentials: Option<(PathBuf, Identity)>,
+    ) -> Result<Self> {
+        let mut target = self.clone();
+        if let Some((ca, identity)) = credentials {
+            for port in target.join.iter_mut().chain([&mut target.etcd]) {
+                *port = proxies.add(*port, &ca, Some(&identity)).await?;
+            }
+        }
+        Ok(target)
     }
 
     pub fn connect(&self) -> Result<Client> {
@@ -413,6 +536,15 @@ impl Attack {
     /// Starts the attack on a thread with a low priority, because a real attacker has its own machine. It continues
     /// whatever the responses are.
     pub fn start(self, target: Target) -> Result<Attacker> {
+        self.start_with_tls(target, None)
+    }
+
+    /// Like [`Self::start`]. With a CA and a certificate, that thread also adds TLS for the etcd port and the join port.
+    pub fn start_with_tls(
+        self,
+        target: Target,
+        credentials: Option<(PathBuf, Identity)>,
+    ) -> Result<Attacker> {
         let ((_stop, stopped), served) = (oneshot::channel(), Arc::<AtomicU64>::default());
         let (runtime, counter) = (
             tokio::runtime::Builder::new_current_thread()
@@ -422,9 +554,14 @@ impl Attack {
         );
         std::thread::spawn(move || {
             let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 10);
+            let attack = async {
+                let mut proxies = TlsProxies::default();
+                let target = target.through(&mut proxies, credentials).await?;
+                self.run(&target, &counter).await
+            };
             runtime.block_on(async {
                 tokio::select! {
-                    result = self.run(&target, &counter) => result.expect("the target's address is valid"),
+                    result = attack => result.expect("the target's address is valid"),
                     _ = stopped => {}
                 }
             });
@@ -511,13 +648,28 @@ impl Attack {
             }
             Action::Consul(method, path, body) => {
                 let consul = target.consul.context("no Consul port")?;
+                let path = path.replace("RANDOM", &fastrand::u64(..).to_string());
                 ensure!(
                     consul
-                        .request(method.clone(), path, body)
+                        .request(method.clone(), &path, body)
                         .await?
                         .status
                         .is_success()
                 );
+            }
+            Action::WebSocket(path, bytes) => {
+                let mut socket = TcpStream::connect(target.etcd).await?;
+                tokio_tungstenite::client_async(format!("ws://{}{path}", target.etcd), &mut socket)
+                    .await?;
+                send_and_drain(socket, bytes).await?;
+            }
+            Action::Sasl(response) => {
+                let steps = [Bytes::new(), response.clone()].map(|token| Request::Sasl { token });
+                target.open_session().await?.pipeline(&steps).await?;
+            }
+            Action::Join(bytes) => {
+                let socket = TcpStream::connect(target.join.context("no join port")?).await?;
+                send_and_drain(socket, bytes).await?;
             }
             Action::Dns => ensure!(target.resolve("hostile.service.consul.").await?),
             Action::ZooKeeper(request) => {
@@ -555,11 +707,32 @@ impl Attack {
                     })
                     .await?;
                 // Reading the events would take more of the machine than sending them.
-                sleep(Duration::from_secs(3)).await;
+                sleep(HOLD_TIME).await;
             }
         }
         Ok(())
     }
+}
+
+/// Starts a WebSocket message. Its mask is zero.
+fn frame_header(length: usize) -> Vec<u8> {
+    [&[0x81, 0xff][..], &(length as u64).to_be_bytes(), &[0; 4]].concat()
+}
+
+/// Ends when the server closes the connection or falls silent.
+async fn send_and_drain(mut socket: TcpStream, bytes: &[u8]) -> Result<()> {
+    let (mut reader, mut writer) = socket.split();
+    let drain = async {
+        let mut buffer = vec![0; 16 << 10];
+        while let Ok(Ok(1..)) = timeout(HOLD_TIME, reader.read(&mut buffer)).await {}
+    };
+    Ok(tokio::join!(writer.write_all(bytes), drain).0?)
+}
+
+fn consul_sets(numbers: std::ops::Range<usize>) -> Value {
+    numbers
+        .map(|n| json!({"KV": {"Verb": "set", "Key": format!("hostile/{n}")}}))
+        .collect()
 }
 
 fn small_puts(numbers: std::ops::Range<usize>, lease: i64) -> pb::TxnRequest {

@@ -70,10 +70,16 @@ pub fn prefix_uri(prefix: &[u8]) -> String {
 }
 
 /// Returns the line of `LinkConfig::members` for the node with this DER-encoded `SubjectPublicKeyInfo`.
-/// It admits only certificates that are restricted to exactly these `prefixes`.
-pub fn member_line(name: &NodeName, public_key: &[u8], prefixes: &[String]) -> String {
+/// It admits only certificates that are restricted to exactly these `prefixes`, and have the hub right only if `is_hub`.
+pub fn member_line(
+    name: &NodeName,
+    public_key: &[u8],
+    is_hub: bool,
+    prefixes: &[String],
+) -> String {
+    let role = if is_hub { "hub" } else { "gateway" };
     let uris = prefixes.iter().map(|prefix| prefix_uri(prefix.as_bytes()));
-    let line = format!("{name} {}", STANDARD.encode(public_key));
+    let line = format!("{name} {role} {}", STANDARD.encode(public_key));
     uris.fold(line, |line, uri| line + " " + &uri)
 }
 
@@ -86,6 +92,7 @@ pub(super) fn member_line_of(certificate: &CertificateDer<'_>) -> Option<String>
     let line = member_line(
         &node_name(certificate).ok()?,
         &parsed.subject_public_key_info(),
+        is_hub(certificate),
         &[],
     );
     Some(uris.fold(line, |line, uri| line + " " + uri))

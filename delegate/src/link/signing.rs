@@ -298,7 +298,11 @@ mod tests {
         let new = sign(&us, Topology { turn: 9, ..first() });
         assert!(trust.check(&new, Validity::Now).is_err());
         let line = crate::link::identity::member_line_of(&pem::certificates(&us.cert).unwrap()[0]);
-        std::fs::write(&members, line.unwrap()).unwrap();
+        let line = line.unwrap();
+        // A removed hub's CA can certify a gateway's key as that of a hub.
+        std::fs::write(&members, line.replace(" hub ", " gateway ")).unwrap();
+        assert!(trust.check(&new, Validity::Now).is_err());
+        std::fs::write(&members, line).unwrap();
         assert!(trust.check(&new, Validity::Now).is_ok());
     }
 

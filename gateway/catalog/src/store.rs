@@ -298,7 +298,7 @@ impl Store {
                 reservation = Some(
                     self.engine
                         .quotas()
-                        .admit(&growth, |_| Default::default())
+                        .admit(&growth)
                         .map_err(CallError::from)?,
                 );
             }

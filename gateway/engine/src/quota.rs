@@ -155,7 +155,9 @@ impl Size {
         })
     }
 
-    fn max(self, other: Self) -> Self {
+    /// The larger number of keys, and the larger number of bytes.
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
         Self {
             keys: self.keys.max(other.keys),
             bytes: self.bytes.max(other.bytes),
@@ -203,13 +205,23 @@ pub struct Write {
     pub users: Vec<Arc<str>>,
     /// The keys that it may change, and by how much each range can grow.
     pub changes: Vec<(KeyRange, Size)>,
-    /// The new sizes of those keys whose growth is only an estimate, because other writes can come first.
+    /// The new sizes of those keys whose growth is only an estimate, because other writes can come first. The log does
+    /// not show when a znode changes, so its whole size stays reserved.
     pub sizes: BTreeMap<Vec<u8>, Size>,
+}
+
+impl Write {
+    fn size(&self, range: &KeyRange) -> Option<Size> {
+        self.sizes
+            .get(range.span().start)
+            .copied()
+            .filter(|_| is_single(range))
+    }
 }
 
 /// Has acknowledged writes to znodes that the replica shows only after the next checkpoint.
 pub trait Journal: Send + Sync {
-    /// Calls [`Quotas::admit`] with their growth.
+    /// Calls [`Quotas::admit_with`] with their growth.
     fn admit(&self, quotas: &Arc<Quotas>, write: &Write) -> Result<Reservation, QuotaError>;
 }
 
@@ -346,14 +358,23 @@ impl Quotas {
         !self.has_any.load(SeqCst)
     }
 
-    /// Admits a write. `unstored` returns the growth of a range of znodes that the replica does not show yet.
+    /// Admits a write.
     ///
     /// # Errors
     /// It would exceed a quota. A write that adds nothing passes even if the quota is full.
-    pub fn admit(
+    pub fn admit(self: &Arc<Self>, write: &Write) -> Result<Reservation, QuotaError> {
+        match self.journal.get().and_then(Weak::upgrade) {
+            Some(journal) => journal.admit(self, write),
+            None => self.admit_with(write, |_, _| Size::default()),
+        }
+    }
+
+    /// Like [`Self::admit`], for the journal. `unstored` returns how much larger a range of znodes is than its keys at a
+    /// revision.
+    pub fn admit_with(
         self: &Arc<Self>,
         write: &Write,
-        mut unstored: impl FnMut(KeySpan<'_>) -> Size,
+        mut unstored: impl FnMut(KeySpan<'_>, Revision) -> Size,
     ) -> Result<Reservation, QuotaError> {
         let (mut all, mut affected) = (self.all.lock(), Vec::new());
         for (index, quota) in all.iter_mut().enumerate() {
@@ -371,15 +392,19 @@ impl Quotas {
                 .any(|(range, _)| quota.content(range.span()).is_some());
             let applies = is_own.unwrap_or(is_covered);
             if applies {
+                self.refresh(quota);
+                let counted = quota
+                    .counted
+                    .as_ref()
+                    .map_or(Revision::ZERO, |(.., revision)| *revision);
                 let nodes = quota
                     .config
                     .ranges
                     .iter()
                     .filter(|(_, content)| *content != Content::Keys);
                 let unstored = nodes.fold(Size::default(), |sum, (range, content)| {
-                    sum + unstored(range.span()).counted_as(*content)
+                    sum + unstored(range.span(), counted).counted_as(*content)
                 });
-                self.refresh(quota);
                 let rejections = |quota: &Quota| counter!(QUOTA_REJECTIONS, "quota" => quota.config.name.clone());
                 let changes = write.changes.iter().filter_map(|(range, estimate)| {
                     let content = quota.content(range.span())?;
@@ -409,6 +434,7 @@ impl Quotas {
                 // A put that adds nothing now does so if a delete gets ahead of it.
                 let growth = quota
                     .growth(write, range)
+                    .or(write.size(range))
                     .or(Some(*estimate).filter(|it| *it != Size::default()));
                 let targets = growth.and_then(|growth| quota.reserve(range, growth));
                 reservation
@@ -511,10 +537,7 @@ impl Quotas {
                 })
             });
         }
-        Ok(Some(match self.journal.get().and_then(Weak::upgrade) {
-            Some(journal) => journal.admit(self, &write)?,
-            None => self.admit(&write, |_| Size::default())?,
-        }))
+        Ok(Some(self.admit(&write)?))
     }
 
     /// Returns the state of each quota.
@@ -715,10 +738,8 @@ impl Quota {
 
     /// Returns what a put of the key in `range` adds to `stored`, if `write` has its size.
     fn growth(&self, write: &Write, range: &KeyRange) -> Option<Size> {
-        let new = write
-            .sizes
-            .get(range.span().start)
-            .filter(|_| is_single(range))?;
+        let is_key = self.content(range.span()) == Some(Content::Keys);
+        let new = write.size(range).filter(|_| is_key)?;
         let (keyspace, _, revision) = self.counted.as_ref()?;
         let query = RangeQuery {
             revision: Some(*revision),
@@ -728,7 +749,7 @@ impl Quota {
         let read = keyspace.upgrade()?.read(|keyspace| {
             keyspace.range(&query, &mut |record| old = Size::of_record(Some(record)))
         });
-        read.ok().map(|_| (*new - old).max(Size::default()))
+        read.ok().map(|_| (new - old).max(Size::default()))
     }
 
     /// Adds a pending write, if this quota covers it.
@@ -737,11 +758,9 @@ impl Quota {
         let content = self.content(span)?;
         let growth = growth.counted_as(content);
         self.last_unnamed += 1;
-        let target = match content {
-            Content::Keys if is_single(range) => Target::Key(span.start.to_vec()),
-            Content::Keys | Content::Nodes | Content::NodeData => {
-                Target::Unnamed(self.last_unnamed)
-            }
+        let target = match is_single(range) {
+            true => Target::Key(span.start.to_vec()),
+            false => Target::Unnamed(self.last_unnamed),
         };
         self.edit_pending(target.clone(), |(writes, most)| {
             (*writes, *most) = (*writes + 1, most.max(growth))
@@ -813,11 +832,13 @@ impl Quota {
                 let growth =
                     Size::of_record(Some(&event.record)) - Size::of_record(event.previous.as_ref());
                 self.stored = self.stored + growth.counted_as(content);
-                // The event of a write can arrive before its response.
-                let target = Target::Key(event.record.key().to_vec());
-                self.edit_pending(target, |(_, rest)| *rest = *rest - growth);
-                // Expiring leases delete keys without any request.
-                is_write |= content == Content::Keys && !event.record.is_tombstone();
+                if content == Content::Keys {
+                    // The event of a write can arrive before its response.
+                    let target = Target::Key(event.record.key().to_vec());
+                    self.edit_pending(target, |(_, rest)| *rest = *rest - growth);
+                    // Expiring leases delete keys without any request.
+                    is_write |= !event.record.is_tombstone();
+                }
             }
         }
         self.second.logged += u64::from(is_write);

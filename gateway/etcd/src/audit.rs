@@ -1,6 +1,7 @@
 //! Records etcd calls in the audit log.
 
 use bytes::Bytes;
+use meridian_engine::auth::{Access, Identity};
 use meridian_etcd_api::{
     EtcdError, Method, Service,
     fields::{Fields, header_revision},
@@ -77,8 +78,16 @@ fn record(call: &Call<'_>, message: Bytes, result: Option<Result<&[u8], &Failure
         Some(Err(failure)) => format!("{:?}", failure.code),
     };
     let targets = targets(&request, event == Event::Denied);
-    let mut entry = Entry::new(event, &call.author(), (method.name(), &outcome), targets);
+    let author = call.author();
+    let lacks_login = author.user.is_empty()
+        && !matches!(
+            call.engine().auth().access_now(&Identity::Unknown),
+            Some(Access::Open)
+        );
+    let mut entry = Entry::new(event, &author, (method.name(), &outcome), targets);
     match result {
+        // The client may have left, or set a short deadline, before etcd could deny the call.
+        Some(Err(_)) | None if lacks_login => entry.shorten(true),
         // Anyone can cause these, with any method.
         Some(Err(Failure {
             code:

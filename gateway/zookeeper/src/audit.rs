@@ -47,7 +47,8 @@ pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
         (_, Some(_)) => (false, "Failed".to_owned()),
         (_, None) => (false, "Ok".to_owned()),
     };
-    if is_denied || request.is_write() {
+    // Anyone can send a multi that is empty or has only checks.
+    if is_denied || (request.is_write() && !paths(request).is_empty()) {
         let event = if is_denied {
             Event::Denied
         } else {

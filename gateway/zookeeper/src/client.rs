@@ -12,6 +12,7 @@ use crate::{
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const FRAME_BYTES_MAX: u32 = 256 << 20;
+const PREALLOCATE_BYTES_MAX: usize = 64 << 10;
 
 /// A plaintext or TLS connection.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -158,8 +159,11 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
 async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     let read = async {
         let length = Some(stream.read_u32().await?).filter(|length| *length <= FRAME_BYTES_MAX);
-        let mut frame = vec![0; length.ok_or(Malformed)? as usize];
-        stream.read_exact(&mut frame).await?;
+        let length = length.ok_or(Malformed)? as usize;
+        let mut frame = Vec::with_capacity(length.min(PREALLOCATE_BYTES_MAX));
+        if stream.take(length as u64).read_to_end(&mut frame).await? < length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         Ok(frame.into())
     };
     tokio::time::timeout(REPLY_TIMEOUT, read).await?

@@ -66,15 +66,11 @@ impl Command {
         let mut values = Vec::new();
         for (index, (path, data)) in (0..).zip(operations.iter_mut().filter_map(Request::data_mut))
         {
-            // The path of a sequential node can end in a slash.
             if let Some(data) = data
-                && data.len() >= LARGE_VALUE_BYTES + 8 * path.len()
-                && validate_path(&format!("{path}0")).is_ok()
+                && let Some(prefix) = large_value_prefix(path, data)
             {
-                let (key, length) = (
-                    id_key(&format!("{DATA}{path}//"), random_id()),
-                    data.len() as i32,
-                );
+                let key = id_key(&prefix, random_id());
+                let length = data.len() as i32;
                 writes.set(key.clone(), Some(std::mem::take(data)));
                 values.push(LargeValue {
                     index,
@@ -155,6 +151,14 @@ impl Command {
         }
         Ok(Bytes::new())
     }
+}
+
+/// Returns the start of the key for `data`, if that gets a key of its own.
+pub(crate) fn large_value_prefix(path: &str, data: &[u8]) -> Option<String> {
+    // The path of a sequential node can end in a slash.
+    let is_large = data.len() >= LARGE_VALUE_BYTES + 8 * path.len()
+        && validate_path(&format!("{path}0")).is_ok();
+    is_large.then(|| format!("{DATA}{path}//"))
 }
 
 pub(crate) fn execute_request(

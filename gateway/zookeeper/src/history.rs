@@ -152,6 +152,16 @@ impl PastTree {
         paths.filter_map(move |path| PastNode::load(store, &path).map(|node| (path, node)))
     }
 
+    /// Returns the keys under the prefix, with the lengths of their values, as they are once the journal is stored.
+    pub fn checkpointed_keys(&self) -> BTreeMap<Bytes, usize> {
+        let store = &self.0.store;
+        let mut keys = BTreeMap::new();
+        store.scan("", |key, value| {
+            _ = keys.insert(store.etcd_key(key), value.len())
+        });
+        keys
+    }
+
     /// Applies the next change under the prefix. Returns the nodes that its commands have touched, as they are now,
     /// each with the last client that did so.
     pub fn apply(&mut self, change: &Change) -> Vec<(String, Option<PastNode>, Option<Author>)> {

@@ -278,7 +278,8 @@ impl<'a> Pipeline<'a> {
                 let mut trial = Transaction::new(store, position.zxid, 0, Rules::Format2 { bytes });
                 let reply = execute_request(&mut trial, &conn.caller.read(), write);
                 if !trial.writes.values.is_empty() {
-                    match quotas.admit(write) {
+                    let admitted = quotas.admit(write, &conn.caller.read());
+                    match admitted {
                         Ok(reservation) => {
                             self.reservations.extend(reservation);
                             return self.submit_writes(quotas);
@@ -342,7 +343,7 @@ impl<'a> Pipeline<'a> {
         {
             if !timers.is_empty() {
                 // A refused write gets its reply when it is the first in the queue.
-                let Ok(reservation) = quotas.admit(&request) else {
+                let Ok(reservation) = quotas.admit(&request, &self.conn.caller.read()) else {
                     break;
                 };
                 self.reservations.extend(reservation);

@@ -2,30 +2,42 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use bytes::Bytes;
 use meridian_engine::quota::{Content, Journal, QuotaError, Quotas, Reservation, Size, Write};
-use meridian_keyspace::{KeyRange, KeySpan};
+use meridian_keyspace::{KeyRange, KeySpan, Revision};
 
 use crate::{
+    acl,
+    command::large_value_prefix,
     jute::Encode,
-    node::{Node, node_key},
+    node::{Caller, Node, ValueKey, node_key},
     proto::{Acl, Error, Request},
     state::State,
-    store::{DATA, NODES, Store},
+    store::{DATA, NODES, Store, id_key},
 };
 
+/// The length of the number in the name of a sequential node.
+const SEQUENCE_BYTES: i64 = 10;
+
 /// Returns the etcd keys of the znodes whose path starts with `path`, in the tree under `prefix`.
-pub fn ranges(prefix: &str, path: &str) -> [(KeyRange, Content); 2] {
-    let range = |directory| KeyRange::prefix([prefix, directory, path].concat().as_bytes());
-    [
-        (range(NODES), Content::Nodes),
-        (range(DATA), Content::NodeData),
-    ]
+pub fn ranges(prefix: &str, path: &str) -> Vec<(KeyRange, Content)> {
+    let range = |key: String| KeyRange::prefix([prefix, &key].concat().as_bytes());
+    let mut ranges = vec![
+        (range([NODES, path].concat()), Content::Nodes),
+        (range([DATA, path].concat()), Content::NodeData),
+    ];
+    if !path.ends_with('/') {
+        ranges.push((range(node_key(path)), Content::Nodes));
+    }
+    ranges
 }
 
 impl Journal for State {
     fn admit(&self, quotas: &Arc<Quotas>, write: &Write) -> Result<Reservation, QuotaError> {
         let journal = self.journal.read();
-        quotas.admit(write, |span| journal.store.unstored(span.start))
+        quotas.admit_with(write, |span, revision| {
+            journal.store.unstored(span.start, revision)
+        })
     }
 }
 
@@ -33,7 +45,7 @@ impl Journal for State {
 pub(crate) struct QuotaCheck<'a> {
     quotas: &'a Arc<Quotas>,
     store: &'a Store,
-    unstored: HashMap<Vec<u8>, Size>,
+    unstored: HashMap<(Vec<u8>, Revision), Size>,
 }
 
 impl<'a> QuotaCheck<'a> {
@@ -45,20 +57,24 @@ impl<'a> QuotaCheck<'a> {
         }
     }
 
-    pub(crate) fn admit(&mut self, request: &Request) -> Result<Option<Reservation>, Error> {
+    pub(crate) fn admit(
+        &mut self,
+        request: &Request,
+        caller: &Caller,
+    ) -> Result<Option<Reservation>, Error> {
         if self.quotas.is_empty() {
             return Ok(None);
         }
         let mut write = Write::default();
-        self.add_changes(request, &mut write);
-        let unstored = |span: KeySpan<'_>| {
+        self.add_changes(request, caller, &mut write);
+        let unstored = |span: KeySpan<'_>, revision| {
             *self
                 .unstored
-                .entry(span.start.to_vec())
-                .or_insert_with(|| self.store.unstored(span.start))
+                .entry((span.start.to_vec(), revision))
+                .or_insert_with(|| self.store.unstored(span.start, revision))
         };
         self.quotas
-            .admit(&write, unstored)
+            .admit_with(&write, unstored)
             .map(Some)
             .map_err(|error| match error {
                 QuotaError::Full { .. } => Error::QuotaExceeded,
@@ -66,66 +82,101 @@ impl<'a> QuotaCheck<'a> {
             })
     }
 
-    fn add_changes(&self, request: &Request, write: &mut Write) {
-        let mut set = |key: String, bytes: Option<usize>| {
-            let old = match key.strip_prefix(DATA) {
-                // A large value has another key.
-                Some(path) => (Node::load(self.store, path).ok())
-                    .map(|node| node.stat.data_length.unsigned_abs() as usize)
-                    .filter(|bytes| *bytes > 0),
-                None => self.store.get(&key).map(|value| value.len()),
-            };
-            let key = self.store.etcd_key(&key);
-            let growth = Size::of(&key, bytes) - Size::of(&key, old);
-            write.changes.push((
-                KeyRange::single(&key),
-                Size {
-                    keys: growth.keys.max(0),
-                    bytes: growth.bytes.max(0),
-                },
-            ));
-        };
-        let node_bytes = |acl: &Vec<Acl>| {
-            Some(
-                Node {
-                    acl: acl.to_bytes(),
-                    ..Node::default()
-                }
-                .to_bytes()
-                .len(),
-            )
-        };
-        let data_bytes = |data: &Option<bytes::Bytes>| {
-            data.as_ref()
-                .map(|data| data.len())
-                .filter(|bytes| *bytes > 0)
-        };
+    fn add_changes(&self, request: &Request, caller: &Caller, write: &mut Write) {
         match request {
             Request::Create { node }
             | Request::Create2 { node }
             | Request::CreateContainer { node }
-            | Request::CreateTtl { node, .. } => {
-                // The number of a sequential node is not known yet.
-                let path = [
-                    node.path.as_str(),
-                    if matches!(node.flags, 2 | 3 | 6) {
-                        "\0________?"
-                    } else {
-                        ""
-                    },
-                ]
-                .concat();
-                set(node_key(&path), node_bytes(&node.acl));
-                set([DATA, &path].concat(), data_bytes(&node.data));
+            | Request::CreateTtl { node, .. }
+            | Request::Import { node, .. } => {
+                for change in [
+                    self.set_acl(&node.path, &node.acl, caller),
+                    self.set_data(&node.path, &node.data),
+                ] {
+                    match node.flags {
+                        2 | 3 | 6 => change.add_sequential_to(write),
+                        _ => change.add_to(write),
+                    }
+                }
             }
-            Request::SetData { path, data, .. } => set([DATA, path].concat(), data_bytes(data)),
-            Request::SetAcl { path, acl, .. } => set(node_key(path), node_bytes(acl)),
-            Request::Delete { path, .. } => set(node_key(path), None),
-            Request::Multi { operations } => operations
-                .0
-                .iter()
-                .for_each(|operation| self.add_changes(operation, write)),
+            Request::SetData { path, data, .. } => self.set_data(path, data).add_to(write),
+            Request::SetAcl { path, acl, .. } => self.set_acl(path, acl, caller).add_to(write),
+            Request::Delete { path, .. } => {
+                let key = self.store.etcd_key(&node_key(path));
+                write
+                    .changes
+                    .push((KeyRange::single(&key), Size::default()));
+            }
+            Request::Multi { operations } => {
+                for operation in &operations.0 {
+                    self.add_changes(operation, caller, write);
+                }
+            }
             _ => {}
         }
+    }
+
+    fn set_acl(&self, path: &str, acl: &[Acl], caller: &Caller) -> Change {
+        // The path of a sequential node can be "/".
+        let mut key = node_key(&format!("{path}0"));
+        key.pop();
+        let key = self.store.etcd_key(&key);
+        let size = |acl: Result<Bytes, Error>| {
+            let node = acl.map(|acl| Node {
+                acl,
+                ..Node::default()
+            });
+            Size::of(&key, node.ok().map(|node| node.to_bytes().len()))
+        };
+        Change {
+            old: size(Node::load(self.store, path).map(|node| node.acl)),
+            new: size(acl::resolve(acl, &caller.identities)),
+            key,
+        }
+    }
+
+    fn set_data(&self, path: &str, data: &Option<Bytes>) -> Change {
+        let data = data.as_deref().unwrap_or_default();
+        let mut new = Node::default();
+        new.stat.data_length = data.len() as i32;
+        new.value = ValueKey(large_value_prefix(path, data).map(|prefix| id_key(&prefix, 0)));
+        // The node also stores the key of a large value.
+        let size = |node: &Node| match node.stat.data_length.unsigned_abs() as usize {
+            0 => Size::default(),
+            bytes => Size::of(
+                &self.store.etcd_key(&node.data_key(path)),
+                Some(bytes + node.value.to_bytes().len()),
+            ),
+        };
+        Change {
+            key: self.store.etcd_key(&new.data_key(path)),
+            old: size(&Node::load(self.store, path).unwrap_or_default()),
+            new: size(&new),
+        }
+    }
+}
+
+/// A change of a node's record or of its data.
+struct Change {
+    key: Bytes,
+    old: Size,
+    new: Size,
+}
+
+impl Change {
+    fn add_to(self, write: &mut Write) {
+        let growth = (self.new - self.old).max(Size::default());
+        write.changes.push((KeyRange::single(&self.key), growth));
+        let largest = write.sizes.entry(self.key.to_vec()).or_default();
+        *largest = largest.max(self.new);
+    }
+
+    /// The node is new, and only the start of its name is known.
+    fn add_sequential_to(mut self, write: &mut Write) {
+        self.new.bytes += self.new.keys * SEQUENCE_BYTES;
+        let [first, end] = [b"0", b":"].map(|digit| [&self.key[..], digit].concat());
+        write
+            .changes
+            .push((KeyRange::from_wire(&first, &end), self.new));
     }
 }

@@ -6,7 +6,9 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use meridian_engine::quota::Size;
-use meridian_keyspace::{KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step};
+use meridian_keyspace::{
+    KeyRange, KeySpan, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
+};
 
 use crate::jute::{Decode, Encode, decode};
 
@@ -244,8 +246,9 @@ impl Store {
         })
     }
 
-    /// Returns by how much the next checkpoints will grow the etcd keys that start with `start`.
-    pub(crate) fn unstored(&self, start: &[u8]) -> Size {
+    /// Returns by how much the next checkpoints will grow the etcd keys that start with `start`, from their size at
+    /// `revision`. The replica can already have one of those checkpoints.
+    pub(crate) fn unstored(&self, start: &[u8], revision: Revision) -> Size {
         let relative = start
             .strip_prefix(self.prefix.as_bytes())
             .and_then(|start| str::from_utf8(start).ok());
@@ -253,8 +256,17 @@ impl Store {
             .into_iter()
             .flat_map(|prefix| self.overlaid(prefix));
         changes.fold(Size::default(), |sum, (key, value)| {
-            sum + Size::of(&self.etcd_key(key), value.map(<[u8]>::len))
-                - Size::of_record(self.stored(key).as_ref())
+            let key = self.etcd_key(key);
+            let query = RangeQuery {
+                revision: Some(revision),
+                ..RangeQuery::of(KeySpan::single(&key))
+            };
+            // If the revision has just been compacted, the key counts as new.
+            let mut old = Size::default();
+            let _ = self.replica.read(|replica| {
+                replica.range(&query, &mut |record| old = Size::of_record(Some(record)))
+            });
+            sum + Size::of(&key, value.map(<[u8]>::len)) - old
         })
     }
 

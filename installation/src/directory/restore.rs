@@ -137,6 +137,14 @@ impl Directory {
         match backup {
             Some(mut old) => {
                 warnings.extend(old.settings.detach(record.archive.is_some()));
+                let lost = old
+                    .machines
+                    .iter()
+                    .filter(|one| one.role == Role::Site && !one.state.is_locked_out);
+                warnings.push(format!(
+                    "the keys of the old machines can still certify clients ({}). If someone else may have their disks, see docs/security.md#take-access-back",
+                    Vec::from_iter(lost.map(|one| one.id().to_string())).join(", ")
+                ));
                 self.site_files().drop_permit(0)?;
                 self.install(old.welcome(record, &self.key(Self::CA_KEY)?.public())?)?;
             }

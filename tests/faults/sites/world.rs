@@ -397,6 +397,7 @@ impl World {
             consul: Some(consul),
             dns: Some((machine.address, DNS_PORT).into()),
             zookeeper: Some(zookeeper),
+            join: None,
         };
         Ok(Ports {
             etcd,

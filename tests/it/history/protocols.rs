@@ -4,10 +4,11 @@ use std::{fs, net::SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http::Method;
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
-    proto::{Acl, ConnectRequest, Identity, NewNode, Request, Stat},
+    proto::{Acl, ConnectRequest, Identity, NewNode, Operations, Request, Stat},
 };
 use meridian_tests::{
     cluster::Cluster,
@@ -523,5 +524,40 @@ async fn audit_log_reports_what_it_could_not_write_and_rotates() -> Result<()> {
             Ok(())
         },
     )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_need_no_permission_cannot_fill_the_audit_log() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let mut plan = GatewayPlan::new(home.endpoints());
+    plan.env.push((
+        "MERIDIAN__GATEWAY__CONSUL__ACL__DEFAULT_POLICY".into(),
+        "deny".into(),
+    ));
+    let all = Everything::start(&home, plan, "").await?;
+    let operations = Operations(Vec::new());
+    all.zookeeper("user:password")
+        .await?
+        .call(Request::Multi { operations })
+        .await?;
+    let read = json!([{"KV": {"Verb": "get-tree", "Key": "a"}}]);
+    all.consul.put("/v1/txn", &read.to_string()).await?;
+    let destroy = "/v1/session/destroy/00000000-0000-0000-0000-000000000001";
+    eventually(4 * TIMEOUT, "the allowance is used up", || async {
+        try_join_all((0..200).map(|_| all.consul.put(destroy, ""))).await?;
+        ensure!(plain_http::metric(all.gateway.admin, "meridian_audit_dropped_total").await? > 0.0);
+        Ok(())
+    })
+    .await?;
+    let write = json!([{"KV": {"Verb": "set", "Key": "payroll"}}]);
+    for _ in 0..20 {
+        all.consul(Method::PUT, "txn", &write.to_string()).await?;
+    }
+    eventually(TIMEOUT, "exactly the writes are recorded", || async {
+        let log = fs::read_to_string(home.dir().join("audit"))?;
+        let counts = ["payroll", "PUT txn", "zookeeper"].map(|word| log.matches(word).count());
+        same("records", counts, [20, 20, 0])
+    })
     .await
 }

@@ -98,6 +98,7 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         consul: None,
         dns: None,
         zookeeper: None,
+        join: None,
     };
     let mut attacks = hostile::attacks();
     // Floods of large writes would fill etcd.

@@ -417,6 +417,13 @@ impl Machine {
         }
     }
 
+    /// Returns the process ids of the etcd members that the node runs.
+    pub fn member_ids(&self) -> impl Iterator<Item = u32> {
+        self.members()
+            .into_iter()
+            .map(|pid| pid.as_raw_nonzero().get().unsigned_abs())
+    }
+
     /// Returns the node's child processes.
     fn members(&self) -> Vec<Pid> {
         let Ok(node) = self.process.id() else {

@@ -1,6 +1,6 @@
 //! Records Consul requests in the audit log.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use http::StatusCode;
 use meridian_runtime::audit::{self, Author, Entry, Event};
@@ -71,10 +71,13 @@ impl Drop for AuditedRequest<'_> {
             return;
         }
         let family = self.action.split([' ', '/']).nth(1).unwrap_or_default();
+        let may_write = self.request.may_write.load(Relaxed);
+        let has_succeeded = self.status.is_some_and(|status| status.is_success());
         let event = match self.status {
             Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Event::Denied,
             _ if self.request.method.is_safe() || family.is_empty() => return,
             _ if self.action.contains("session/renew") => return,
+            _ if family == "txn" && has_succeeded && !may_write => return,
             _ if family == "acl" => Event::Users,
             _ => Event::Write,
         };
@@ -85,7 +88,11 @@ impl Drop for AuditedRequest<'_> {
             (self.action, outcome),
             self.targets(family),
         );
-        if !self.status.is_some_and(|status| status.is_success()) {
+        let is_bootstrap = has_succeeded && self.action.ends_with("acl/bootstrap");
+        if !may_write && !is_bootstrap {
+            // Anyone can delete what does not exist, cause an error, or leave before the response.
+            entry.shorten(true);
+        } else if !has_succeeded {
             // That includes a transaction without permission, which has the status 409.
             entry.shorten(self.status.is_some_and(|status| status.is_client_error()));
         }

@@ -420,6 +420,9 @@ impl Permissions<'_> {
         name: &str,
         access: Access,
     ) -> Result<()> {
+        if is_allowed && access == Access::Write {
+            self.request.may_write.store(true, Relaxed);
+        }
         if is_allowed {
             return Ok(());
         }

@@ -37,6 +37,8 @@ pub(super) struct Request {
     peer: IpAddr,
     /// Whether ACLs have removed anything from the result.
     pub(super) is_filtered: AtomicBool,
+    /// Whether a check for write access has passed.
+    pub(super) may_write: AtomicBool,
     /// Whether the gateway made the request itself, so that ACLs do not apply.
     pub(super) is_trusted: bool,
 }
@@ -64,6 +66,7 @@ impl Request {
             body,
             peer,
             is_filtered: AtomicBool::new(false),
+            may_write: AtomicBool::new(false),
             is_trusted: false,
         })
     }
