@@ -1,6 +1,7 @@
 //! End-to-end tests of the `meridian` binary with a real etcd.
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
+mod abandoned;
 mod auth;
 mod bootstrap;
 mod cli;

@@ -13,7 +13,7 @@ use meridian_site::{Clusters, FailoverConfig, Recovery, Site, SiteConfig, Thread
 
 use super::{
     config::{THE_HOME, read_login, remote_config},
-    standby::{connect_cluster, connect_with_log},
+    standby::{connect_cluster, connect_members, connect_with_log},
 };
 
 /// Connects to `home`, the site's cluster, and starts its hub.
@@ -45,7 +45,7 @@ pub(super) async fn start(
     };
     let (clients, (replication, log), authority) = connect().context("cannot use [home]")?;
     let arbiter = moving.and_then(|moving| moving.arbiter.as_ref());
-    let arbiter = arbiter.map(|arbiter| connect_cluster(arbiter, &threads.authority));
+    let arbiter = arbiter.map(|arbiter| connect_members(arbiter, &threads.authority));
     let arbiter = arbiter
         .transpose()
         .context("cannot connect to the arbiter")?;
@@ -54,7 +54,7 @@ pub(super) async fn start(
         replication,
         log,
         authority,
-        arbiter: arbiter.map(|arbiter| arbiter.members).unwrap_or_default(),
+        arbiter: arbiter.unwrap_or_default(),
         home_login: read_login(home.login.as_ref(), THE_HOME)?,
     };
     let mut uplink = NodeConfig::uplink_of(&hub);
@@ -90,11 +90,10 @@ pub(super) fn reconfigure(
     let arbiter = moving
         .arbiter
         .as_ref()
-        .map(|arbiter| connect_cluster(arbiter, &site.threads().authority));
+        .map(|arbiter| connect_members(arbiter, &site.threads().authority));
     let members = arbiter
         .transpose()
-        .context("cannot connect to the arbiter")?
-        .map(|arbiter| arbiter.members);
+        .context("cannot connect to the arbiter")?;
     let (mut config, new) = (
         site.config().clone(),
         site_config(conf, moving, Trust::without_ca()),

@@ -49,17 +49,26 @@ pub(super) fn connect_with_log(
     cluster: &ClusterConf,
     tasks: &TaskGroup,
 ) -> Result<(Standby, Arc<dyn Log>)> {
-    let connect = |config: RemoteConfig| -> Result<(Cluster, Arc<RemoteHome>)> {
-        let credentials = config.credentials.clone();
-        let home = RemoteHome::connect(config, tasks)?;
-        Ok((Cluster::new(home.clone(), credentials), home))
-    };
+    let members = connect_members(cluster, tasks)?;
+    let (cluster, log) = connect(remote_config(cluster)?, tasks)?;
+    Ok((Standby { cluster, members }, log))
+}
+
+fn connect(config: RemoteConfig, tasks: &TaskGroup) -> Result<(Cluster, Arc<RemoteHome>)> {
+    let credentials = config.credentials.clone();
+    let home = RemoteHome::connect(config, tasks)?;
+    Ok((Cluster::new(home.clone(), credentials), home))
+}
+
+/// Connects to each member separately.
+pub(super) fn connect_members(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Vec<Cluster>> {
     let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
-        let (member, _) = connect(RemoteConfig {
+        let config = RemoteConfig {
             endpoints: vec![endpoint.to_string()],
             connections: MEMBER_CONNECTIONS,
             ..remote_config(cluster)?
-        })?;
+        };
+        let (member, _) = connect(config, tasks)?;
         let Some(peers) = &cluster.peers else {
             return Ok(member);
         };
@@ -68,9 +77,7 @@ pub(super) fn connect_with_log(
         Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(connect_member);
-    let members = members.collect::<Result<_>>()?;
-    let (cluster, log) = connect(remote_config(cluster)?)?;
-    Ok((Standby { cluster, members }, log))
+    members.collect()
 }
 
 /// Checks a mirror's rules and password files.

@@ -30,7 +30,6 @@ use super::{
     pool::{Endpoint, Pool, Route, Target},
 };
 use crate::transport::{
-    dial::Driver,
     grpc,
     timeouts::{
         EJECTION_TIMEOUT, FROZEN_AFTER, FROZEN_WRITE_AFTER, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX,
@@ -44,7 +43,7 @@ const CLIENT_WATCH_WINDOW_BYTES: u32 = 2 << 20;
 const MERIDIAN_PREFIX: &str = "meridian-";
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1; RFC 9113, 8.2.2) and those that gRPC sets itself. Sorted.
-const HOP_BY_HOP: [&str; 17] = [
+const HOP_BY_HOP: [&str; 18] = [
     "accept-encoding",
     "connection",
     "content-encoding",
@@ -58,6 +57,7 @@ const HOP_BY_HOP: [&str; 17] = [
     "grpc-timeout",
     "host",
     "keep-alive",
+    "proxy-connection",
     "te",
     "transfer-encoding",
     "upgrade",
@@ -332,7 +332,7 @@ async fn try_open(
             _ => FROZEN_AFTER,
         };
         let mut frozen = Box::pin(target.endpoint.wait_until_frozen(limit));
-        let (client, driver): (_, Driver) = match consumer {
+        let client = match consumer {
             Consumer::Client => {
                 let mut dialer = target.endpoint.dialer.clone();
                 if method == Method::Watch {
@@ -342,7 +342,7 @@ async fn try_open(
                     dialed = dialer.dial() => dialed.ok(),
                     () = &mut frozen => None,
                 };
-                let Some((connection, driver)) = dialed else {
+                let Some((connection, _)) = dialed else {
                     metrics::dial_failed();
                     if Instant::now() >= connect_by {
                         return Err(CallError::no_connection());
@@ -352,25 +352,12 @@ async fn try_open(
                     backoff.pause().await;
                     continue;
                 };
-                (connection.client, driver)
+                connection.client
             }
-            Consumer::Node => (target.connection.client, Box::pin(std::future::pending())),
+            Consumer::Node => target.connection.client,
         };
         let client = client.max_decoding_message_size(message_bytes_max);
-        let mut opening = std::pin::pin!(grpc::streaming(
-            &client,
-            method,
-            metadata.clone(),
-            requests.clone()
-        ));
-        // The driver is needed only to send the call. After it is dropped, hyper keeps the connection open
-        // until the call ends.
-        let opening = async {
-            tokio::select! {
-                opened = &mut opening => opened,
-                _ = driver => opening.await,
-            }
-        };
+        let opening = grpc::streaming(&client, method, metadata.clone(), requests.clone());
         let opened = tokio::select! {
             opened = opening => opened,
             () = &mut frozen => return Err(CallError::connection_lost()),

@@ -27,6 +27,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::DropGuard;
 use tonic::{
     Code,
     metadata::{MetadataMap, MetadataValue},
@@ -65,6 +66,8 @@ pub(super) struct NodeClient {
     pub(super) call_timeout: Duration,
     pub(super) login: Option<Arc<Login>>,
     requires_leader: bool,
+    /// Stops the pool's tasks, which would otherwise keep their connections and health checks forever.
+    _tasks: Arc<DropGuard>,
 }
 
 impl NodeClient {
@@ -72,6 +75,7 @@ impl NodeClient {
         pool: Arc<Pool>,
         call_timeout: Duration,
         credentials: Option<Credentials>,
+        tasks: DropGuard,
     ) -> Self {
         let login = credentials.map(|credentials| Arc::new(Login::new(credentials)));
         Self {
@@ -79,6 +83,7 @@ impl NodeClient {
             call_timeout,
             login,
             requires_leader: true,
+            _tasks: Arc::new(tasks),
         }
     }
 

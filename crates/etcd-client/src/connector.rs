@@ -39,11 +39,11 @@ impl Connector {
         let mut dialer = self.endpoint.dialer.clone();
         loop {
             let error = match dialer.dial().await {
-                Ok((connection, driver)) => {
+                Ok((connection, closed)) => {
                     let mut has_responded = false;
                     let monitor = self.monitor(connection, &mut has_responded);
                     let error = tokio::select! {
-                        end = driver => end.map_or_else(|e| format!("the connection failed: {e}"), |()| "the connection closed".into()),
+                        end = closed => end.map_or_else(|e| format!("the connection failed: {e}"), |()| "the connection closed".into()),
                         error = monitor => error,
                     };
                     if has_responded {

@@ -91,7 +91,7 @@ impl RemoteConfig {
     }
 }
 
-/// A client of an etcd cluster.
+/// A client of an etcd cluster. Its connections end when it and its streams are dropped.
 pub struct RemoteHome {
     pool: Arc<Pool>,
     client: NodeClient,
@@ -138,7 +138,12 @@ impl RemoteHome {
             policy: Arc::default(),
             anonymity: (config.forwards_clients && has_certificate).then(Anonymity::default),
             this: this.clone(),
-            client: NodeClient::new(pool.clone(), call_timeout, credentials),
+            client: NodeClient::new(
+                pool.clone(),
+                call_timeout,
+                credentials,
+                tasks.token().drop_guard(),
+            ),
             pool,
             tasks,
             call_timeout,

@@ -322,7 +322,7 @@ async fn failed_dial_of_a_dedicated_connection_is_retried_on_another_endpoint() 
     let healthy = Member::start(Behavior::Answer).await;
     let urls = ["http://127.0.0.1:1".to_owned(), healthy.url()];
     let dialers = dialers(&urls, None, false).unwrap();
-    let (shared, _driver) = dialers[1].dial().await.unwrap();
+    let (shared, _) = dialers[1].dial().await.unwrap();
     let endpoints = dialers
         .into_iter()
         .map(|dialer| Arc::new(Endpoint::new(dialer, 1)));
@@ -402,4 +402,21 @@ async fn invalid_endpoints_are_rejected() {
             .contains("write it like http://127.0.0.1:2379")
     );
     assert!(tasks.stop(TIMEOUT).await.is_clean());
+}
+
+#[tokio::test]
+async fn dropped_client_stops_its_connections() {
+    let member = Member::start(Behavior::Answer).await;
+    let TestHome {
+        home,
+        tasks: _tasks,
+    } = TestHome::of([member.url()]).await;
+    let pool = Arc::downgrade(&home.pool);
+    drop(home);
+    let stopped = async {
+        while pool.strong_count() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, stopped).await.unwrap();
 }

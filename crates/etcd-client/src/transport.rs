@@ -2,6 +2,7 @@
 
 pub(crate) mod dial;
 pub(crate) mod grpc;
+pub(crate) mod http2;
 pub(crate) mod pause;
 pub(crate) mod peer_port;
 pub(crate) mod timeouts;

@@ -38,6 +38,9 @@ use crate::transport::{grpc, timeouts::WATCH_OPEN_TIMEOUT};
 /// home can switch to the replica only after a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The interval grows to this, by a tenth each time, so that a lasting watch costs little.
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
 /// How long history is read from a member without a leader before another member is tried.
 const LEADERLESS_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -127,10 +130,12 @@ impl HomeWatch {
                 ..Default::default()
             },
         ))]);
-        let progress = stream::repeat(()).then(|()| async {
-            sleep(PROGRESS_INTERVAL).await;
-            encode_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+        let intervals = std::iter::successors(Some(PROGRESS_INTERVAL), |last| {
+            Some(PROGRESS_INTERVAL_MAX.min(*last + *last / 10))
         });
+        let progress = stream::iter(intervals)
+            .then(sleep)
+            .map(|()| encode_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})));
         let is_range = matches!(kind, WatchKind::Range(_));
         let requests = if is_range {
             create.chain(progress).boxed()

@@ -2,8 +2,6 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use meridian_runtime::{
     address::{AddressError, Endpoint, Scheme},
     connect,
@@ -18,9 +16,10 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    grpc::{Channel, Client},
+    grpc::Client,
+    http2::{Channel, Closed},
     pause::{GuardedSocket, PauseGuard},
-    timeouts::{DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT},
+    timeouts::DIAL_TIMEOUT,
 };
 
 /// Covers the bandwidth-delay product of 1 Gbit/s at 120 ms.
@@ -31,6 +30,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
 /// Large frames need fewer reads for pages and watch batches.
 const FRAME_BYTES: u32 = 1 << 20;
+
+const HEADER_BYTES_MAX: u32 = 16 << 10;
 
 /// The stream limit until the peer's settings arrive. etcd has no limit.
 const STREAMS_INITIAL: usize = 1000;
@@ -68,7 +69,7 @@ pub(crate) enum DialError {
     #[error("TLS handshake: {}", meridian_runtime::tls::describe(.0))]
     Tls(io::Error),
     #[error("HTTP/2 handshake: {0}")]
-    Http2(hyper::Error),
+    Http2(h2::Error),
     #[error("no connection within {} s", DIAL_TIMEOUT.as_secs())]
     TimedOut,
 }
@@ -91,9 +92,6 @@ pub(crate) struct Connection {
 }
 
 pub(crate) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
-
-/// Dispatches a connection's calls. When it is dropped, hyper's tasks finish the calls in flight and end.
-pub(crate) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
 
 /// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
 ///
@@ -141,31 +139,27 @@ pub(crate) fn dialers(
 }
 
 impl Dialer {
-    pub(crate) async fn dial(&self) -> Result<(Connection, Driver), DialError> {
+    pub(crate) async fn dial(&self) -> Result<(Connection, Closed), DialError> {
         timeout(DIAL_TIMEOUT, self.connect())
             .await
             .unwrap_or(Err(DialError::TimedOut))
     }
 
-    async fn connect(&self) -> Result<(Connection, Driver), DialError> {
+    async fn connect(&self) -> Result<(Connection, Closed), DialError> {
         let socket = GuardedSocket::new(self.open().await?);
         let pause_guard = socket.guard();
 
-        // etcd closes connections that ping too often. That rules out hyper's adaptive window, which uses
-        // pings, and keepalive pings on idle connections.
-        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(self.stream_window)
+        let mut settings = h2::client::Builder::new();
+        settings
+            .initial_window_size(self.stream_window)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
+            .max_header_list_size(HEADER_BYTES_MAX)
             .initial_max_send_streams(STREAMS_INITIAL)
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .keep_alive_while_idle(false)
-            .handshake(TokioIo::new(socket))
+            .enable_push(false);
+        let (channel, closed) = Channel::open(socket, &settings)
             .await
             .map_err(DialError::Http2)?;
-        let channel = Channel::new(sender);
         let origin = self
             .url
             .to_string()
@@ -178,7 +172,7 @@ impl Dialer {
                 channel,
                 pause_guard,
             },
-            Box::pin(connection),
+            closed,
         ))
     }
 

@@ -8,7 +8,7 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -18,21 +18,42 @@ use tokio::{
     time::{Instant, Interval, MissedTickBehavior, interval},
 };
 
-/// How often the connection's task notes that it is running.
+/// How often the connection's task notes that it is running, until the last deadline has passed.
 const TICK: Duration = Duration::from_millis(250);
 
 /// A write reaches the socket at most this long after its `send_by`, or never. It exceeds two ticks, so a task
 /// that keeps running is not taken for a paused one.
 pub const SEND_DELAY_MAX: Duration = Duration::from_millis(750);
 
-/// The latest deadline of the writes that were given to one connection.
+/// Knows the writes that were given to one connection.
 #[derive(Default)]
-pub(crate) struct PauseGuard(Mutex<Option<Instant>>);
+pub(crate) struct PauseGuard(Mutex<Writes>);
+
+#[derive(Default)]
+struct Writes {
+    /// The latest deadline.
+    send_by: Option<Instant>,
+    /// The connection's task, while it does not tick.
+    idle_task: Option<Waker>,
+}
 
 impl PauseGuard {
     pub(crate) fn expect_write(&self, send_by: Instant) {
-        let mut latest = self.0.lock();
-        *latest = Some(send_by).max(*latest);
+        let mut writes = self.0.lock();
+        writes.send_by = Some(send_by).max(writes.send_by);
+        if let Some(task) = writes.idle_task.take() {
+            task.wake();
+        }
+    }
+
+    /// Whether a deadline is still relevant after `last_run`. If not, the next write wakes the task.
+    fn needs_ticks(&self, last_run: Instant, context: &Context<'_>) -> bool {
+        let mut writes = self.0.lock();
+        let is_needed = writes
+            .send_by
+            .is_some_and(|send_by| last_run < send_by + TICK);
+        writes.idle_task = (!is_needed).then(|| context.waker().clone());
+        is_needed
     }
 }
 
@@ -62,7 +83,7 @@ impl<S> GuardedSocket<S> {
     /// Fails if the task has not run since shortly after the deadline, or since before it.
     fn check(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        if let Some(send_by) = *self.guard.0.lock()
+        if let Some(send_by) = self.guard.0.lock().send_by
             && self.last_run < send_by + TICK
             && send_by + SEND_DELAY_MAX < now
         {
@@ -82,7 +103,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedSocket<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // An HTTP/2 connection always waits for input, so this also runs on an idle one.
-        while self.ticks.poll_tick(context).is_ready() {
+        while self.guard.needs_ticks(self.last_run, context)
+            && self.ticks.poll_tick(context).is_ready()
+        {
             self.check()?;
         }
         Pin::new(&mut self.socket).poll_read(context, buffer)
