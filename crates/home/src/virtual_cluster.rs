@@ -69,10 +69,9 @@ pub(crate) enum HeaderLocation {
 
 impl VirtualCluster {
     /// Rewrites the header of a unary response, and adds the epoch.
-    pub fn rewrite_reply(self, method: Method, mut reply: Reply) -> Reply {
-        reply.message = self.rewrite_message(method, reply.message);
+    pub fn rewrite_reply(self, method: Method, reply: &mut Reply) {
+        reply.message = self.rewrite_message(method, std::mem::take(&mut reply.message));
         self.add_epoch(&mut reply.metadata);
-        reply
     }
 
     /// Adds the epoch to the metadata of a response.

@@ -13,7 +13,7 @@ use crate::{
         context::{Context, DrainEvent, Input},
         record,
     },
-    serve::{changed_leases::ChangedLeases, gate::WritePause},
+    serve::{changed_leases::ChangedLeases, gate::pause::WritePause},
 };
 
 pub(crate) struct Drain {

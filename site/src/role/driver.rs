@@ -30,7 +30,7 @@ use crate::{
         record::{self, LocalState, backoff},
         worker::Job,
     },
-    serve::gate::WritePause,
+    serve::gate::pause::WritePause,
 };
 
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -22,7 +22,7 @@ use crate::{
     },
     serve::{
         authority::{Election as Elected, TenureHandle},
-        gate::WritePause,
+        gate::pause::WritePause,
     },
 };
 

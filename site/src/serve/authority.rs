@@ -23,7 +23,7 @@ pub(crate) struct Facts {
     pub(crate) election: Election,
     /// The highest epoch of any authentic record.
     pub(crate) newest_epoch: Epoch,
-    /// The number of [`WritePause`](crate::serve::gate::WritePause) guards.
+    /// The number of [`WritePause`](crate::serve::gate::pause::WritePause) guards.
     pub(crate) pauses: usize,
     /// How many of those have seen all writes finish.
     pub(crate) drained_pauses: usize,

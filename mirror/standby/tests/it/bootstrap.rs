@@ -333,7 +333,10 @@ impl Home for Moved {
         self.0.describe()
     }
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        Ok(MOVED.rewrite_reply(call.method, self.0.unary(call).await?))
+        let method = call.method;
+        let mut reply = self.0.unary(call).await?;
+        MOVED.rewrite_reply(method, &mut reply);
+        Ok(reply)
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
