@@ -94,6 +94,13 @@ pub struct Connection {
     pub draining: CancellationToken,
 }
 
+impl Connection {
+    /// Whether the client has presented a certificate, with or without a common name.
+    pub fn has_certificate(&self) -> bool {
+        matches!(&self.stream, tls::Stream::Right(tls) if tls.get_ref().1.peer_certificates().is_some())
+    }
+}
+
 /// The ports, connections and background tasks of one frontend. Clones refer to the same server.
 #[derive(Clone, Debug)]
 pub struct Server {

@@ -231,10 +231,17 @@ impl<'a> Call<'a> {
         if let Some(token) = header("token").or_else(|| header("authorization")) {
             return Some(Credential::Token(token.as_bytes()));
         }
+        let name = self.certificate_user().filter(|name| !name.is_empty());
+        name.map(Credential::CommonName)
+    }
+
+    /// The common name in the client's certificate, if that counts as a login. It may be empty.
+    pub(crate) fn certificate_user(&self) -> Option<&'a str> {
+        let header = |name| self.headers.get(name);
         let name = self.connection.common_name.as_deref()?;
         let is_json = header(VIA_JSON).is_some() || header("grpcgateway-accept").is_some();
         let is_user = self.engine().auth().config().client_cert_auth && !is_json;
-        is_user.then_some(Credential::CommonName(name))
+        is_user.then_some(name)
     }
 
     /// Returns the metadata for the home: the client's, and the user that its certificate names.

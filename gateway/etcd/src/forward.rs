@@ -2,13 +2,13 @@
 //!
 //! A call is sent at most once, whatever its outcome.
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{future::ready, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_engine::{Engine, Epoch, KeepAlives, Mode, Position};
 use meridian_etcd_api::{
-    Latency, Method,
+    EtcdError, Latency, Method, Service,
     etcdserverpb::{self, LeaseKeepAliveRequest, LeaseKeepAliveResponse},
     fields::{Fields, Value, header_revision},
 };
@@ -38,7 +38,7 @@ const RENEWAL_BYTES: usize = 1024;
 const EPOCH_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    let reply = call.with_deadline(send(call, message)).await??;
+    let reply = call.with_deadline(pin!(send(call, message))).await??;
     Ok(finish(call, reply).await)
 }
 
@@ -75,6 +75,14 @@ async fn send(call: &Call<'_>, message: Bytes) -> Result<home::Reply, Failure> {
     };
     let response = call.engine().home().unary(home_call(call, message));
     match limits::meter_upstream(kind, response).await {
+        // etcd takes such a certificate for a user without roles.
+        Ok(Err(error))
+            if error.is(EtcdError::USER_EMPTY)
+                && call.certificate_user() == Some("")
+                && call.method.service() == Service::Kv =>
+        {
+            Err(EtcdError::PERMISSION_DENIED.into())
+        }
         Ok(result) => Ok(result?),
         Err(exceeded) => Err(response_dropped(call.method, exceeded)),
     }

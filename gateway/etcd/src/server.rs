@@ -100,10 +100,11 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
 async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
     let executor = Executor::new(Arc::clone(&client.account));
     let http = http(executor.clone());
+    let has_certificate = client.has_certificate();
     let connection = Arc::new(Connection::new(
         frontend,
         client.account,
-        client.common_name,
+        has_certificate.then(|| client.common_name.unwrap_or_default()),
     ));
     let service = service_fn(|request: Request<Incoming>| {
         executor.expect_short(request.uri().path() == Method::KvRange.path());
