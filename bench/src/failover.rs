@@ -259,7 +259,9 @@ impl Benchmark<'_> {
                 .iter()
                 .map(|(_, pid)| wake_ups(*pid))
                 .collect::<Result<Vec<_>>>()?;
-            let load = workload.run(Schedule::For(self.round)).await?;
+            // Filling and draining the pipeline must be a small part of the round.
+            let round = self.round * if count == 512 { 4 } else { 1 };
+            let load = workload.run(Schedule::For(round)).await?;
             if count == 512 && !processes.is_empty() {
                 let micros =
                     |(name, timer): &(_, CpuTimer)| Ok((*name, timer.micros_per(load.operations)?));

@@ -1,20 +1,22 @@
-//! Counts a gateway's instructions per operation with callgrind, and compares them with `instructions.json`.
+//! Counts the instructions per operation of a gateway and of hubs with callgrind, and compares them with `instructions.json`.
 //!
 //! The counts must not depend on the machine's speed. So the server has one worker thread and one operation in
 //! flight, and its clock runs slower, as callgrind makes its code do. Otherwise it would take its CPU for contended.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, slice, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use meridian_etcd_api::Method;
 use meridian_testkit::process::stdout_of;
+use meridian_tests::installation::{Installation, Machine, Plan};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     grpc::{Client, frame},
     load::Schedule,
     report::{Goal, Report},
-    servers::{Launcher, Server},
+    servers::{Launcher, NodeFile, Server, restart_without_tls},
     workload::{Dataset, Operation, Workload},
 };
 
@@ -31,6 +33,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(options: &Options, launcher: &Launcher, report: &Report) -> Result<()> {
+    launcher.check_installation_binary()?;
     let dir = launcher.new_dir("callgrind")?;
     fs::write(dir.join("clock.c"), include_str!("slow_clock.c"))?;
     let flags = "-O2 -shared -fPIC -o clock.so clock.c".split(' ');
@@ -52,7 +55,6 @@ pub(crate) async fn run(options: &Options, launcher: &Launcher, report: &Report)
     let echo = counted.echo(bytes).await?;
     let gateway = counted.direct_gateway(home.leader()).await?;
 
-    let recorded: BTreeMap<String, f64> = serde_json::from_slice(&fs::read(RECORDED)?)?;
     let mut counts = BTreeMap::new();
     for (name, server, operation, width, repeats) in [
         ("fixed response", &echo, Operation::GetSerializable, 1, 1000),
@@ -86,17 +88,13 @@ pub(crate) async fn run(options: &Options, launcher: &Launcher, report: &Report)
         take_profile(&dir, server, &clients[0], "before").await?;
         let operations = repeat(repeats).await?;
         let profile = take_profile(&dir, server, &clients[0], name).await?;
-        ensure!(
-            !profile.contains("Turn::add_cost"),
-            "{name}: the CPU counted as contended; use a faster machine"
-        );
-        let total = profile
-            .lines()
-            .find_map(|line| line.strip_prefix("summary: "));
-        let count = total
-            .context("the profile has no summary")?
-            .parse::<usize>()?
-            / operations;
+        counts.insert(name, total(name, &profile)? / operations);
+    }
+    drop((echo, gateway));
+    counts.extend(count_hubs(&counted, &dir).await?);
+
+    let recorded: BTreeMap<String, f64> = serde_json::from_slice(&fs::read(RECORDED)?)?;
+    for (&name, &count) in &counts {
         let before = recorded.get(name).map(|count| ("recorded", *count));
         let values = before.into_iter().chain([("meridian", count as f64)]);
         report.compare(
@@ -105,12 +103,64 @@ pub(crate) async fn run(options: &Options, launcher: &Launcher, report: &Report)
             values,
             Goal::AtMostTimes(1.03, "recorded"),
         );
-        counts.insert(name, count);
     }
     if options.record {
         fs::write(RECORDED, serde_json::to_string_pretty(&counts)? + "\n")?;
     }
     Ok(())
+}
+
+/// Counts a synchronous put at the home's hub, which also serves its client, and at the standby's hub.
+async fn count_hubs(counted: &Launcher, dir: &Path) -> Result<BTreeMap<&'static str, usize>> {
+    const PUTS: usize = 300;
+    const NAMES: [&str; 2] = ["put at the home's hub", "put at a standby's hub"];
+    let plan = Plan {
+        wan: None,
+        ..Plan::two_sites()?.without_gateways()
+    };
+    let mut sites = Installation::start(&plan).await?;
+    restart_without_tls(
+        &mut sites,
+        "durability = 'standby'\non_standby_loss = 'wait'",
+    )
+    .await?;
+    sites.kill_all().await?;
+    let start = async |hub: &Machine| {
+        let file = NodeFile {
+            path: hub.process.file().to_owned(),
+            admin: hub.admin(),
+        };
+        let process = counted.node(&file).await?;
+        let address = hub.client_address();
+        anyhow::Ok((Server { process, address }, Client::connect(address).await?))
+    };
+    let hubs = try_join_all(sites.hubs.iter().map(start)).await?;
+    let (_, writer) = &hubs[0];
+    let data = Dataset::new(1_000);
+    let mut puts = Workload::new(Operation::Put, data, slice::from_ref(writer), 1, writer).await?;
+    puts.run(Schedule::Count(50)).await?;
+    sleep(SETTLE_DELAY).await;
+    for (server, client) in &hubs {
+        take_profile(dir, server, client, "before").await?;
+    }
+    puts.run(Schedule::Count(PUTS as u64)).await?;
+    let mut counts = BTreeMap::new();
+    for (name, (server, client)) in NAMES.into_iter().zip(&hubs) {
+        let profile = take_profile(dir, server, client, name).await?;
+        counts.insert(name, total(name, &profile)? / PUTS);
+    }
+    Ok(counts)
+}
+
+fn total(name: &str, profile: &str) -> Result<usize> {
+    ensure!(
+        !profile.contains("Turn::add_cost"),
+        "{name}: the CPU counted as contended; use a faster machine"
+    );
+    let total = profile
+        .lines()
+        .find_map(|line| line.strip_prefix("summary: "));
+    Ok(total.context("the profile has no summary")?.parse()?)
 }
 
 /// Returns what the server has executed since the last call, and keeps it in the file `name` for `--keep`.
