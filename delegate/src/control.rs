@@ -66,7 +66,7 @@ impl<'a> ControlStream<'a> {
             topology: local.host.topologies(),
             peer_topology: Bytes::new(),
             echoes: false,
-            ticks: task::ticker(HEARTBEAT_INTERVAL),
+            ticks: task::link_ticker(HEARTBEAT_INTERVAL),
             sent: 0,
             received: 0,
         }

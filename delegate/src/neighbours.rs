@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_revlog::Position;
+use meridian_runtime::{tick, ticker};
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
@@ -186,7 +187,7 @@ impl Neighbours {
         serve: impl Fn(&Link) -> DropGuard,
     ) {
         let (mut dials, mut running) = (BTreeMap::<String, Dial>::new(), FuturesUnordered::new());
-        let mut ticks = task::ticker(PLAN_INTERVAL);
+        let mut ticks = ticker(PLAN_INTERVAL);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -423,7 +424,7 @@ impl Neighbours {
     async fn open_channels(&self, link: &Link) -> Result<Infallible, StreamError> {
         let accepts = |peer: &mut Neighbour| Some(peer.reported.own.as_ref()?.has_channels);
         loop {
-            sleep(PLAN_INTERVAL).await;
+            tick(PLAN_INTERVAL).await;
             let has_channels = self.state.lock().directory.own.has_channels;
             if has_channels && self.with(link, accepts).flatten() == Some(true) {
                 let (mut send, recv) = link.open(StreamKind::Channel).await?;

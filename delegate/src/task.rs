@@ -45,8 +45,9 @@ where
     token.drop_guard()
 }
 
-/// Returns an interval that does not make up for missed ticks.
-pub(crate) fn ticker(period: Duration) -> Interval {
+/// Returns an interval that does not make up for missed ticks. It has a phase of its own, so that a hub with many
+/// links does not serve all of them at the same moment.
+pub(crate) fn link_ticker(period: Duration) -> Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks

@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use meridian_runtime::ticker;
 use parking_lot::Mutex;
 
-use crate::{link::Link, status::PeerStatus, task};
+use crate::{link::Link, status::PeerStatus};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -124,7 +125,7 @@ impl LinkTracker {
 
     /// Updates the jitter until dropped.
     pub(crate) async fn sample(self: Arc<Self>) {
-        let mut ticks = task::ticker(SAMPLE_INTERVAL);
+        let mut ticks = ticker(SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             let open = self.0.lock().open.clone();

@@ -15,6 +15,7 @@ use meridian_home::{
     cluster::{Cluster, MemberStatus, is_compacted},
 };
 use meridian_keyspace::Revision;
+use meridian_runtime::tick;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::policy::{Compactor, Space};
@@ -50,7 +51,7 @@ struct Maintenance {
 pub(crate) async fn run(cx: Arc<Context>) {
     let mut state = Maintenance::default();
     loop {
-        sleep(INTERVAL).await;
+        tick(INTERVAL).await;
         if cx.parts.config.maintenance
             && let Err(error) = state.step(&cx).await
         {

@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub(crate) mod driver;
 pub(crate) mod election;
 pub(crate) mod handle;
+mod hedge;
 pub(crate) mod machine;
 pub(crate) mod monitor;
 pub(crate) mod pause;

@@ -11,8 +11,9 @@ use futures_util::future::join_all;
 use meridian_home::cluster::{PolicyRequest, Users};
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
+use meridian_runtime::{next_tick, tick};
 use meridian_standby::users::{UserStore, UsersError};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     role::{
@@ -77,6 +78,7 @@ async fn lead(cx: &Context, epoch: Epoch) {
 
 async fn read_users(cx: &Context) {
     let (state, mut unchanged_at, mut was_enabled) = (&cx.parts.users, Instant::now(), false);
+    let mut changes = state.cache.subscribe();
     loop {
         let started = Instant::now();
         let read = async {
@@ -92,9 +94,15 @@ async fn read_users(cx: &Context) {
             Ok(())
         };
         let read: Result<(), UsersError> = read.await;
-        if read.is_ok() {
+        let is_read = read.is_ok();
+        if is_read {
             unchanged_at = started;
         }
+        // Each poll is a write to etcd's disk, and clients cannot reach a managed cluster.
+        let interval = match is_read && cx.parts.config.is_managed {
+            true => REFRESH_INTERVAL,
+            false => POLL_INTERVAL,
+        };
         let is_unsupported = matches!(read, Err(UsersError::Unsupported));
         state.home.send_if_modified(|home| {
             std::mem::replace(&mut home.is_unsupported, is_unsupported) != is_unsupported
@@ -105,7 +113,11 @@ async fn read_users(cx: &Context) {
             .set_problem(error.map(|error| {
                 format!("the home's users cannot be copied to the standbys: {error}")
             }));
-        let _ = timeout(POLL_INTERVAL, state.wake.notified()).await;
+        tokio::select! {
+            () = tick(interval) => {}
+            () = state.wake.notified() => {}
+            _ = changes.changed(), if is_read => {}
+        }
     }
 }
 
@@ -133,7 +145,7 @@ async fn keep_own_users(cx: &Context) {
                 Err(error) => tracing::debug!(%error, "cannot check the built-in users"),
             }
         }
-        sleep(POLL_INTERVAL).await;
+        tick(POLL_INTERVAL).await;
     }
 }
 
@@ -143,7 +155,7 @@ async fn measure_token_ttl(cx: &Context) {
         max_age_ms: REFRESH_INTERVAL.as_millis() as u64,
     };
     loop {
-        sleep(REFRESH_INTERVAL).await;
+        tick(REFRESH_INTERVAL).await;
         if cx.parts.users.cache.known().version.enabled
             && let Ok(policy) = cx.parts.clusters.clients.auth_policy(request).await
         {
@@ -201,7 +213,7 @@ async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
             }
             Some(false) | None => POLL_INTERVAL,
         };
-        let _ = timeout(pause, changes.changed()).await;
+        let _ = timeout_at(next_tick(pause), changes.changed()).await;
     }
 }
 
@@ -232,7 +244,7 @@ async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
                 continue;
             }
         }
-        let _ = timeout(REFRESH_INTERVAL, added.changed()).await;
+        let _ = timeout_at(next_tick(REFRESH_INTERVAL), added.changed()).await;
     }
 }
 
@@ -251,7 +263,7 @@ async fn copy_users(cx: &Context) {
         } else {
             REFRESH_INTERVAL
         };
-        let _ = timeout(pause, state.wake.notified()).await;
+        let _ = timeout_at(next_tick(pause), state.wake.notified()).await;
         let wanted = state
             .received
             .borrow()
@@ -295,7 +307,7 @@ async fn copy_users(cx: &Context) {
 
 async fn report_lag(cx: &Context) {
     loop {
-        sleep(POLL_INTERVAL).await;
+        tick(POLL_INTERVAL).await;
         let state = &cx.parts.users;
         state.set_problem(state.lacking(&cx.parts.config.region));
     }

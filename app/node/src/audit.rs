@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_conf::{Audit, Conf};
-use meridian_runtime::{TaskGroup, audit, unix_ms};
+use meridian_runtime::{TaskGroup, audit, tick, unix_ms};
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use serde_json::json;
@@ -86,7 +86,7 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
         let (mut unreported, mut next_warning, mut is_last) = (0, Instant::now(), false);
         while !is_last {
             is_last = stop
-                .run_until_cancelled(tokio::time::sleep(WRITE_INTERVAL))
+                .run_until_cancelled(tick(WRITE_INTERVAL))
                 .await
                 .is_none();
             let (entries, dropped) = audit::take();

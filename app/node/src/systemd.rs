@@ -2,8 +2,9 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use meridian_runtime::tick;
 use sd_notify::{NotifyState, notify};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// After this time startup counts as complete even if the node is not ready. Otherwise systemd would kill
 /// a node that starts while the home is down, which is when a failover needs it.
@@ -32,7 +33,7 @@ pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infalli
                 }
             }
         }
-        sleep(POLL_INTERVAL).await;
+        tick(POLL_INTERVAL).await;
     }
 }
 

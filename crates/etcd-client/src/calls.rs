@@ -9,6 +9,7 @@
 
 use std::{
     pin::Pin,
+    pin::pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -178,8 +179,10 @@ async fn send_with_retries(
             .choose(route, failed_endpoint.as_ref(), deadlines.connect_by)
             .await;
         let target = target.ok_or_else(|| deadlines.unreachable())?;
+        // A future that is passed by value takes its space in both the caller and the callee.
         let error =
-            match unless_frozen(pool, &target, &call, send(&target, &call, &deadlines)).await {
+            match unless_frozen(pool, &target, &call, pin!(send(&target, &call, &deadlines))).await
+            {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -231,7 +234,7 @@ async fn send(target: &Target, call: &Call, deadlines: &Deadlines) -> Result<Rep
         call.check_sendable()?;
     }
     let is_ordinary = call.method.latency() == Latency::Normal;
-    let response = grpc::unary(&target.connection.client, call.clone());
+    let response = pin!(grpc::unary(&target.connection.client, call.clone()));
     let outcome = match deadlines.respond_by {
         None => response.await,
         Some(deadline) => match timeout_at(deadline, response).await {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
 use meridian_home::{Call, Outcome};
-use meridian_runtime::{Backoff, address::Scheme};
+use meridian_runtime::{Backoff, address::Scheme, next_tick};
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{
     metrics::{
@@ -88,9 +88,16 @@ impl Connector {
                 true => STREAM_CHECK_INTERVAL,
                 false => HEALTH_CHECK_INTERVAL,
             };
-            let requested = self.pool.check_requests.notified();
-            sleep(URGENT_CHECK_INTERVAL).await;
-            let _ = timeout(interval - URGENT_CHECK_INTERVAL, requested).await;
+            let earliest = Instant::now() + URGENT_CHECK_INTERVAL;
+            let requested = async {
+                self.pool.check_requests.notified().await;
+                sleep_until(earliest).await;
+            };
+            let next = match missed {
+                0 => next_tick(interval),
+                _ => Instant::now() + interval,
+            };
+            let _ = timeout_at(next, requested).await;
             match self.check_health(&client).await {
                 Ok(()) => missed = 0,
                 Err(error) => {

@@ -51,6 +51,12 @@ pub(crate) fn unix_time() -> Option<Duration> {
     Some(START + STARTED.get()?.elapsed())
 }
 
+/// Returns when the current process or else the run has started, or `None` outside [`run`].
+pub(crate) fn process_start() -> Option<Instant> {
+    let process = CURRENT.with_borrow(|process| Some(process.as_ref()?.started));
+    process.or(STARTED.get())
+}
+
 /// Panics unless two calls of `run` return the same log. Shows the lines up to the first difference.
 #[track_caller]
 pub fn assert_repeats(run: impl Fn() -> String) {
@@ -72,6 +78,7 @@ pub struct Process {
     pub name: String,
     /// The address of its machine.
     pub ip: IpAddr,
+    started: Instant,
     state: Mutex<State>,
 }
 
@@ -87,7 +94,12 @@ impl Process {
     /// Creates a process without tasks.
     pub fn new(name: String, ip: IpAddr) -> Arc<Self> {
         let state = Mutex::default();
-        Arc::new(Self { name, ip, state })
+        Arc::new(Self {
+            name,
+            ip,
+            started: Instant::now(),
+            state,
+        })
     }
 
     /// The process that is running on this thread.

@@ -75,7 +75,7 @@ struct Group {
     token: CancellationToken,
     parent: Option<Arc<Group>>,
     tree: Arc<Tree>,
-    /// Running tasks in this group and its descendants.
+    /// Running tasks in this group and its descendants. Receivers are woken only when none is left.
     task_count: watch::Sender<usize>,
     closed: AtomicBool,
     /// Where the tasks run. `None` if the root was created outside a runtime: tasks then run on their creator's.
@@ -330,7 +330,10 @@ impl TaskGuard {
         };
         group.tree.tasks.lock().insert(id, task);
         for group in group.ancestors() {
-            group.task_count.send_modify(|count| *count += 1);
+            group.task_count.send_if_modified(|count| {
+                *count += 1;
+                false
+            });
         }
         Self {
             id,
@@ -359,7 +362,10 @@ impl Drop for TaskGuard {
         }
         let _task = self.group.tree.tasks.lock().remove(&self.id);
         for group in self.group.ancestors() {
-            group.task_count.send_modify(|count| *count -= 1);
+            group.task_count.send_if_modified(|count| {
+                *count -= 1;
+                *count == 0
+            });
         }
     }
 }

@@ -13,6 +13,7 @@ use meridian_home::{
     authority::{Authority, HubState},
     scoped,
 };
+use meridian_runtime::ticker;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
@@ -43,7 +44,6 @@ use crate::{
     name::NodeName,
     serve::REQUEST_TIMEOUT,
     status::{NodeDocument, fetch_status, send_documents},
-    task,
     timeouts::PROMOTION_TIMEOUT,
 };
 
@@ -122,7 +122,7 @@ impl HubServer {
             node_floors: floors(ReadIndex::Node),
             home,
         });
-        let (mut ticks, mut id, mut is_advertised) = (task::ticker(TICK), LinkId(0), false);
+        let (mut ticks, mut id, mut is_advertised) = (ticker(TICK), LinkId(0), false);
         loop {
             if !is_advertised && let Some(components) = local.host.components() {
                 is_advertised = true;

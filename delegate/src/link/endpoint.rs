@@ -2,12 +2,13 @@
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    pin::Pin,
     sync::Arc,
     time::Duration,
 };
 
-use meridian_runtime::{TaskGroup, connect, tls::TlsError};
-use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
+use meridian_runtime::{TaskGroup, batching, connect, tls::TlsError};
+use quinn::{AsyncTimer, AsyncUdpSocket, EndpointConfig, Incoming, Runtime, TokioRuntime, VarInt};
 use socket2::SockRef;
 use tokio::{
     sync::{Mutex, Semaphore, mpsc, oneshot},
@@ -249,9 +250,31 @@ fn bind(
     if let Err(error) = resized.and(options.set_send_buffer_size(SOCKET_BYTES)) {
         tracing::debug!(%error, "cannot enlarge the UDP socket buffers");
     }
-    let runtime = Arc::new(TokioRuntime);
+    let runtime = Arc::new(BatchingRuntime);
     let endpoint = quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime);
     Ok((endpoint.map_err(failed)?, bound))
+}
+
+/// Lets the calls of a busy link share packets.
+#[derive(Debug)]
+struct BatchingRuntime;
+
+impl Runtime for BatchingRuntime {
+    fn new_timer(&self, at: std::time::Instant) -> Pin<Box<dyn AsyncTimer>> {
+        TokioRuntime.new_timer(at)
+    }
+
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        tokio::spawn(batching(task));
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+
+    fn now(&self) -> std::time::Instant {
+        TokioRuntime.now()
+    }
 }
 
 /// Runs handshakes concurrently, so that a slow peer does not delay others.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use meridian_runtime::{TaskGroup, tls::Reloading};
+use meridian_runtime::{TaskGroup, tick, tls::Reloading};
 use parking_lot::Mutex;
 use quinn::VarInt;
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -87,7 +87,7 @@ impl Peers {
     /// Closes the links of revoked certificates and removes ended links, until dropped.
     pub(super) async fn enforce_revocations(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tick(CHECK_INTERVAL).await;
             let tls = self.tls.current();
             self.links.lock().retain_mut(|open| open.check(&tls));
             self.quotas

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use meridian_home::authority::HubState;
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, topology::Topology};
+use meridian_runtime::ticker;
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep},
@@ -172,7 +173,7 @@ impl Driver {
     }
 
     pub(super) async fn run(mut self, mut reports: mpsc::Receiver<Report>) {
-        let mut ticks = task::ticker(TICK);
+        let mut ticks = ticker(TICK);
         let mut topology = self.node.local.host.topologies();
         topology.mark_changed();
         let mut own_hub = self.node.links.own_hub.clone();

@@ -87,8 +87,11 @@ impl Engine {
         match *level {
             Level::Serializable => self.view(reader, floor),
             Level::Session(revision) => self.view(reader, floor.max(revision)),
-            Level::Bounded(age) if self.staleness()? <= age => self.view(reader, floor),
-            Level::Bounded(_) | Level::Linearizable => None,
+            Level::Bounded(age) => {
+                self.probes.bounded_reads.note();
+                (self.staleness()? <= age).then(|| self.view(reader, floor))?
+            }
+            Level::Linearizable => None,
         }
     }
 
@@ -114,7 +117,10 @@ impl Engine {
         match level {
             Level::Serializable => read.at_least(floor, FLOOR_TIMEOUT).await,
             Level::Session(revision) => read.at_least(floor.max(revision), REQUEST_TIMEOUT).await,
-            Level::Bounded(age) => read.bounded(age).await,
+            Level::Bounded(age) => {
+                self.probes.bounded_reads.note();
+                read.bounded(age).await
+            }
             Level::Linearizable => read.linearizable().await,
         }
     }

@@ -38,7 +38,7 @@ use crate::{
     health::HomeHealth,
     keepalive::KeepAlives,
     mode::{Mode, ModeState},
-    probe::{ProbeResult, Probes},
+    probe::{BoundedReads, ProbeResult, Probes},
     quota::{QuotaConfig, Quotas},
     replica::Replica,
     watch::{WatchStream, Watches},
@@ -92,7 +92,7 @@ impl EngineConfig {
                 bytes: 256 << 20,
                 revisions: 1_000_000,
             },
-            probe_interval: Duration::from_millis(100),
+            probe_interval: Duration::from_millis(250),
             no_leader_after: Duration::from_secs(3),
             progress_interval: Duration::from_secs(5),
             credentials: None,
@@ -131,6 +131,7 @@ pub(crate) struct ProbesByReader {
     /// Sent with the login that reads the log: this node's, or its hub's.
     pub(crate) authorized: Probes,
     pub(crate) floors: FloorProbes,
+    pub(crate) bounded_reads: BoundedReads,
 }
 
 /// Revisions of writes that passed through this gateway.

@@ -8,11 +8,11 @@ use std::{
 use futures_util::TryFutureExt;
 use meridian_home::{Home, ReadIndex};
 use meridian_revlog::Log;
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, next_tick, tick};
 use metrics::counter;
 use tokio::{
     sync::Notify,
-    time::{sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -89,8 +89,17 @@ async fn probe_anonymously(engine: Arc<Engine>) {
             }
         }
     };
-    let interval = || engine.probe_interval();
-    engine.probes.anonymous.run(interval, send, observe).await;
+    let next = || next_probe(&engine);
+    engine.probes.anonymous.run(next, send, observe).await;
+}
+
+fn next_probe(engine: &Engine) -> Instant {
+    next_tick(
+        engine
+            .probes
+            .bounded_reads
+            .next_interval(engine.probe_interval()),
+    )
 }
 
 /// Allows anonymous reads of the replica only while the home reports that authentication is off.
@@ -110,7 +119,7 @@ async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
             Mode::Starting | Mode::Authorizing => AUTH_CHECK_INTERVAL,
         };
         tokio::select! {
-            () = sleep(interval) => {}
+            () = tick(interval) => {}
             () = replica_installed.notified() => {}
             _ = engine.wait_for_mode_change(mode) => {}
         }
@@ -157,7 +166,7 @@ async fn probe_for_users(engine: &Engine) {
     loop {
         auth.wait_for(|| auth.policy_age()).await;
         tokio::select! {
-            () = probes.run(|| engine.probe_interval(), send, |result| engine.record_probe(result)) => {}
+            () = probes.run(|| next_probe(engine), send, |result| engine.record_probe(result)) => {}
             () = auth.wait_for(|| auth.policy_age().is_none().then_some(())) => {}
         }
     }
@@ -177,12 +186,12 @@ async fn probe_as_node(engine: &Engine) {
             engine.mode.login_accepted.store(result.is_ok(), SeqCst);
         }
     };
-    let interval = || {
+    let next = || {
         let is_accepted = engine.mode.login_accepted.load(SeqCst);
         match is_accepted && engine.auth().policy_age().is_some() {
-            true => engine.probe_interval().max(LOGIN_CHECK_INTERVAL),
-            false => engine.probe_interval(),
+            true => next_tick(engine.probe_interval().max(LOGIN_CHECK_INTERVAL)),
+            false => next_probe(engine),
         }
     };
-    engine.probes.node.run(interval, send, observe).await;
+    engine.probes.node.run(next, send, observe).await;
 }

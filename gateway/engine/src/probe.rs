@@ -3,7 +3,10 @@
 //! A read uses only a probe that was sent after the read began (Raft thesis, section 6.4).
 //! Decision 0003 explains the rate limit.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use meridian_home::{CallError, EtcdError, ResponseHeader};
@@ -36,6 +39,36 @@ const MIN_DELAY: Duration = Duration::from_micros(100);
 
 /// Tokio's timer can be late by this much, so shorter delays use `thread::sleep` on a blocking thread.
 const TIMER_PRECISION: Duration = Duration::from_millis(2);
+
+/// After a read with bounded staleness, this many probes follow at this interval, so that the next one need not wait.
+const FREQUENT_PROBES: u32 = 600;
+const FREQUENT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Shortens the time between probes while clients read with bounded staleness.
+#[derive(Default)]
+pub(crate) struct BoundedReads {
+    probes_left: AtomicU32,
+}
+
+impl BoundedReads {
+    #[inline]
+    pub(crate) fn note(&self) {
+        if self.probes_left.load(Relaxed) != FREQUENT_PROBES {
+            self.probes_left.store(FREQUENT_PROBES, Relaxed);
+        }
+    }
+
+    /// Counts a probe, and returns the time between probes. That is `idle` without such reads.
+    pub(crate) fn next_interval(&self, idle: Duration) -> Duration {
+        match self
+            .probes_left
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+        {
+            Ok(_) => FREQUENT_INTERVAL.min(idle),
+            Err(_) => idle,
+        }
+    }
+}
 
 /// A successful probe.
 #[derive(Clone, Copy, Debug)]
@@ -72,11 +105,11 @@ impl Probes {
         result.unwrap_or_else(|| Err(no_response(EtcdError::STOPPED)))
     }
 
-    /// Sends probes forever: for waiting reads, and at least every `interval`. `observe` gets each
+    /// Sends probes forever: for waiting reads, and at the latest when the `next` is due. `observe` gets each
     /// result before the reads do.
     pub(crate) async fn run<F: Future<Output = Result<ResponseHeader, CallError>>>(
         &self,
-        interval: impl Fn() -> Duration,
+        next: impl Fn() -> Instant,
         send: impl Fn(ProbePurpose) -> F,
         observe: impl Fn(&ProbeResult),
     ) {
@@ -98,7 +131,7 @@ impl Probes {
                     let purpose = if batch.is_closed() { ProbePurpose::Staleness } else { ProbePurpose::Read };
                     let sent = Instant::now();
                     pacer.record_sent(sent);
-                    idle_due = Some(sent + interval());
+                    idle_due = Some(next());
                     in_flight.push(with_timeout(PROBE_TIMEOUT, send(purpose)).map(move |result| {
                         (batch, purpose, result.map(|header| Probe { sent, header }))
                     }));

@@ -20,13 +20,11 @@ use meridian_home::{
 use meridian_keyspace::{
     KeyRange, KeySpan, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
+use meridian_runtime::tick;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep},
-};
+use tokio::{sync::Notify, time::Instant};
 use tonic::Code;
 
 use crate::{
@@ -638,7 +636,7 @@ impl Quotas {
             }
             match self.is_empty() {
                 true => self.configured.notified().await,
-                false => sleep(REFRESH_INTERVAL).await,
+                false => tick(REFRESH_INTERVAL).await,
             }
         }
     }

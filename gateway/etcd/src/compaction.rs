@@ -19,7 +19,7 @@ use meridian_etcd_api::{
 };
 use meridian_home::{Call as HomeCall, CallError, WatchError};
 use meridian_keyspace::{KeySpan, Revision};
-use meridian_runtime::limits::Resource;
+use meridian_runtime::{limits::Resource, tick};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
@@ -93,7 +93,7 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
             checks.needs_credentials.store(rejected, Ordering::Relaxed);
             match rejected {
                 true => sleep(REJECTED_INTERVAL).await,
-                false => sleep(INTERVAL).await,
+                false => tick(INTERVAL).await,
             }
         }
     };

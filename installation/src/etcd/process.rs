@@ -30,7 +30,7 @@ use tokio::{
 use super::{
     api::{Client, Etcd, Exit, Process, Start, minor},
     client::Connection,
-    config::{Access, Launch},
+    config::{Access, Kind, Launch},
     files::{DATA, DATABASE},
 };
 use crate::disk::{Disk, LocalDisk};
@@ -360,6 +360,8 @@ impl ChildProcess {
             .arg(dir.join(DATA))
             .args(cluster_flags)
             .args(launch.arguments(minor(&binary.version).unwrap_or_default(), database_bytes))
+            // The arbiter has two keys. Further threads would only be woken to look for work.
+            .envs((launch.kind == Kind::Arbiter).then_some(("GOMAXPROCS", "1")))
             .stdin(lock)
             .stdout(Stdio::null())
             .stderr(log.try_clone()?)

@@ -7,8 +7,8 @@ use std::{
 
 use meridian_home::{CallError, cluster::Cluster, durability::LeaseChange};
 use meridian_revlog::Position;
-use meridian_runtime::TaskGroup;
-use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+use meridian_runtime::{TaskGroup, ticker};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -223,8 +223,7 @@ impl Mirror {
 }
 
 async fn probe(home: Cluster, leases: Arc<LeaseKeeper>, tracker: StatusTracker) {
-    let mut ticks = tokio::time::interval(PROBE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = ticker(PROBE_INTERVAL);
     loop {
         ticks.tick().await;
         let sent = Instant::now();

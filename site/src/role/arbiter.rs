@@ -9,17 +9,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{
-    StreamExt,
-    future::{join_all, select_ok},
-    stream::FuturesUnordered,
-};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
+use meridian_runtime::{next_tick, tick, ticker};
 
 pub(crate) use self::machine::{Claim, Heartbeat};
 use self::machine::{Machine, Record, Request, Response};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
+    role::hedge::first_response,
     serve::{
         authority::{Policy, TenureHandle},
         gate::load::ClusterLoad,
@@ -36,11 +34,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
-/// How long one member of a cluster may take before the others get the same request. It may be frozen.
-const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// How often the home reads the record while it has a fresh lease and nothing to write. Its safety depends on no read.
+const HOME_READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
@@ -196,6 +194,7 @@ impl ArbiterClient {
     /// Reads and writes the arbiter's record. Never returns.
     pub(crate) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
         let (mut wake, mut member) = (self.wake.subscribe(), None);
+        let mut next_read = Instant::now();
         loop {
             let sent = Instant::now();
             let request = self.state.lock().machine.request(sent);
@@ -205,6 +204,10 @@ impl ArbiterClient {
                 continue;
             };
             let was_read = matches!(request, Request::Read);
+            if was_read && sent < next_read && self.has_fresh_lease() {
+                let _ = timeout_at(next_tick(self.timeouts.arbiter_interval), wake.changed()).await;
+                continue;
+            }
             let key = format!("{ARBITER_PREFIX}{cluster_id:x}");
             let result = timeout(self.request_timeout(), self.send(&key, &request, member)).await;
             let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
@@ -212,8 +215,10 @@ impl ArbiterClient {
             self.log_changes(result.as_ref().map(|(_, response)| response));
             let response = result.map_or(Response::Failed, |(_, response)| response);
             let pause = if matches!(response, Response::Failed) {
+                next_read = sent;
                 self.timeouts.arbiter_retry
             } else {
+                next_read = next_tick(HOME_READ_INTERVAL);
                 self.timeouts.arbiter_interval
             };
             let next = self.update(|machine, now| {
@@ -221,9 +226,14 @@ impl ArbiterClient {
                 machine.request(now)
             });
             if !(was_read && matches!(next, Request::Write(..))) {
-                let _ = timeout(pause, wake.changed()).await;
+                let _ = timeout_at(next_tick(pause), wake.changed()).await;
             }
         }
+    }
+
+    /// Whether this site is the home, and has more than half of its lease left.
+    fn has_fresh_lease(&self) -> bool {
+        self.state.lock().machine.lease_end() > Some(Instant::now() + self.lease() / 2)
     }
 
     /// Counts the working members of an installation's arbiter, each of which is in a region of its own. Never returns.
@@ -246,7 +256,10 @@ impl ArbiterClient {
             self.lacks_member
                 .store(!is_complete && !was_complete, Ordering::Relaxed);
             was_complete = is_complete;
-            sleep(self.lease() / 2).await;
+            match is_complete {
+                true => tick(self.lease()).await,
+                false => sleep(self.lease() / 2).await,
+            }
         }
     }
 
@@ -319,7 +332,7 @@ impl ArbiterClient {
                     None => pause = self.timeouts.arbiter_retry,
                 }
             }
-            let _ = timeout(pause, wake.changed()).await;
+            let _ = timeout_at(next_tick(pause), wake.changed()).await;
         }
     }
 
@@ -329,11 +342,8 @@ impl ArbiterClient {
         sites: &'a BTreeMap<String, Vec<String>>,
         is_running: impl Fn(&'a str, &'a str) -> F,
     ) {
-        let (mut attempts, mut ticks) = (
-            FuturesUnordered::new(),
-            interval(self.timeouts.arbiter_interval),
-        );
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut attempts = FuturesUnordered::new();
+        let mut ticks = ticker(self.timeouts.arbiter_interval);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
@@ -420,7 +430,7 @@ impl ArbiterClient {
         let (probe, mut member, mut shedding) = (&probe, None::<usize>, None);
         let is_busy = || self.note_busy();
         loop {
-            sleep(self.timeouts.arbiter_interval).await;
+            tick(self.timeouts.arbiter_interval).await;
             if self.state.lock().machine.home_epoch().is_none() || !is_intact() {
                 shedding = None;
                 continue;
@@ -564,25 +574,6 @@ let fix = "Start its machines. If they are lost for good, `meridian status` show
             .chain(home.map(str::to_owned))
             .collect()
     }
-}
-
-/// Calls the member `first`, and all others if it has not succeeded within [`HEDGE_DELAY`]. Without `first`, calls all
-/// at once. Returns the first success and its member.
-async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
-    members: usize,
-    first: Option<usize>,
-    call: impl Fn(usize) -> F,
-) -> Result<(usize, T), E> {
-    let call = &call;
-    let calls = (0..members).map(|index| {
-        Box::pin(async move {
-            if first.is_some_and(|first| first != index) {
-                sleep(HEDGE_DELAY).await;
-            }
-            Ok::<_, E>((index, call(index).await?))
-        })
-    });
-    Ok(select_ok(calls).await?.0)
 }
 
 fn needs_no_standby(policy: &Policy) -> bool {

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use meridian_keyspace::Revision;
+use meridian_runtime::tick;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -62,7 +63,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
 
 async fn fail_over_when_due(cx: &Context) {
     loop {
-        sleep(cx.parts.config.timeouts.arbiter_retry).await;
+        tick(cx.parts.config.timeouts.arbiter_retry).await;
         if !cx.arbiter.should_take_over() || cx.arbiter.is_claiming() || cx.parts.pause.is_paused()
         {
             *cx.failover_problem.lock() = None;
@@ -125,7 +126,7 @@ pub(crate) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Resu
 async fn step_down_when_superseded(cx: &Context) {
     let mut last_current = Instant::now();
     loop {
-        sleep(RETRY_DELAY).await;
+        tick(RETRY_DELAY).await;
         match cx.arbiter.superseded_by() {
             Some(epoch) if last_current.elapsed() > cx.arbiter.lease() * 2 => {
                 cx.send(Event::Superseded(epoch)).await

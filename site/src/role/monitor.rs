@@ -8,6 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, RequestLimits};
+use meridian_runtime::tick;
 
 use meridian_revlog::topology::{KeyVersion, Topology};
 use tokio::time::{sleep, timeout};
@@ -140,7 +141,7 @@ async fn poll_health(cx: &Context) {
             cx.verification.tracker.discard_verification();
         }
         cx.verification.save().await;
-        sleep(POLL_INTERVAL).await;
+        tick(POLL_INTERVAL).await;
     }
 }
 
@@ -213,7 +214,7 @@ pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, Stri
 async fn poll_auth(cx: &Context) {
     loop {
         check_auth(cx).await;
-        sleep(AUTH_INTERVAL).await;
+        tick(AUTH_INTERVAL).await;
     }
 }
 
@@ -261,7 +262,7 @@ async fn poll_limits(cx: &Context) {
                 .standby_request_bytes
                 .store(bytes, Ordering::Relaxed);
         }
-        sleep(if has_all {
+        tick(if has_all {
             LIMITS_INTERVAL
         } else {
             POLL_INTERVAL

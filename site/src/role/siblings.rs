@@ -9,6 +9,7 @@ use std::{
 
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_delegate::{Reach, Sibling, link::StreamError};
+use meridian_runtime::tick;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -376,7 +377,7 @@ impl Reporter {
         } = &*self.siblings;
         loop {
             if self.last.is_some() {
-                sleep(CHECK_INTERVAL).await;
+                tick(CHECK_INTERVAL).await;
             }
             let (hub, driver) = (*own.lock(), self.siblings.driver());
             let is_elected = driver.is_some();

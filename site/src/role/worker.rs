@@ -8,7 +8,7 @@ use futures_util::future::OptionFuture;
 use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::{Epoch, topology::Topology};
-use meridian_runtime::Backoff;
+use meridian_runtime::{Backoff, tick};
 use meridian_standby::{
     Mirror, MirrorConfig, MirrorMode,
     leases::{self, Hold, MARKER, extension},
@@ -285,7 +285,7 @@ async fn renew_until_mirrored(cluster: &Cluster) {
 async fn save_mismatch(state: &StateFile, mismatch: impl Fn() -> Option<String>) {
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
     loop {
-        sleep(MISMATCH_POLL_INTERVAL).await;
+        tick(MISMATCH_POLL_INTERVAL).await;
         let found = mismatch();
         if found.is_some() == state.mismatch().is_some() {
             continue;

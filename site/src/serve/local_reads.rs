@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, future::select_ok};
 use meridian_revlog::Log;
+use meridian_runtime::tick;
 use tokio::time::{sleep, sleep_until, timeout_at};
 
 use crate::{
@@ -35,7 +36,7 @@ pub(crate) async fn run(cx: &Context) {
     let standbys = &cx.parts.standbys;
     loop {
         match standbys.holds(|holds| (holds.is_off(), holds.end())) {
-            None => sleep(POLL_INTERVAL).await,
+            None => tick(POLL_INTERVAL).await,
             Some((true, end)) => {
                 sleep_until(end).await;
                 standbys.end_holds();

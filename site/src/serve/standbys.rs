@@ -21,10 +21,11 @@ use meridian_home::{
 };
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{Epoch, Position};
+use meridian_runtime::next_tick;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{
@@ -181,7 +182,7 @@ impl Standbys {
                     _ = states.changed() => {}
                 }
             };
-            let _ = timeout(CHECK_INTERVAL, changed).await;
+            let _ = timeout_at(next_tick(CHECK_INTERVAL), changed).await;
             self.advance(&mut self.state.lock());
         }
     }

@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
-use tokio::time::{sleep, timeout};
+use meridian_runtime::tick;
+use tokio::time::timeout;
 
 use super::Site;
 use crate::users::logins::{Batch, Cursor};
@@ -31,7 +32,7 @@ impl Site {
                 }
                 Ok(None) | Err(_) => {}
             }
-            sleep(INTERVAL).await;
+            tick(INTERVAL).await;
         }
     }
 

@@ -356,6 +356,8 @@ impl Bug {
                 liveness::stays_home(world, US).await
             }
             Self::ReplacesHomeWithMajority => {
+                // The standby must have read that it is in sync.
+                sleep(world.setup.home_lease).await;
                 let (_lost, ()) = tokio::join!(
                     liveness::lose_machine(world, US, liveness::ELECTION_MAX),
                     liveness::elect_leader(&world.arbiter, liveness::ELECTION_MAX),
@@ -388,7 +390,13 @@ impl Bug {
                 Ok(())
             }
             // The sibling replaces a hub that still confirms its election.
-            Self::ElectedWithoutWaiting => tolerate(world, Fault::BlockPort, US).await,
+            Self::ElectedWithoutWaiting => {
+                // Hubs that have started together read the lease together, and would see the change together.
+                let frozen = world.hub(US).freeze();
+                sleep(ms(230)).await;
+                drop(frozen);
+                tolerate(world, Fault::BlockPort, US).await
+            }
             Self::NoTunnelThroughSites => tolerate(world, Fault::Partition(SA), US).await,
             Self::TrustsReplicaUntilServing => {
                 super::moves::restore_home_past_its_copies(world).await

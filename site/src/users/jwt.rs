@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use meridian_home::{EtcdError, cluster::TokenCheck};
 use meridian_revlog::{Epoch, topology};
-use tokio::time::{sleep, timeout};
+use meridian_runtime::tick;
+use tokio::time::timeout;
 
 use crate::{
     role::{
@@ -33,7 +34,7 @@ pub(super) async fn monitor(cx: &Context, epoch: Epoch, region: &str) {
                 Err(reason) => rejections.insert(region.to_owned(), reason),
             };
         }
-        sleep(CHECK_INTERVAL).await;
+        tick(CHECK_INTERVAL).await;
     }
 }
 

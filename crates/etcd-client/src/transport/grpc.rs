@@ -28,8 +28,8 @@ const GRPC: &[u8] = b"application/grpc";
 
 const USER_AGENT: &str = concat!("meridian/", env!("CARGO_PKG_VERSION"));
 
-/// Initial buffer size, enough for most single-key calls.
-const BUFFER_BYTES: usize = 4 << 10;
+/// Each call starts with two buffers of this size, and its response keeps one alive. It fits the response to a put.
+const BUFFER_BYTES: usize = 128;
 
 /// Queued stream messages are sent together up to this size.
 const YIELD_BYTES: usize = 64 << 10;

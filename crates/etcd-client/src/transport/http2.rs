@@ -18,6 +18,7 @@ use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use meridian_home::{CallError, Outcome};
+use meridian_runtime::batching;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf},
@@ -72,7 +73,7 @@ impl Channel {
             });
             tokio::select! {
                 biased;
-                result = transfer => result,
+                result = batching(transfer) => result,
                 error = keep_alive(pings, || shared.lock().last_read) => Err(error),
             }
         });

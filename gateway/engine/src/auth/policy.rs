@@ -214,6 +214,8 @@ impl UserProbes {
             let oldest = responses.into_iter().min_by_key(|header| header.revision);
             oldest.ok_or_else(CallError::no_connection)
         };
-        self.probes.run(|| NEVER, send, observe).await;
+        self.probes
+            .run(|| Instant::now() + NEVER, send, observe)
+            .await;
     }
 }

@@ -33,6 +33,24 @@ async fn thousand_linearizable_reads_share_few_probes() {
     assert!(probes <= 40, "{probes} probes");
 }
 
+#[tokio::test(start_paused = true)]
+async fn probes_are_frequent_only_after_a_read_with_bounded_staleness() {
+    let home = ScriptedHome::new();
+    let idle = |config: &mut EngineConfig| config.probe_interval = Duration::from_millis(250);
+    let (engine, _tasks) = ready_engine(&home, idle).await;
+    let probes_per_second = async |seconds| {
+        let before = home.probes.load(Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        ((home.probes.load(Ordering::SeqCst) - before) as f64 / seconds as f64).round()
+    };
+    assert_eq!(probes_per_second(60).await, 4.0);
+    read(&engine, Level::Bounded(Duration::from_secs(1)))
+        .await
+        .unwrap();
+    assert_eq!(probes_per_second(60).await, 10.0);
+    assert_eq!(probes_per_second(60).await, 4.0);
+}
+
 #[tokio::test]
 async fn unreachable_home_fails_only_reads_that_need_it() {
     let home = ScriptedHome::new();

@@ -19,7 +19,7 @@ use meridian_home::{
     keepalive::Renewal,
 };
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, tick};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, RwLock, watch},
@@ -473,7 +473,7 @@ impl LeaseKeeper {
                 Ok(RENEWALS_PER_ROUND) => backoff.reset(),
                 Ok(_) => {
                     backoff.reset();
-                    sleep(RENEW_INTERVAL).await;
+                    tick(RENEW_INTERVAL).await;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "lease renewal failed");

@@ -2,13 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{join_all, select_ok};
-use tokio::time::{Instant, sleep, timeout};
+use futures_util::future::join_all;
+use meridian_runtime::tick;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     moves::progress::Progress,
     parts::Parts,
-    role::peers::{self, Request},
+    role::{
+        hedge::first_response,
+        peers::{self, Request},
+    },
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -17,22 +21,29 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Keeps this hub's setting current and saved. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     let mut has_failed = false;
+    let mut member = None;
     loop {
-        let _ = tokio::join!(with_arbiter(&parts), with_sites(&parts));
+        let (responded, _) = tokio::join!(with_member(&parts, member), with_sites(&parts));
+        member = responded.unwrap_or_default();
         let result = parts.pause.save().await;
         if let (Err(error), false) = (&result, has_failed) {
             tracing::warn!(%error, "cannot save the pause in the node's directory");
         }
         has_failed = result.is_err();
-        sleep(INTERVAL).await;
+        tick(INTERVAL).await;
     }
 }
 
 /// Does nothing without an arbiter.
 pub(crate) async fn with_arbiter(parts: &Parts) -> Result<(), String> {
+    with_member(parts, None).await.map(drop)
+}
+
+/// Prefers the arbiter's member `first`. Returns the one that has responded.
+async fn with_member(parts: &Parts, first: Option<usize>) -> Result<Option<usize>, String> {
     let members = parts.arbiter.lock().clone();
     if members.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let id = parts
         .host
@@ -40,11 +51,10 @@ pub(crate) async fn with_arbiter(parts: &Parts) -> Result<(), String> {
         .as_ref()
         .map(|record| record.cluster_id);
     let id = id.ok_or("this hub has no topology record yet")?;
-    let attempts = members
-        .iter()
-        .map(|member| Box::pin(parts.pause.exchange(member, id)));
-    let result = timeout(TIMEOUT, select_ok(attempts)).await;
-    result.map_err(|_| "the request timed out")?.map(drop)
+    let exchange = |index: usize| parts.pause.exchange(&members[index], id);
+    let result = timeout(TIMEOUT, first_response(members.len(), first, exchange)).await;
+    let (member, _) = result.map_err(|_| "the request timed out")??;
+    Ok(Some(member))
 }
 
 /// Returns the sites that did not respond. Only the home's elected hub has links to them.

@@ -23,12 +23,13 @@ use meridian_home::{
     keepalive::Renewal,
 };
 use meridian_keyspace::LeaseId;
+use meridian_runtime::ticker;
 use meridian_standby::leases::{TTL_MAX_S, extension, override_id, override_ttl, renew_leases};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{Checks, Condition, Gate, Request, Route};
@@ -454,8 +455,7 @@ impl Gate {
     }
 
     async fn check_due(&self, leases: &Leases, cluster: &Cluster) {
-        let (mut ticks, mut checks) = (interval(TICK), FuturesUnordered::new());
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut ticks, mut checks) = (ticker(TICK), FuturesUnordered::new());
         let (mut last, mut resumed) = (Instant::now(), Instant::now());
         loop {
             tokio::select! {

@@ -11,13 +11,14 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    task::{Context, Poll, Wake, Waker},
+    task::{Context, Poll, Wake, Waker, ready},
     time::Instant,
 };
 
 use parking_lot::Mutex;
 
 use super::{Account, IS_ANNOUNCED, POLL_STARTED, SLICED_NANOS, WINDOW};
+use crate::batching::Batching;
 
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -69,7 +70,12 @@ impl Executor {
     /// Runs `connection` and its short streams. Their responses leave together, in the next poll of `connection`.
     pub async fn drive(&self, connection: impl Future<Output = ()>) {
         let (mut connection, waker) = (pin!(connection), Waker::from(Arc::clone(&self.0)));
+        let mut batching = Batching::default();
         poll_fn(|cx| {
+            // Short streams have no other task to wait for.
+            if !self.0.is_next_short.load(Relaxed) {
+                ready!(batching.poll_ready(cx));
+            }
             let mut has_time = None;
             loop {
                 *self.0.waker.lock() = Some(cx.waker().clone());
