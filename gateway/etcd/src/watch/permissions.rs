@@ -72,6 +72,7 @@ pub(super) fn check_requests(
             Some(Credential::Token(token)) => Some(token.into()),
             Some(Credential::CommonName(_)) | None => None,
         },
+        has_nameless_certificate: call.certificate_user() == Some(""),
     });
     let checks = requests.map(move |request| {
         let authorizer = Arc::clone(&authorizer);
@@ -94,6 +95,8 @@ struct WatchAuthorizer {
     epoch: Epoch,
     identity: Identity,
     token: Option<Box<[u8]>>,
+    /// etcd takes such a certificate for a user without roles.
+    has_nameless_certificate: bool,
 }
 
 impl WatchAuthorizer {
@@ -156,6 +159,9 @@ impl WatchAuthorizer {
         if is_stale && self.engine.epoch() > self.epoch {
             let text = "meridian: the home has moved and rejects this token; log in and open the watch again";
             return Err(Failure::new(Code::Unavailable, text));
+        }
+        if self.has_nameless_certificate && error.is(EtcdError::USER_EMPTY) {
+            return Ok(Verdict::Denied(DENIED.to_owned()));
         }
         let CallError { code, message, .. } = error;
         let reason = format!("rpc error: code = {code:?} desc = {message}");
