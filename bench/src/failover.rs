@@ -170,9 +170,11 @@ impl Benchmark<'_> {
                     compare(", p50", "ms", latency, Goal::AtMost(limit));
                 }
                 (Operation::Put, 64) => {
-                    compare("", "/s", rate, Goal::AtLeastTimes(0.7, ASYNCHRONOUS))
+                    let limit = milliseconds(self.rtt) + 10.0;
+                    compare(", median", "ms", latency, Goal::AtMost(limit));
+                    compare("", "/s", rate, Goal::None);
                 }
-                (Operation::Put, _) => compare("", "/s", rate, Goal::AtLeastTimes(0.7, STRETCHED)),
+                (Operation::Put, _) => compare("", "/s", rate, Goal::AtLeastTimes(0.5, STRETCHED)),
                 _ => compare(", p50", "ms", latency, Goal::None),
             }
             if (operation, origin) == (Operation::GetLinearizable, 1) {

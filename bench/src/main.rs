@@ -83,7 +83,7 @@ enum Command {
     Idle,
     /// Measure the cost of an archive, and compare a restore with `etcdutl snapshot restore`.
     Archive(archive::Options),
-    /// Count a gateway's instructions per operation, and compare them with the recorded counts.
+    /// Count the instructions per operation of a gateway and of hubs, and compare them with the recorded counts.
     Instructions(instructions::Options),
     /// Measure start-up, lists, watches and moves with millions of keys.
     Scale(scale::Options),

@@ -202,6 +202,22 @@ pub(crate) async fn run(
         wake_ups,
         Goal::None,
     );
+    compare_writes(&agents, duration, report).await
+}
+
+/// `consul agent -dev` keeps its data only in memory, and the gateway's CPU time excludes etcd's. So there are no goals.
+async fn compare_writes(agents: &[Agent], duration: Duration, report: &Report) -> Result<()> {
+    let mut samples = Vec::new();
+    for agent in agents {
+        samples.push((agent.name, agent.measure_puts(duration).await?));
+    }
+    let row = |metric, unit, value: fn(&Sample) -> f64| {
+        let values = samples.iter().map(|(name, sample)| (*name, value(sample)));
+        report.compare(format!("KV put, {metric}"), unit, values, Goal::None);
+    };
+    row("p99", "ms", |sample| sample.one_client.latency_ms.p99);
+    row("CPU", "µs", |sample| sample.cpu_us);
+    row("throughput", "/s", |sample| sample.all_clients.per_second);
     Ok(())
 }
 
@@ -212,6 +228,19 @@ impl Agent {
             let path = &paths[fastrand::usize(..paths.len())];
             let body = client.send("GET", path, "").await?.into_body();
             ensure!(body.len() > 150, "{path} returned no result: {body:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn measure_puts(&self, duration: Duration) -> Result<Sample> {
+        let clients = try_join_all((0..CLIENTS).map(|_| HttpClient::connect(self.http))).await?;
+        self.measure(clients, duration, async |client| {
+            let path = format!("/v1/kv/bench/k-{}", fastrand::usize(..KV_KEYS));
+            // An unchanged value would not be stored again.
+            let value = format!("{:0200}", fastrand::u64(..));
+            let body = client.send("PUT", &path, value).await?.into_body();
+            ensure!(body.starts_with(b"true"), "{path} returned {body:?}");
             Ok(())
         })
         .await
