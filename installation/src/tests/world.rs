@@ -469,9 +469,11 @@ impl State {
                 seats.len() == 3 && arbiter.members.len() == 3,
                 "the arbiter lacks a member"
             );
+            let in_sync = arbiter.lease.and_then(|lease| lease.in_sync);
+            let (region, _) = in_sync.context("no standby is in sync")?;
             ensure!(
-                arbiter.lease.is_some_and(|lease| lease.in_sync.is_some()),
-                "no standby is in sync"
+                standbys.first().is_some_and(|site| site.region == region),
+                "the next renewal will name another standby than {region}"
             );
         }
         present
