@@ -338,6 +338,7 @@ async fn try_open(
         let client = match consumer {
             Consumer::Client => {
                 let mut dialer = target.endpoint.dialer.clone();
+                dialer.is_shared = false;
                 if method == Method::Watch {
                     dialer.stream_window = CLIENT_WATCH_WINDOW_BYTES;
                 }

@@ -79,6 +79,8 @@ pub(crate) struct Dialer {
     pub(crate) url: Endpoint,
     /// The receive window of each stream.
     pub(crate) stream_window: u32,
+    /// False if the connection carries only the stream of one client, which may stop reading it.
+    pub(crate) is_shared: bool,
     /// How many of the host's addresses are tried last.
     pub(crate) skipped_addresses: usize,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
@@ -131,6 +133,7 @@ pub(crate) fn dialers(
         Ok(Dialer {
             url,
             stream_window: STREAM_WINDOW_BYTES,
+            is_shared: true,
             skipped_addresses: 0,
             tls: config.clone().zip(name),
         })
@@ -149,15 +152,7 @@ impl Dialer {
         let socket = GuardedSocket::new(self.open().await?);
         let pause_guard = socket.guard();
 
-        let mut settings = h2::client::Builder::new();
-        settings
-            .initial_window_size(self.stream_window)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES)
-            .max_header_list_size(HEADER_BYTES_MAX)
-            .initial_max_send_streams(STREAMS_INITIAL)
-            .enable_push(false);
-        let (channel, closed) = Channel::open(socket, &settings)
+        let (channel, closed) = Channel::open(socket, &self.settings())
             .await
             .map_err(DialError::Http2)?;
         let origin = self
@@ -176,6 +171,25 @@ impl Dialer {
         ))
     }
 
+    fn settings(&self) -> h2::client::Builder {
+        let mut settings = h2::client::Builder::new();
+        settings
+            .initial_window_size(self.stream_window)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES)
+            .max_header_list_size(HEADER_BYTES_MAX)
+            .initial_max_send_streams(STREAMS_INITIAL)
+            .enable_push(false);
+        if self.is_shared {
+            // h2 takes late responses to cancelled calls for an attack, and would end the calls of all clients.
+            // The window still limits the frames that wait for a reader.
+            settings
+                .max_local_error_reset_streams(None)
+                .data_frame_budget(usize::MAX);
+        }
+        settings
+    }
+
     /// Connects without the HTTP/2 handshake.
     pub(crate) async fn open(&self) -> Result<Socket, DialError> {
         let addresses = lookup_host((self.url.host(), self.url.port())).await;
@@ -192,5 +206,60 @@ impl Dialer {
         let connector = TlsConnector::from(config.current());
         let tls = connector.connect(name.clone(), tcp).await;
         tls.map(Either::Right).map_err(DialError::Tls)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::future::join_all;
+    use tokio::io::{AsyncWriteExt, copy, duplex, sink, split};
+
+    use super::*;
+
+    const DATA: [u8; 2] = [0, 0];
+    const FINAL_HEADERS: [u8; 2] = [1, 5];
+    const SETTINGS: [u8; 2] = [4, 0];
+    const STATUS_200: &[u8] = &[0x88];
+
+    fn frame(type_and_flags: [u8; 2], stream: u32, payload: &[u8]) -> Vec<u8> {
+        let length = [0, 0, payload.len() as u8];
+        [&length[..], &type_and_flags, &stream.to_be_bytes(), payload].concat()
+    }
+
+    /// Returns whether a call succeeds although each of `calls` cancelled ones still receives `frames`.
+    async fn survives(dialer: &Dialer, calls: u32, frames: usize) -> bool {
+        let (socket, etcd) = duplex(1 << 20);
+        let (mut requests, mut responses) = split(etcd);
+        tokio::spawn(async move { copy(&mut requests, &mut sink()).await });
+        responses.write_all(&frame(SETTINGS, 0, &[])).await.unwrap();
+        let (channel, _) = Channel::open(socket, &dialer.settings()).await.unwrap();
+        let call = || {
+            let request = http::Request::post("http://etcd/").body(Default::default());
+            channel.clone().send(request.unwrap())
+        };
+        let mut first = Box::pin(call());
+        let pause = Duration::from_millis(1);
+        assert!(timeout(pause, &mut first).await.is_err());
+        join_all((0..calls).map(|_| timeout(pause, call()))).await;
+        assert!(timeout(pause, &mut first).await.is_err());
+
+        let late = (1..=calls).flat_map(|n| frame(DATA, 2 * n + 1, b"x").repeat(frames));
+        let bytes = Vec::from_iter(late.chain(frame(FINAL_HEADERS, 1, STATUS_200)));
+        responses.write_all(&bytes).await.unwrap();
+        first.await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_responses_to_cancelled_calls_do_not_end_a_shared_connection() {
+        let dialer = &mut dialers(&["http://etcd:2379".into()], None, false).unwrap()[0];
+        // h2 remembers a few cancelled streams, and has one limit for those and one for the others.
+        for (calls, frames) in [(2000, 1), (1, 70_000)] {
+            for is_shared in [true, false] {
+                dialer.is_shared = is_shared;
+                assert_eq!(survives(dialer, calls, frames).await, is_shared, "{calls}");
+            }
+        }
     }
 }
