@@ -37,6 +37,9 @@ const WINDOW_COST: u64 = 4 << 20;
 
 /// The keys of a lease and the list of leases cost at least this, because the replica cannot show their size.
 const LEASE_LIST_COST: u64 = 128 << 10;
+/// A lock or campaign without a lease. etcd grants one that outlives a cancelled call, and each standby must copy it
+/// before it stores any later write. About 130 such calls can begin to wait per second.
+const IMPLICIT_LEASE_COST: u64 = 448 << 10;
 /// bcrypt at etcd's default cost.
 const PASSWORD_COST: u64 = 6 << 20;
 /// A compaction, hash or defragmentation.
@@ -335,6 +338,11 @@ impl Load {
 
     /// Estimates from the last response. A gateway lists the keys of a lease before it revokes it.
     fn lease_cost(&self, call: &Call) -> u64 {
+        if matches!(call.method, Method::LockLock | Method::ElectionCampaign)
+            && number(&call.message, 2) == 0
+        {
+            return IMPLICIT_LEASE_COST;
+        }
         let least = if call.method.is_write() {
             0
         } else {
@@ -516,6 +524,7 @@ impl Drop for Shedding<'_> {
 mod tests {
     use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
     use meridian_etcd_api::etcdserverpb as pb;
+    use meridian_keyspace::{HistoryLimits, Keyspace};
 
     use super::*;
     use crate::EtcdError;
@@ -735,6 +744,23 @@ mod tests {
         assert!(!load.explains_slowness() && load.admit(&large, None).now_or_never().is_none());
         drop(shedding);
         assert!(load.admit(&large, None).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_locks_without_a_lease_reach_etcd_slowly_and_delay_no_put() {
+        let keyspace = Keyspace::new(HistoryLimits::UNLIMITED);
+        let replica = Arc::new(SharedKeyspace::new(keyspace));
+        let put = Call::new(Method::KvPut, Default::default());
+        for method in [Method::LockLock, Method::ElectionCampaign] {
+            let (load, started) = (load(), Instant::now());
+            let call = Call::new(method, Default::default());
+            for _ in 0..1000 {
+                let admitted = load.admit(&call, Some(replica.clone())).await.unwrap();
+                admitted.send(&call, std::future::pending()).now_or_never();
+                assert!(load.admit(&put, None).now_or_never().is_some());
+            }
+            assert_eq!(started.elapsed().as_secs(), 7);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -57,6 +57,9 @@ const SYNC_FAILURES_BEFORE_WARNING: u32 = 8;
 /// Each grant first reads the TTL from the home, which takes a WAN round trip.
 const CONCURRENT_GRANTS: usize = 64;
 const CONCURRENT_CALLS: usize = 32;
+
+/// The replay waits for its leases, and a home drops a standby that stalls. So a whole batch needs one round trip.
+const CONCURRENT_REPLAY_GRANTS: usize = 512;
 const CONFIRMATIONS_PER_SYNC: usize = 512;
 
 /// Maximum revocations per sweep. A sweep blocks the replay, so it must take only milliseconds.
@@ -407,10 +410,11 @@ impl LeaseKeeper {
         let hold = self.effective_hold().await?;
         let _shared = self.sweep_lock.read().await;
         let grants = stream::iter(missing()).map(|id| self.grant(id, hold, found_in));
-        grants
-            .buffer_unordered(CONCURRENT_GRANTS)
-            .try_collect()
-            .await
+        let width = match found_in {
+            FoundIn::Log => CONCURRENT_REPLAY_GRANTS,
+            FoundIn::List => CONCURRENT_GRANTS,
+        };
+        grants.buffer_unordered(width).try_collect().await
     }
 
     async fn grant(&self, id: LeaseId, hold: Hold, found_in: FoundIn) -> Result<(), CallError> {
