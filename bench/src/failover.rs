@@ -22,7 +22,7 @@ use crate::{
     delay::DelayProxy,
     grpc::Client,
     load::{Schedule, Throughput},
-    measure::{CpuTimer, median, wake_ups},
+    measure::{CpuTimer, WakeUps, median},
     report::{Goal, Report},
     servers::{Cluster, Launcher, endpoints, three_sites},
     workload::{Dataset, Operation, Workload},
@@ -259,7 +259,7 @@ impl Benchmark<'_> {
                 .collect::<Result<Vec<_>>>()?;
             let woken = processes
                 .iter()
-                .map(|(_, pid)| wake_ups(*pid))
+                .map(|(_, pid)| WakeUps::start(*pid))
                 .collect::<Result<Vec<_>>>()?;
             // Filling and draining the pipeline must be a small part of the round.
             let round = self.round * if count == 512 { 4 } else { 1 };
@@ -271,8 +271,8 @@ impl Benchmark<'_> {
                 self.report
                     .compare(format!("{name}, CPU of {system}"), "µs", micros, Goal::None);
                 let mut counts = Vec::new();
-                for ((name, pid), before) in processes.iter().zip(woken) {
-                    counts.push((*name, (wake_ups(*pid)? - before) / load.operations as f64));
+                for ((name, _), woken) in processes.iter().zip(woken) {
+                    counts.push((*name, woken.per(load.operations)?));
                 }
                 self.report.compare(
                     format!("{name}, wake-ups of {system}"),

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
-    measure::{CpuTimer, wake_ups},
+    measure::{CpuTimer, WakeUps},
     report::{Goal, Report},
     servers::Launcher,
 };
@@ -65,7 +65,7 @@ pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &Report) -> Re
 async fn measure(processes: &[(String, u32)], seconds: u64, report: &Report) -> Result<Sample> {
     let mut counters = Vec::new();
     for (name, pid) in processes {
-        counters.push((name, *pid, CpuTimer::start([*pid])?, wake_ups(*pid)?));
+        counters.push((name, CpuTimer::start([*pid])?, WakeUps::start(*pid)?));
     }
     let before = Loopback::read()?;
     sleep(Duration::from_secs(seconds)).await;
@@ -75,9 +75,9 @@ async fn measure(processes: &[(String, u32)], seconds: u64, report: &Report) -> 
         packets: (after.packets - before.packets) / seconds as f64,
         ..Sample::default()
     };
-    for (name, pid, timer, woken) in counters {
+    for (name, timer, woken) in counters {
         let cpu_percent = timer.micros_per(seconds)? / 1e4;
-        let wake_ups = (wake_ups(pid)? - woken) / seconds as f64;
+        let wake_ups = woken.per(seconds)?;
         report.detail(
             name,
             json!({"cpu_percent": cpu_percent, "wake_ups": wake_ups}),

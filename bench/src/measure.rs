@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    ffi::OsString,
     fs, mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -48,17 +49,36 @@ impl CpuTimer {
     }
 }
 
-/// Returns how often the current threads of a process have gone to sleep.
-pub(crate) fn wake_ups(pid: u32) -> Result<f64> {
+/// Counts how often the threads of a process go to sleep. It misses threads that end meanwhile.
+pub(crate) struct WakeUps {
+    pid: u32,
+    before: BTreeMap<OsString, f64>,
+}
+
+impl WakeUps {
+    pub(crate) fn start(pid: u32) -> Result<Self> {
+        let before = sleeps_by_thread(pid)?;
+        Ok(Self { pid, before })
+    }
+
+    /// Returns the count since the start, divided by `operations`.
+    pub(crate) fn per(&self, operations: u64) -> Result<f64> {
+        let threads = sleeps_by_thread(self.pid)?.into_iter();
+        let added = threads.map(|(id, count)| count - self.before.get(&id).unwrap_or(&0.0));
+        Ok(added.sum::<f64>() / operations as f64)
+    }
+}
+
+fn sleeps_by_thread(pid: u32) -> Result<BTreeMap<OsString, f64>> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let counts = threads.filter_map(|thread| {
         let status = fs::read_to_string(thread.path().join("status")).ok()?;
         let count = status
             .lines()
             .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
-        count.trim().parse::<f64>().ok()
+        Some((thread.file_name(), count.trim().parse().ok()?))
     });
-    Ok(counts.sum())
+    Ok(counts.collect())
 }
 
 pub(crate) fn resident_mib(pid: u32) -> Result<f64> {
