@@ -752,7 +752,8 @@ mod tests {
         let replica = Arc::new(SharedKeyspace::new(keyspace));
         let put = Call::new(Method::KvPut, Default::default());
         for method in [Method::LockLock, Method::ElectionCampaign] {
-            let (load, started) = (load(), Instant::now());
+            let load = load();
+            let started = Instant::now();
             let call = Call::new(method, Default::default());
             for _ in 0..1000 {
                 let admitted = load.admit(&call, Some(replica.clone())).await.unwrap();

@@ -17,13 +17,14 @@ const BUSY_GAP: Duration = Duration::from_millis(1);
 
 /// Makes a busy task yield once before it runs.
 #[derive(Default)]
-pub(crate) struct Batching {
+pub struct Batching {
     /// `None` once it has yielded.
     last_run: Option<Instant>,
 }
 
 impl Batching {
-    pub(crate) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Returns `Pending` once, with a wake-up, if the task was last ready less than a millisecond ago.
+    pub fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self
             .last_run
             .take()

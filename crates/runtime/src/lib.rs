@@ -25,7 +25,7 @@ pub mod trace;
 mod watermark;
 
 pub use backoff::Backoff;
-pub use batching::batching;
+pub use batching::{Batching, batching};
 pub use blocking::spawn_blocking;
 pub use clock::{unix_ms, unix_secs, unix_time};
 pub use escape::{escape, escape_lines, unescape};

@@ -4,7 +4,7 @@
 //! Decision 0003 explains the rate limit.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -40,32 +40,35 @@ const MIN_DELAY: Duration = Duration::from_micros(100);
 /// Tokio's timer can be late by this much, so shorter delays use `thread::sleep` on a blocking thread.
 const TIMER_PRECISION: Duration = Duration::from_millis(2);
 
-/// After a read with bounded staleness, this many probes follow at this interval, so that the next one need not wait.
-const FREQUENT_PROBES: u32 = 600;
+/// After a read with bounded staleness, probes follow for this long at this interval, so that the next one need not wait.
+const FREQUENT_PERIOD: Duration = Duration::from_secs(60);
 const FREQUENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shortens the time between probes while clients read with bounded staleness.
 #[derive(Default)]
 pub(crate) struct BoundedReads {
-    probes_left: AtomicU32,
+    /// Whether one came since the last probe. This spares the reads a lock.
+    is_new: AtomicBool,
+    last_seen: Mutex<Option<Instant>>,
 }
 
 impl BoundedReads {
     #[inline]
     pub(crate) fn note(&self) {
-        if self.probes_left.load(Relaxed) != FREQUENT_PROBES {
-            self.probes_left.store(FREQUENT_PROBES, Relaxed);
+        if !self.is_new.load(Relaxed) {
+            self.is_new.store(true, Relaxed);
         }
     }
 
-    /// Counts a probe, and returns the time between probes. That is `idle` without such reads.
+    /// Returns the time between probes. That is `idle` without such reads.
     pub(crate) fn next_interval(&self, idle: Duration) -> Duration {
-        match self
-            .probes_left
-            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
-        {
-            Ok(_) => FREQUENT_INTERVAL.min(idle),
-            Err(_) => idle,
+        let mut last_seen = self.last_seen.lock();
+        if self.is_new.swap(false, Relaxed) {
+            *last_seen = Some(Instant::now());
+        }
+        match *last_seen {
+            Some(at) if at.elapsed() < FREQUENT_PERIOD => FREQUENT_INTERVAL.min(idle),
+            _ => idle,
         }
     }
 }
@@ -238,6 +241,19 @@ mod tests {
             }
         }
         sent
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probes_are_frequent_for_a_minute_however_many_other_reads_send() {
+        let idle = Duration::from_secs(1);
+        let reads = BoundedReads::default();
+        assert_eq!(reads.next_interval(idle), idle);
+        reads.note();
+        for _ in 0..6000 {
+            assert_eq!(reads.next_interval(idle), FREQUENT_INTERVAL);
+            tokio::time::advance(Duration::from_millis(10)).await;
+        }
+        assert_eq!(reads.next_interval(idle), idle);
     }
 
     #[test]

@@ -18,14 +18,17 @@ use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use meridian_home::{CallError, Outcome};
-use meridian_runtime::batching;
+use meridian_runtime::Batching;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf},
     task::AbortHandle,
     time::{Instant, sleep_until, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
 use tonic::Code;
 
 use super::timeouts::{PING_INTERVAL, PING_TIMEOUT};
@@ -46,6 +49,8 @@ struct Handles {
     task: AbortHandle,
     /// Cancelled when h2 has refused a request, as it does after a GOAWAY.
     refused: CancellationToken,
+    /// The calls that wait for their response's headers.
+    waiting: TaskTracker,
 }
 
 /// The body of a unary request. tonic's own body would need a task, and another frame to end the stream.
@@ -63,8 +68,15 @@ impl Channel {
         }));
         let (sender, mut connection) = settings.handshake(CorkedSocket(shared.clone())).await?;
         let pings = connection.ping_pong().expect("this is the first call");
+        let waiting = TaskTracker::new();
+        let calls = waiting.clone();
         let task = tokio::spawn(async move {
+            let mut batching = Batching::default();
             let transfer = poll_fn(|context| {
+                // One call alone would pay for three yields, and share a write with none.
+                if calls.len() > 1 {
+                    ready!(batching.poll_ready(context));
+                }
                 let progress = connection.poll_unpin(context).map_err(io::Error::other);
                 if progress.is_pending() {
                     ready!(Pin::new(&mut shared.lock().socket).poll_flush(context))?;
@@ -73,7 +85,7 @@ impl Channel {
             });
             tokio::select! {
                 biased;
-                result = batching(transfer) => result,
+                result = transfer => result,
                 error = keep_alive(pings, || shared.lock().last_read) => Err(error),
             }
         });
@@ -82,6 +94,7 @@ impl Channel {
             sender,
             task: task.abort_handle(),
             refused: refused.clone(),
+            waiting,
         };
         let result = async move {
             tokio::select! {
@@ -103,6 +116,7 @@ impl Channel {
         self,
         request: Request<tonic::body::Body>,
     ) -> Result<Response<ReplyBody>, TransportError> {
+        let _waiting = self.0.waiting.token();
         let (mut head, body) = request.into_parts();
         let whole = head.extensions.remove();
         let mut sender = self.0.sender.clone();

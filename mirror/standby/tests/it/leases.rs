@@ -5,8 +5,12 @@ use std::time::Duration;
 use meridian_keyspace::LeaseId;
 use meridian_runtime::TaskGroup;
 use meridian_standby::leases::{LOGICAL_MARKER, LeaseKeeper, MARKER, hold_of_marker};
+use tokio::sync::watch;
 
-use crate::support::{TestCluster, eventually, leased_put, newest, releases, stop_tasks};
+use crate::{
+    faults::delaying,
+    support::{TestCluster, eventually, leased_put, newest, releases, stop_tasks},
+};
 
 const fn seconds(s: u64) -> Duration {
     Duration::from_secs(s)
@@ -283,5 +287,28 @@ async fn ended_lease_is_revoked_only_once_it_has_no_keys() {
     keeper.invalidate(ids[2]);
     keeper.ensure(&ids[2..]).await.unwrap();
     assert_eq!(standby.granted(9).await, Some(700));
+    stop_tasks(tasks).await;
+}
+
+#[tokio::test]
+async fn leases_of_a_large_batch_need_one_round_trip_to_the_home() {
+    /// The protobuf tag of the ID in a `LeaseTimeToLiveRequest`.
+    const ID_TAG: &str = "\x08";
+    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let (release, released) = watch::channel(false);
+    let far_home = delaying(home.home(), ID_TAG, released);
+    let tasks = TaskGroup::root("mirror");
+    let keeper = LeaseKeeper::start(None, &far_home, &standby, seconds(100), &tasks);
+    let ids: Vec<_> = (1..=500).map(id).collect();
+    let respond = async {
+        // Each delayed call has a receiver, and so does `far_home`.
+        eventually("all TTLs are requested", async || {
+            release.receiver_count() > ids.len()
+        })
+        .await;
+        release.send_replace(true);
+    };
+    let (granted, ()) = tokio::join!(keeper.ensure(&ids), respond);
+    granted.unwrap();
     stop_tasks(tasks).await;
 }
