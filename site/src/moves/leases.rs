@@ -61,7 +61,9 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
     let Ok(is_copied) = timeout(PREPARE_TIMEOUT, preparing).await else {
         return refuse(
             format!("{to} did not copy the home's leases within {PREPARE_TIMEOUT:?}"),
-            format!("Check `meridian status` in {to}, then retry"),
+            format!(
+                "Retry, which continues the copy. If that keeps failing, check `meridian status` in {to}"
+            ),
         );
     };
     if is_copied? {

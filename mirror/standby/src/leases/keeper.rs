@@ -46,7 +46,8 @@ const RENEWALS_PER_ROUND: usize = 4 * RENEW_BATCH;
 /// Minimum time between two comparisons with the home's list of leases.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause after a comparison is at least this many times as long as the comparison itself.
+/// The pause after a comparison is at least this many times as long as reading the lists took. The work on
+/// leases that have changed does not count: it must keep up with the home.
 const SYNC_IDLE_FACTOR: u32 = 20;
 
 /// The standby's leases are listed only once in this many comparisons, to detect grants and
@@ -54,13 +55,13 @@ const SYNC_IDLE_FACTOR: u32 = 20;
 const SYNCS_PER_STANDBY_LIST: u32 = 4;
 const SYNC_FAILURES_BEFORE_WARNING: u32 = 8;
 
-/// Each grant first reads the TTL from the home, which takes a WAN round trip.
-const CONCURRENT_GRANTS: usize = 64;
+/// A new or ended lease is first looked up at the home, which takes a WAN round trip.
+const CONCURRENT_LOOKUPS: usize = 128;
 const CONCURRENT_CALLS: usize = 32;
 
 /// The replay waits for its leases, and a home drops a standby that stalls. So a whole batch needs one round trip.
 const CONCURRENT_REPLAY_GRANTS: usize = 512;
-const CONFIRMATIONS_PER_SYNC: usize = 512;
+const CONFIRMATIONS_PER_SYNC: usize = 4096;
 
 /// Maximum revocations per sweep. A sweep blocks the replay, so it must take only milliseconds.
 const SWEEP_MAX: usize = 64;
@@ -113,7 +114,8 @@ pub struct LeaseKeeper {
     table: Mutex<LeaseTable>,
     access: Mutex<Access>,
     /// Makes grants wait while [`Self::sweep`] revokes ended leases. Otherwise a grant could find
-    /// that a lease exists just before the sweep revokes it.
+    /// that a lease exists just before the sweep revokes it. The replay waits for the sweep, so nothing may hold this
+    /// for a whole list of leases.
     sweep_lock: RwLock<()>,
     /// The replay locks this exclusively while it writes, so that [`Self::apply_change`] never
     /// revokes a lease to which a key is being attached.
@@ -398,21 +400,20 @@ impl LeaseKeeper {
     }
 
     async fn grant_missing(&self, ids: &[LeaseId], found_in: FoundIn) -> Result<(), CallError> {
-        let missing = || -> BTreeSet<LeaseId> {
+        let missing: BTreeSet<LeaseId> = {
             let table = self.table.lock();
             let is_missing =
                 |id: &LeaseId| !id.is_none() && !self.is_marker(*id) && !table.contains(*id);
             ids.iter().copied().filter(is_missing).collect()
         };
-        if missing().is_empty() {
+        if missing.is_empty() {
             return Ok(());
         }
         let hold = self.effective_hold().await?;
-        let _shared = self.sweep_lock.read().await;
-        let grants = stream::iter(missing()).map(|id| self.grant(id, hold, found_in));
+        let grants = stream::iter(missing).map(|id| self.grant(id, hold, found_in));
         let width = match found_in {
             FoundIn::Log => CONCURRENT_REPLAY_GRANTS,
-            FoundIn::List => CONCURRENT_GRANTS,
+            FoundIn::List => CONCURRENT_LOOKUPS,
         };
         grants.buffer_unordered(width).try_collect().await
     }
@@ -427,6 +428,7 @@ impl LeaseKeeper {
             }
             Err(error) => return Err(error),
         };
+        let _shared = self.sweep_lock.read().await;
         self.grant_with_ttl(id, ttl, hold, is_guess).await
     }
 
@@ -535,22 +537,22 @@ impl LeaseKeeper {
                 sleep(SYNC_INTERVAL).await;
                 continue;
             }
-            let started = Instant::now();
-            if let Err(error) = self.sync(round == 0, &mut marker_misses).await {
-                failures += 1;
-                match failures {
-                    SYNC_FAILURES_BEFORE_WARNING => tracing::warn!(%error, "lease sync failed"),
-                    _ => tracing::debug!(%error, "lease sync failed"),
+            let listing = match self.sync(round == 0, &mut marker_misses).await {
+                Ok(listing) => listing,
+                Err(error) => {
+                    failures += 1;
+                    match failures {
+                        SYNC_FAILURES_BEFORE_WARNING => tracing::warn!(%error, "lease sync failed"),
+                        _ => tracing::debug!(%error, "lease sync failed"),
+                    }
+                    backoff.pause().await;
+                    continue;
                 }
-                backoff.pause().await;
-                continue;
-            }
+            };
             (round, failures) = ((round + 1) % SYNCS_PER_STANDBY_LIST, 0);
             backoff.reset();
             // One slow comparison may only have waited for a connection.
-            let took = started
-                .elapsed()
-                .min(mem::replace(&mut previous, started.elapsed()));
+            let took = listing.min(mem::replace(&mut previous, listing));
             let delay = SYNC_INTERVAL.max(took * SYNC_IDLE_FACTOR);
             self.check_ttls().await;
             sleep(delay).await;
@@ -558,11 +560,17 @@ impl LeaseKeeper {
     }
 
     /// Finds the leases that were granted or have ended at the home. The log contains neither event.
-    async fn sync(&self, list_standby: bool, marker_misses: &mut u32) -> Result<(), CallError> {
+    /// Returns how long it took to read the lists.
+    async fn sync(
+        &self,
+        list_standby: bool,
+        marker_misses: &mut u32,
+    ) -> Result<Duration, CallError> {
+        let started = Instant::now();
         let hold = self.effective_hold().await?;
         self.check_marker(marker_misses).await?;
         if self.access() == Access::Diverged {
-            return Ok(());
+            return Ok(started.elapsed());
         }
         // Existing leases must be adopted, and so renewed, even if the home is down.
         let mut on_standby = BTreeSet::new();
@@ -584,11 +592,12 @@ impl LeaseKeeper {
             let claim = |id| self.adopt_if_mirrored(id, at_home.contains(&id), hold);
             for_each_lease(unclaimed, claim).await?;
         }
+        let listing = started.elapsed();
         let missing = self.find_ended(list?.0.revision, &at_home).await?;
         if is_parity && self.access() == Access::Checked {
             self.grant_missing(&missing, FoundIn::List).await?;
         }
-        Ok(())
+        Ok(listing)
     }
 
     /// Notes the leases that have ended, given the home's list at `revision`. Returns those that only the home has.
@@ -599,9 +608,14 @@ impl LeaseKeeper {
     ) -> Result<Vec<LeaseId>, CallError> {
         let mut diff = self.table.lock().compare(revision, at_home);
         diff.unconfirmed.truncate(CONFIRMATIONS_PER_SYNC);
-        for (id, ttl) in for_each_lease(diff.unconfirmed, |id| granted_ttl(&self.home, id)).await? {
+        let confirm = |id| async move {
+            let ttl = granted_ttl(&self.home, id).await?;
             self.table.lock().confirm(id, ttl.is_none());
-        }
+            Ok::<_, CallError>(())
+        };
+        let ids = stream::iter(diff.unconfirmed).map(Ok);
+        ids.try_for_each_concurrent(CONCURRENT_LOOKUPS, confirm)
+            .await?;
         Ok(diff.missing)
     }
 
@@ -776,6 +790,28 @@ mod tests {
         }
         let listed = BTreeSet::from([foreign]);
         assert!(keeper.table.lock().unclaimed(&listed).is_empty());
+        let _ = tasks.stop(Duration::from_secs(10)).await;
+    }
+
+    #[tokio::test]
+    async fn one_comparison_finds_all_leases_that_etcd_can_expire_between_two() {
+        const EXPIRIES_PER_SECOND: usize = 1000;
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
+        let cluster = embedded(&dir, &tasks);
+        let hold = Duration::from_secs(100);
+        let keeper = LeaseKeeper::start(Some("one"), &cluster, &cluster, hold, &tasks);
+        let ended = EXPIRIES_PER_SECOND * SYNC_INTERVAL.as_secs() as usize;
+        for id in (1..).take(ended) {
+            keeper.adopt(LeaseId::new(id));
+        }
+        keeper
+            .find_ended(Revision::ZERO, &BTreeSet::new())
+            .await
+            .unwrap();
+        assert_eq!(
+            keeper.table.lock().sweepable(Revision::ZERO, ended).len(),
+            ended
+        );
         let _ = tasks.stop(Duration::from_secs(10)).await;
     }
 

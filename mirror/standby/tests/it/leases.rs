@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_keyspace::LeaseId;
 use meridian_runtime::TaskGroup;
 use meridian_standby::leases::{LOGICAL_MARKER, LeaseKeeper, MARKER, hold_of_marker};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 use crate::{
     faults::delaying,
@@ -310,5 +310,25 @@ async fn leases_of_a_large_batch_need_one_round_trip_to_the_home() {
     };
     let (granted, ()) = tokio::join!(keeper.ensure(&ids), respond);
     granted.unwrap();
+    stop_tasks(tasks).await;
+}
+
+#[tokio::test]
+async fn sweep_does_not_wait_for_a_copy_of_other_leases() {
+    /// The `LeaseTimeToLiveRequest` for lease 9.
+    const SLOW_LOOKUP: &str = "\x08\x09";
+    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let (release, released) = watch::channel(false);
+    let far_home = delaying(home.home(), SLOW_LOOKUP, released);
+    let tasks = TaskGroup::root("mirror");
+    let keeper = LeaseKeeper::start(None, &far_home, &standby, seconds(100), &tasks);
+    // The home does not have lease 7, so it counts as ended.
+    keeper.ensure(&[id(7)]).await.unwrap();
+    home.grant(9, 600).await;
+    let is_copying = async || release.receiver_count() > 1;
+    eventually("lease 9 is looked up", is_copying).await;
+    let swept = timeout(seconds(30), keeper.sweep(home.revision().await)).await;
+    assert_eq!(swept.unwrap().unwrap(), 1);
+    assert!(is_copying().await);
     stop_tasks(tasks).await;
 }
