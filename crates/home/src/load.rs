@@ -20,10 +20,10 @@ use meridian_runtime::{
     limits::{self, FairQueue, Origin, Turn},
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    Call, CallClass, CallError, Method, Reply,
+    Call, CallClass, CallError, Home, Method, Outcome, ReadIndex, Reply,
     operations::{self, bytes, number},
 };
 
@@ -37,6 +37,8 @@ const WINDOW_COST: u64 = 4 << 20;
 
 /// The keys of a lease and the list of leases cost at least this, because the replica cannot show their size.
 const LEASE_LIST_COST: u64 = 128 << 10;
+/// Besides its write, a lock or campaign makes etcd read, watch, delete the key if it is cancelled, and wake the next one.
+const LOCK_COST: u64 = 4 * CALL_COST;
 /// A lock or campaign without a lease. etcd grants one that outlives a cancelled call, and each standby must copy it
 /// before it stores any later write. About 130 such calls can begin to wait per second.
 const IMPLICIT_LEASE_COST: u64 = 448 << 10;
@@ -55,8 +57,11 @@ const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A gateway keeps this many times more in flight towards a hub, to cover the round trip.
 const LINK_FACTOR: u64 = 4;
 
-/// etcd continues a cancelled call. Its turn ends after this time plus twice its expected duration.
+/// etcd continues a cancelled call. Its turn lasts at least this time plus twice its expected duration.
 const LINGER_MIN: Duration = Duration::from_millis(50);
+
+/// The turn of a write then waits for the [`Barrier`], but no longer than this.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A call that runs alone explains a slow etcd for this many times its expected duration, up to the limit.
 const SLOWNESS_MAX: u32 = 16;
@@ -102,10 +107,10 @@ struct FirstLogin<'a> {
     origin: Origin,
 }
 
-/// Divides the admitted writes into steps. A cancelled write counts too, once the response to another shows its revision.
+/// Divides the admitted writes into steps. A cancelled write counts too, once another response shows its revision.
 #[derive(Default)]
 struct Backlog {
-    /// The revision in the last response to a write.
+    /// The revision in the last response to a write or to the [`Barrier`].
     written: Revision,
     /// The revisions at which the previous step and the current one began.
     starts: (Revision, Revision),
@@ -113,11 +118,36 @@ struct Backlog {
     cost: u64,
 }
 
+/// Shows when etcd is done with writes that get no response. By the clock alone, a client that cancels its writes
+/// could send them faster than etcd applies them.
+struct Barrier {
+    etcd: Arc<dyn Home>,
+    backlog: Arc<Mutex<Backlog>>,
+    /// When the last read index was requested. It is locked until the response, so that the waiting writes share the next.
+    requested: tokio::sync::Mutex<Instant>,
+}
+
+impl Barrier {
+    /// Waits for a read index from after `sent`. etcd responds to one when it has applied all that it has committed.
+    async fn wait(&self, sent: Instant) {
+        let mut requested = self.requested.lock().await;
+        if *requested <= sent {
+            let now = Instant::now();
+            if let Ok(header) = self.etcd.read_index(ReadIndex::Node).await {
+                self.backlog.lock().written = header.revision;
+            }
+            *requested = now;
+        }
+    }
+}
+
 /// The calls that one node has at the home.
 pub struct Load {
     lanes: [Arc<FairQueue>; 4],
     capacities: [u64; 4],
-    backlog: Mutex<Backlog>,
+    backlog: Arc<Mutex<Backlog>>,
+    /// `None` towards a hub, which has its own.
+    barrier: Option<Arc<Barrier>>,
     /// [`LINK_FACTOR`] towards a hub, or else one.
     factor: u64,
     /// For each lane, until when its call explains a slow etcd.
@@ -140,7 +170,9 @@ pub struct Admitted<'a> {
     turn: Option<Turn>,
     lane: Lane,
     cost: u64,
+    /// Set while etcd may be working on the call.
     sent: Option<Instant>,
+    may_write: bool,
 }
 
 /// While this exists, only a few light calls and one login at a time reach etcd.
@@ -157,8 +189,8 @@ fn linger(cost: u64) -> Duration {
 }
 
 impl Load {
-    /// Creates the queues.
-    pub fn new(destination: Destination, tasks: TaskGroup) -> Self {
+    /// Creates the queues for the calls to `home`.
+    pub fn new(destination: Destination, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
         // etcd's machine is assumed to be like this one. Passwords may take half of it.
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
         let factor = if destination == Destination::Hub {
@@ -175,10 +207,17 @@ impl Load {
         .map(|cost| cost * factor);
         let names = ["light_calls", "heavy_calls", "logins", "maintenance"];
         let table = || (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
+        let backlog = Arc::default();
+        let barrier = Barrier {
+            etcd: home,
+            backlog: Arc::clone(&backlog),
+            requested: Instant::now().into(),
+        };
         Self {
             lanes: std::array::from_fn(|lane| FairQueue::new(names[lane], capacities[lane])),
             capacities,
-            backlog: Mutex::default(),
+            backlog,
+            barrier: (destination == Destination::Etcd).then(|| Arc::new(barrier)),
             factor,
             explained: Mutex::default(),
             login_latency: Mutex::default(),
@@ -285,6 +324,7 @@ impl Load {
             lane,
             cost,
             sent: None,
+            may_write: call.method.is_write(),
         })
     }
 
@@ -338,10 +378,11 @@ impl Load {
 
     /// Estimates from the last response. A gateway lists the keys of a lease before it revokes it.
     fn lease_cost(&self, call: &Call) -> u64 {
-        if matches!(call.method, Method::LockLock | Method::ElectionCampaign)
-            && number(&call.message, 2) == 0
-        {
-            return IMPLICIT_LEASE_COST;
+        if matches!(call.method, Method::LockLock | Method::ElectionCampaign) {
+            return match number(&call.message, 2) {
+                0 => IMPLICIT_LEASE_COST,
+                _ => LOCK_COST,
+            };
         }
         let least = if call.method.is_write() {
             0
@@ -453,8 +494,9 @@ impl Admitted<'_> {
                     self.finish();
                     return result;
                 }
-                () = sleep(linger(self.cost)) => self.finish(),
+                () = sleep(linger(self.cost)) => self.stop_explaining(),
             }
+            drop(self);
             return response.await;
         }
         let result = response.await;
@@ -465,7 +507,10 @@ impl Admitted<'_> {
         match &result {
             Ok(reply) => load.record_success(call, reply),
             Err(error) if error.is_final() => {}
-            Err(_) => return result,
+            Err(error) => {
+                self.may_write &= error.outcome != Outcome::NotSent;
+                return result;
+            }
         }
         self.finish();
         result
@@ -482,11 +527,15 @@ impl Admitted<'_> {
         }
     }
 
-    fn finish(mut self) {
-        self.record_latency();
+    fn stop_explaining(&self) {
         if self.runs_alone() {
             self.load.explained.lock()[self.lane as usize] = None;
         }
+    }
+
+    fn finish(mut self) {
+        self.record_latency();
+        self.stop_explaining();
         self.sent = None;
     }
 }
@@ -494,17 +543,21 @@ impl Admitted<'_> {
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
         self.record_latency();
-        if let Some(sent) = self.sent {
-            let (turn, end, stop) = (
-                self.turn.take(),
-                sent + linger(self.cost),
-                self.load.tasks.token(),
-            );
-            self.load.tasks.spawn("cancelled-call", async move {
-                stop.run_until_cancelled(sleep_until(end)).await;
-                drop(turn);
-            });
-        }
+        let Some(sent) = self.sent else { return };
+        let turn = self.turn.take();
+        let end = sent + linger(self.cost);
+        let barrier = self.load.barrier.clone().filter(|_| self.may_write);
+        let keep_turn = async move {
+            sleep_until(end).await;
+            if let Some(barrier) = barrier {
+                let _ = timeout(BARRIER_TIMEOUT, barrier.wait(sent)).await;
+            }
+            drop(turn);
+        };
+        let stop = self.load.tasks.token();
+        self.load.tasks.spawn("cancelled-call", async move {
+            stop.run_until_cancelled(keep_turn).await;
+        });
     }
 }
 
@@ -523,17 +576,55 @@ impl Drop for Shedding<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-    use meridian_etcd_api::etcdserverpb as pb;
+    use meridian_etcd_api::{etcdserverpb as pb, v3lockpb};
     use meridian_keyspace::{HistoryLimits, Keyspace};
 
     use super::*;
-    use crate::EtcdError;
+    use crate::{EtcdError, HomeStatus, Replies, ResponseHeader, StreamCall};
 
     const BCRYPT: Duration = Duration::from_millis(60);
 
+    /// Applies one call per millisecond, also if it is cancelled. It never gives a lock to anyone.
+    struct SlowEtcd {
+        busy_until: Mutex<Instant>,
+    }
+
+    impl SlowEtcd {
+        fn new() -> Arc<Self> {
+            let busy_until = Mutex::new(Instant::now());
+            Arc::new(Self { busy_until })
+        }
+
+        fn backlog(&self) -> Duration {
+            *self.busy_until.lock() - Instant::now()
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl Home for SlowEtcd {
+        fn describe(&self) -> HomeStatus {
+            unreachable!()
+        }
+
+        async fn unary(&self, _: Call) -> Result<Reply, CallError> {
+            let backlog = self.backlog() + Duration::from_millis(1);
+            *self.busy_until.lock() = Instant::now() + backlog;
+            std::future::pending().await
+        }
+
+        async fn stream(&self, _: StreamCall) -> Result<Replies, CallError> {
+            unreachable!()
+        }
+
+        async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
+            sleep(self.backlog()).await;
+            Ok(ResponseHeader::default())
+        }
+    }
+
     /// A node in front of an etcd that checks one password at a time.
     fn load() -> Load {
-        let load = Load::new(Destination::Etcd, TaskGroup::root("test"));
+        let load = Load::new(Destination::Etcd, SlowEtcd::new(), TaskGroup::root("test"));
         load.lanes[Lane::Passwords as usize].set_capacity(PASSWORD_COST);
         load
     }
@@ -744,6 +835,37 @@ mod tests {
         assert!(!load.explains_slowness() && load.admit(&large, None).now_or_never().is_none());
         drop(shedding);
         assert!(load.admit(&large, None).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_without_a_response_do_not_pile_up_in_etcd() {
+        let keyspace = Keyspace::new(HistoryLimits::UNLIMITED);
+        let replica = Arc::new(SharedKeyspace::new(keyspace));
+        let lock = v3lockpb::LockRequest {
+            name: "a".into(),
+            lease: 7,
+        };
+        for (call, cancelled_after) in [
+            (Call::encode(Method::KvPut, &()), Duration::ZERO),
+            (Call::encode(Method::LeaseGrant, &()), Duration::ZERO),
+            (Call::encode(Method::LockLock, &lock), Duration::ZERO),
+            (
+                Call::encode(Method::LockLock, &lock),
+                Duration::from_secs(60),
+            ),
+        ] {
+            let etcd = SlowEtcd::new();
+            let load = Load::new(Destination::Etcd, etcd.clone(), TaskGroup::root("test"));
+            let write = async |_| {
+                let admitted = load.admit(&call, Some(replica.clone())).await.unwrap();
+                let response = admitted.send(&call, etcd.unary(call.clone()));
+                timeout(cancelled_after, response).await.unwrap_err();
+            };
+            let mut flood = FuturesUnordered::from_iter((0..5000).map(write)).count();
+            while timeout(LINGER_MIN, &mut flood).await.is_err() {
+                assert!(etcd.backlog().as_millis() <= 512, "{:?}", call.method);
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

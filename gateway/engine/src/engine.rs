@@ -154,13 +154,11 @@ impl Engine {
         let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
         let quotas = Quotas::new(&config.quotas, replica.clone(), auth.clone());
         let health = Arc::new(HomeHealth::new());
+        let load = Load::new(config.destination, home.clone(), tasks.clone());
         let home: Arc<dyn Home> = Arc::new(Forwarder {
             health: health.clone(),
             home,
-            load: Some((
-                Load::new(config.destination, tasks.clone()),
-                config.destination,
-            )),
+            load: Some((load, config.destination)),
             quotas: quotas.clone(),
             replica: replica.clone(),
             mode: mode.clone(),

@@ -146,7 +146,7 @@ impl Gate {
             authority,
             tokens: TokenChecker::new(etcd.clone(), users.clone()),
             users,
-            load: ClusterLoad::new(&config.timeouts, host, &tasks),
+            load: ClusterLoad::new(&config.timeouts, etcd.clone(), host, &tasks),
             space_alarm: SpaceAlarm::new(config.space_quota),
             leases: (!config.is_alone()).then(Leases::default),
             etcd,

@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use meridian_delegate::Host;
 use meridian_home::{
-    Call, CallError,
+    Call, CallError, Home,
     load::{Admitted, Destination, Load},
 };
 use meridian_runtime::TaskGroup;
@@ -22,9 +22,14 @@ pub(crate) struct ClusterLoad {
 }
 
 impl ClusterLoad {
-    pub(crate) fn new(timeouts: &Timeouts, host: Arc<Host>, tasks: &TaskGroup) -> Self {
+    pub(crate) fn new(
+        timeouts: &Timeouts,
+        etcd: Arc<dyn Home>,
+        host: Arc<Host>,
+        tasks: &TaskGroup,
+    ) -> Self {
         Self {
-            load: Load::new(Destination::Etcd, tasks.clone()),
+            load: Load::new(Destination::Etcd, etcd, tasks.clone()),
             host,
             shed_after: timeouts.probe_validity / 2,
             interval: timeouts.arbiter_interval,
