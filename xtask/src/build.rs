@@ -17,9 +17,10 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     process::run(&mut workspace.cargo(BUILD))
 }
 
-/// Builds one binary with an optimizing `profile`, and returns its path.
+/// Builds one binary with an optimizing `profile` and without the features of the tests, and returns its path.
 pub(crate) fn optimized(workspace: &Workspace, profile: &str, name: &str) -> Result<PathBuf> {
     let mut build = workspace.cargo(["build", "--workspace", "--locked"]);
+    build.args(["--exclude", "meridian-test-features"]);
     process::run(build.args(["--profile", profile, "--bin", name]))?;
     Ok(workspace.binary(profile, name))
 }

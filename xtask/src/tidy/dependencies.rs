@@ -9,7 +9,7 @@ use toml::Value;
 use crate::{process, workspace::Workspace};
 
 /// Crates that may depend on any component. Our crates are named without `meridian-` here.
-const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "fuzz", "bench"];
+const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "test-features", "fuzz", "bench"];
 
 /// Each component and the components that it may depend on. See ARCHITECTURE.md.
 const COMPONENTS: &[(&str, &str)] = &[
@@ -17,7 +17,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("keyspace", ""),
     ("runtime", ""),
     ("testkit", ""),
-    // Our other crates use Tokio, which `cargo run` would compile without the features of the tests.
+    // It checks the prerequisites of the tests before anything large is compiled.
     ("xtask", ""),
     ("etcd-api", "keyspace"),
     ("revlog", "keyspace"),
