@@ -285,10 +285,9 @@ pub(crate) fn read_file(path: &Path) -> Result<(String, Environment), LoadError>
     dir.pop();
     let variables = std::env::vars_os()
         .map(|(key, value)| (key.display().to_string(), value.display().to_string()));
-    let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok();
     let environment = Environment {
         variables: variables.collect(),
-        host_name: host_name.map(|name| name.trim().to_owned()),
+        host_name: Some(meridian_runtime::os::host_name()),
         dir,
     };
     Ok((text, environment))

@@ -553,7 +553,7 @@ impl Attack {
             served.clone(),
         );
         std::thread::spawn(move || {
-            let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 10);
+            let _ = crate::linux::set_thread_niceness(10);
             let attack = async {
                 let mut proxies = TlsProxies::default();
                 let target = target.through(&mut proxies, credentials).await?;

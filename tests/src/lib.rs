@@ -16,6 +16,7 @@ pub mod hostile;
 pub mod installation;
 pub mod leased;
 pub mod linearize;
+mod linux;
 pub mod mirror;
 pub mod namespaces;
 pub mod node;

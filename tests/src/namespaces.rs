@@ -6,7 +6,6 @@ use std::{
     fs::File,
     future::Future,
     net::Ipv4Addr,
-    os::fd::AsFd,
     path::Path,
     process::Command,
     sync::atomic::{AtomicU16, Ordering},
@@ -14,7 +13,6 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// A network namespace, deleted on drop.
 #[derive(Debug)]
@@ -123,8 +121,7 @@ impl Drop for Namespace {
 /// Moves the current thread into a namespace and returns a runtime for that thread.
 fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
     let file = File::open(Path::new("/run/netns").join(name)).context("open the namespace")?;
-    move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
-        .context("enter the namespace")?;
+    crate::linux::enter_network_namespace(&file).context("enter the namespace")?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().context("start a runtime")
 }

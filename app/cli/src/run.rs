@@ -110,7 +110,7 @@ impl End {
         // If an upgrade has replaced the file, only the link leads to this release.
         let program = env::current_exe().ok().filter(|path| path.exists());
         let mut arguments = env::args_os();
-        let error = Command::new(program.unwrap_or("/proc/self/exe".into()))
+        let error = Command::new(program.map_or_else(meridian_runtime::os::own_program, Ok)?)
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
             .exec();

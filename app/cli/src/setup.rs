@@ -17,6 +17,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
 use meridian_installation::{Directory, Machine, Record, Refusal, Request, Role};
+use meridian_runtime::os;
 use serde_json::json;
 
 use crate::command::{Exit, block_on, report, show_note, show_warning};
@@ -91,6 +92,10 @@ pub(crate) enum Command {
 
 pub(crate) fn execute(command: Command) -> Result<Exit> {
     let open = |Dir { dir }: &Dir| Directory::new(dir);
+    ensure!(
+        os::IS_LINUX || !matches!(command, Command::Init { .. } | Command::Join { .. }),
+        "the machines of an installation need Linux. To try Meridian on this one, run `meridian dev`"
+    );
     match command {
         Command::Init { dir, options } => {
             machine::init(&open(&dir)?, &options, || become_owner(&dir.dir))?
@@ -120,17 +125,14 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
 
 /// Makes root continue as the owner of `dir`, so that the service can use the new files. No thread may have started.
 pub(crate) fn become_owner(dir: &Path) -> Result<()> {
-    use rustix::{
-        process::{Gid, Uid, geteuid},
-        thread,
-    };
     if let Ok(owner) = fs::metadata(dir)
-        && geteuid().is_root()
+        && rustix::process::geteuid().is_root()
         && owner.uid() != 0
     {
-        thread::set_thread_groups(&[])?;
-        thread::set_thread_gid(Gid::from_raw(owner.gid()))?;
-        thread::set_thread_uid(Uid::from_raw(owner.uid()))?;
+        os::switch_user(owner.uid(), owner.gid()).with_context(|| {
+            let dir = dir.display();
+            format!("cannot act as the owner of {dir}. Run this command as that user")
+        })?;
     }
     Ok(())
 }

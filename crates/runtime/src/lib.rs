@@ -14,6 +14,7 @@ mod escape;
 mod file;
 pub mod http_client;
 pub mod limits;
+pub mod os;
 pub mod reload;
 #[cfg(feature = "simulation")]
 pub mod simulation;

@@ -24,7 +24,6 @@ use std::{
 
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
-use rustix::process::{Resource::Nofile, getrlimit, setrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub use cpu::{Executor, Metered, expect_long_work, thread_time, yield_if_due};
@@ -156,11 +155,7 @@ impl ClientLimits {
     /// if clients could otherwise take every file descriptor.
     #[must_use]
     pub fn fit_to_process(self) -> Self {
-        let mut files = getrlimit(Nofile);
-        files.current = files.maximum;
-        // On failure the old limit stays, and is read below.
-        let _ = setrlimit(Nofile, files);
-        match getrlimit(Nofile).current.map(usize::try_from) {
+        match crate::os::raise_open_files_limit().map(usize::try_from) {
             Some(Ok(descriptors)) => self.fit_to(descriptors),
             Some(Err(_)) | None => self,
         }

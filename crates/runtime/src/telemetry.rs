@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 
 use crate::{TaskGroup, tls::ExpiryMonitor};
 pub use declare::{Metric, MetricKind};
-pub use process::{file_descriptors, proc_bytes};
 use requests::BUCKETS_SECONDS;
 
 /// How often buffered histogram samples are moved into their buckets.

@@ -72,9 +72,8 @@ pub(crate) fn listen(
     store: Arc<Store>,
     checks: Arc<Checks>,
 ) {
-    // Accepted sockets inherit TCP_USER_TIMEOUT, so writes need no timer of their own.
-    #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(SEND_TIMEOUT));
+    // With this, writes need no timer of their own. Without Linux, only the client's limits bound stalled connections.
+    let _ = meridian_runtime::os::set_send_timeout(&listener, SEND_TIMEOUT);
     let loading = reload::run(settings.clone(), store.clone(), checks.clone());
     let loading = server.draining().run_until_cancelled_owned(loading);
     server

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::SystemTime};
 
 use bytes::Bytes;
 use http::{Response, StatusCode, header, request::Parts};
-use meridian_runtime::{browser::Verdict, telemetry::file_descriptors};
+use meridian_runtime::{browser::Verdict, os::file_descriptors};
 use serde_json::{Value, json};
 
 use crate::{

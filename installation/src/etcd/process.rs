@@ -185,8 +185,7 @@ pub fn exec_if_child() -> io::Result<()> {
     if first != CHILD {
         return Ok(());
     }
-    #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    meridian_runtime::os::end_with_parent()?;
     if *parent != *std::os::unix::process::parent_id().to_string() {
         return Err(io::Error::other("the node has ended"));
     }
@@ -352,8 +351,7 @@ impl ChildProcess {
         let log_start = log.metadata()?.len();
         let database = fs::metadata(dir.join(DATA).join(DATABASE));
         let database_bytes = database.map_or(0, |file| file.len());
-        // Unlike its path, this link works after an upgrade has replaced the program.
-        let child = command(Path::new("/proc/self/exe"))
+        let child = command(&meridian_runtime::os::own_program()?)
             .args([CHILD, &std::process::id().to_string()])
             .arg(&binary.path)
             .arg("--data-dir")

@@ -16,7 +16,6 @@ use meridian_conf::{Cluster, Conf};
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
 use meridian_runtime::{TaskGroup, connect, unix_ms};
-use rustix::net::sockopt;
 use tokio::net::lookup_host;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -136,11 +135,7 @@ async fn route_mtu(address: &str) -> Result<u32> {
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(remote)?;
-    Ok(if remote.is_ipv4() {
-        sockopt::ip_mtu(&socket)?
-    } else {
-        sockopt::ipv6_mtu(&socket)?
-    })
+    Ok(meridian_runtime::os::path_mtu(&socket)?)
 }
 
 /// Probes the home, the standby and the arbiter.

@@ -495,18 +495,12 @@ impl Plan {
                 .to_string(),
         };
         let listen = listen_address(&host);
-        let host_name = || {
-            fs::read_to_string("/proc/sys/kernel/hostname")
-                .context("cannot read the host name. Pass --name")
-        };
         let machine = Machine {
             region: region.to_owned(),
             name: options
                 .name
                 .clone()
-                .map_or_else(host_name, Ok)?
-                .trim()
-                .to_owned(),
+                .unwrap_or_else(meridian_runtime::os::host_name),
             role,
             host,
             listen,

@@ -1,11 +1,10 @@
-//! The standard metrics of a process, from `/proc`.
+//! The standard metrics of a process.
 
-use std::{fs, time::SystemTime};
+use std::time::SystemTime;
 
-use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
-/// Linux reports CPU times in this unit, whatever the kernel's clock rate is.
-const TICKS_PER_SECOND: f64 = 100.0;
+use crate::os;
 
 crate::declare_metrics! {
     /// Resident memory.
@@ -22,11 +21,11 @@ crate::declare_metrics! {
 
 /// Returns the metrics as Prometheus text. They have no labels, as `etcdctl check datascale` expects.
 pub(super) fn render(started: SystemTime) -> String {
-    let (open_files, max_files) = file_descriptors().unzip();
+    let (open_files, max_files) = os::file_descriptors().unzip();
     // In the order of the declarations.
     let values: [Option<f64>; METRICS.len()] = [
-        proc_bytes("/proc/self/status", "VmRSS:").map(|bytes| bytes as f64),
-        cpu_seconds(),
+        os::process_memory().map(|memory| memory.resident as f64),
+        Some(cpu_seconds()),
         open_files.map(|count| count as f64),
         max_files.map(|limit| limit as f64),
         started
@@ -47,28 +46,7 @@ pub(super) fn render(started: SystemTime) -> String {
         .collect()
 }
 
-/// Returns the number of open file descriptors and its limit, on Linux.
-pub fn file_descriptors() -> Option<(usize, u64)> {
-    let open = fs::read_dir("/proc/self/fd").ok()?.count();
-    Some((open, getrlimit(Resource::Nofile).current?))
-}
-
-/// Reads a size from a `/proc` file with lines such as `VmRSS: 1024 kB`.
-pub fn proc_bytes(file: &str, field: &str) -> Option<u64> {
-    let text = fs::read_to_string(file).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
-}
-
-fn cpu_seconds() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name in parentheses and may hold spaces; after it, user
-    // and system time are the 12th and 13th.
-    let (_, fields) = stat.rsplit_once(')')?;
-    let ticks = fields
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .map(str::parse::<f64>);
-    Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
+fn cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 use http::StatusCode;
 use meridian_engine::Level;
 use meridian_keyspace::fnv1a;
-use meridian_runtime::{telemetry::proc_bytes, unix_time};
+use meridian_runtime::{os, unix_time};
 use serde_json::{Value, json};
 
 use super::{
@@ -145,10 +145,10 @@ pub(super) async fn version(_: &Request) -> Result<Response> {
 }
 
 pub(super) async fn host(_: &Request) -> Result<Response> {
-    let memory = |field| proc_bytes("/proc/meminfo", field);
+    let memory = os::machine_memory();
     Ok(Response::json(&json!({
-        "Host": {"hostname": hostname(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
-        "Memory": {"total": memory("MemTotal:"), "available": memory("MemAvailable:")},
+        "Host": {"hostname": os::host_name(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
+        "Memory": {"total": memory.map(|memory| memory.total), "available": memory.map(|memory| memory.available)},
         "CollectionTime": unix_time().as_nanos() as u64,
         "CPU": null, "Disk": null, "Errors": null,
     })))
@@ -162,9 +162,9 @@ pub(super) async fn metrics(request: &Request) -> Result<Response> {
         NOT_IMPLEMENTED,
         "Prometheus metrics are on the admin port, at /metrics"
     );
-    let prefix = format!("consul.{}", hostname());
+    let prefix = format!("consul.{}", os::host_name());
     let gauge = |name: &str, value| json!({"Name": format!("{prefix}.{name}"), "Value": value, "Labels": {}});
-    let memory = |field| proc_bytes("/proc/self/status", field).unwrap_or(0);
+    let memory = os::process_memory().unwrap_or_default();
     let (nodes, services) = request
         .store
         .read_local_region(|region| (region.nodes.len() as u64, region.services.len() as u64));
@@ -172,8 +172,8 @@ pub(super) async fn metrics(request: &Request) -> Result<Response> {
     Ok(Response::json(&json!({
         "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
         "Gauges": [
-            gauge("runtime.alloc_bytes", memory("VmRSS:")),
-            gauge("runtime.sys_bytes", memory("VmSize:")),
+            gauge("runtime.alloc_bytes", memory.resident),
+            gauge("runtime.sys_bytes", memory.mapped),
             gauge("state.nodes", nodes),
             gauge("state.services", services),
         ],
@@ -296,9 +296,4 @@ fn health_response(
         false => Response::json(body).with_status(status),
     };
     response.with_header("x-consul-reason", health.map_or("critical", Health::as_str))
-}
-
-fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().to_owned()
 }

@@ -1,0 +1,197 @@
+//! Everything that depends on the operating system.
+//!
+//! Installations need Linux. `meridian dev`, a gateway or mirror beside etcd, and the commands also compile for
+//! macOS. `cargo xtask tidy` keeps Linux's interfaces out of the product's other modules.
+
+use std::{
+    fs, io,
+    net::UdpSocket,
+    os::{fd::AsFd, unix::fs::MetadataExt},
+    path::PathBuf,
+    time::Duration,
+};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Whether this system can run a machine of an installation.
+pub const IS_LINUX: bool = cfg!(target_os = "linux");
+
+/// macOS reports no hard limit of open files, but may refuse a soft limit above its `OPEN_MAX`.
+const MACOS_OPEN_FILES_MAX: u64 = 10_240;
+
+/// The memory of this process, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessMemory {
+    /// In RAM.
+    pub resident: u64,
+    /// The size of the address space.
+    pub mapped: u64,
+}
+
+/// The memory of this machine, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct MachineMemory {
+    /// All RAM.
+    pub total: u64,
+    /// What programs can still use without swapping.
+    pub available: u64,
+}
+
+/// Returns this machine's name.
+pub fn host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
+}
+
+/// Returns a path that starts this program. On Linux, that works even after an upgrade has replaced the file.
+///
+/// # Errors
+/// If the system does not report the path.
+pub fn own_program() -> io::Result<PathBuf> {
+    if IS_LINUX {
+        Ok("/proc/self/exe".into())
+    } else {
+        std::env::current_exe()
+    }
+}
+
+/// Returns the id of this thread's network namespace, or 0 if the system has none.
+pub fn network_namespace() -> u64 {
+    fs::metadata("/proc/thread-self/ns/net").map_or(0, |file| file.ino())
+}
+
+/// Returns the memory of this process, on Linux.
+pub fn process_memory() -> Option<ProcessMemory> {
+    let [resident, mapped] = read_sizes("/proc/self/status", ["VmRSS:", "VmSize:"]);
+    Some(ProcessMemory {
+        resident: resident?,
+        mapped: mapped?,
+    })
+}
+
+/// Returns the memory of this machine, on Linux.
+pub fn machine_memory() -> Option<MachineMemory> {
+    let [total, available] = read_sizes("/proc/meminfo", ["MemTotal:", "MemAvailable:"]);
+    Some(MachineMemory {
+        total: total?,
+        available: available?,
+    })
+}
+
+/// Returns the number of open file descriptors, and its limit.
+pub fn file_descriptors() -> Option<(usize, u64)> {
+    let list = if IS_LINUX { "/proc/self/fd" } else { "/dev/fd" };
+    let open = fs::read_dir(list).ok()?.count();
+    Some((open, getrlimit(Resource::Nofile).current?))
+}
+
+/// Raises the limit of open files as far as allowed. Returns the limit, or `None` if there is none.
+pub fn raise_open_files_limit() -> Option<u64> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    if raise_to(maximum).is_err() && current.is_some_and(|limit| limit < MACOS_OPEN_FILES_MAX) {
+        // On failure the old limit stays.
+        let _ = raise_to(Some(MACOS_OPEN_FILES_MAX));
+    }
+    getrlimit(Resource::Nofile).current
+}
+
+/// Makes this thread, and those that it starts, run as another user without supplementary groups.
+///
+/// # Errors
+/// If the process is not root's, or the system is not Linux.
+pub fn switch_user(user: u32, group: u32) -> io::Result<()> {
+    system::switch_user(user, group)
+}
+
+/// Makes the kernel kill this process when its parent ends.
+///
+/// # Errors
+/// If the system is not Linux.
+pub fn end_with_parent() -> io::Result<()> {
+    system::end_with_parent()
+}
+
+/// Returns the kernel's MTU for the path of a connected socket, in bytes.
+///
+/// # Errors
+/// If the socket is not connected, or the system is not Linux.
+pub fn path_mtu(socket: &UdpSocket) -> io::Result<u32> {
+    system::path_mtu(socket)
+}
+
+/// Makes the kernel close the connections that `listener` accepts if their peer takes no data for `timeout`.
+///
+/// # Errors
+/// If the system is not Linux.
+pub fn set_send_timeout(listener: &impl AsFd, timeout: Duration) -> io::Result<()> {
+    system::set_send_timeout(listener, timeout)
+}
+
+/// Reads sizes from a file with lines such as `VmRSS: 1024 kB`.
+fn read_sizes<const N: usize>(file: &str, fields: [&str; N]) -> [Option<u64>; N] {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    fields.map(|field| {
+        let line = text.lines().find_map(|line| line.strip_prefix(field))?;
+        Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+    })
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::{io, net::UdpSocket, os::fd::AsFd, time::Duration};
+
+    use rustix::{
+        net::sockopt,
+        process::{Gid, Signal, Uid, set_parent_process_death_signal},
+        thread,
+    };
+
+    pub(super) fn switch_user(user: u32, group: u32) -> io::Result<()> {
+        thread::set_thread_groups(&[])?;
+        thread::set_thread_gid(Gid::from_raw(group))?;
+        Ok(thread::set_thread_uid(Uid::from_raw(user))?)
+    }
+
+    pub(super) fn end_with_parent() -> io::Result<()> {
+        Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+    }
+
+    pub(super) fn path_mtu(socket: &UdpSocket) -> io::Result<u32> {
+        if socket.peer_addr()?.is_ipv4() {
+            Ok(sockopt::ip_mtu(socket)?)
+        } else {
+            Ok(sockopt::ipv6_mtu(socket)?)
+        }
+    }
+
+    pub(super) fn set_send_timeout(listener: &impl AsFd, timeout: Duration) -> io::Result<()> {
+        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        Ok(sockopt::set_tcp_user_timeout(listener, millis)?)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    use std::{io, net::UdpSocket, os::fd::AsFd, time::Duration};
+
+    pub(super) fn switch_user(_: u32, _: u32) -> io::Result<()> {
+        Err(needs_linux())
+    }
+
+    pub(super) fn end_with_parent() -> io::Result<()> {
+        Err(needs_linux())
+    }
+
+    pub(super) fn path_mtu(_: &UdpSocket) -> io::Result<u32> {
+        Err(needs_linux())
+    }
+
+    pub(super) fn set_send_timeout(_: &impl AsFd, _: Duration) -> io::Result<()> {
+        Err(needs_linux())
+    }
+
+    fn needs_linux() -> io::Error {
+        io::Error::new(io::ErrorKind::Unsupported, "this needs Linux")
+    }
+}
