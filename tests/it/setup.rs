@@ -5,7 +5,6 @@ use std::{env, path::Path, process::Command, sync::Mutex};
 use anyhow::Result;
 use meridian_tests::{
     gateway::binary,
-    installation::Network,
     prerequisite::require,
     process::{clean_command, stdout_of},
     release::Release,
@@ -15,7 +14,7 @@ fn run(scenario: &str) -> Result<()> {
     // Each scenario has about ten processes, and the default timeouts of an installation.
     static RUNNING: Mutex<()> = Mutex::new(());
     let _running = RUNNING.lock();
-    if require("network namespaces", Network::check_support())?.is_none() {
+    if require("network namespaces", check_namespaces())?.is_none() {
         return Ok(());
     }
     let first = [&binary(), &Release::newest()?.etcd].map(|program| program.with_file_name(""));
@@ -31,9 +30,35 @@ fn run(scenario: &str) -> Result<()> {
     stdout_of(command.env("PATH", path).current_dir(&dir)).map(drop)
 }
 
+/// Fails if this user cannot create the namespaces that `setup.sh` runs in.
+fn check_namespaces() -> Result<String> {
+    let flags = "--map-current-user --keep-caps --net --mount --pid --fork --mount-proc";
+    let mut unshare = Command::new("unshare");
+    stdout_of(
+        unshare
+            .args(flags.split(' '))
+            .args(["ip", "link", "set", "lo", "up"]),
+    )
+}
+
+#[test]
+fn readme_works_as_written() -> Result<()> {
+    run("readme")
+}
+
 #[test]
 fn quickstart_works_as_written() -> Result<()> {
     run("quickstart")
+}
+
+#[test]
+fn config_set_reaches_a_gateway_in_another_region() -> Result<()> {
+    run("one_setting")
+}
+
+#[test]
+fn recover_makes_the_last_site_the_home() -> Result<()> {
+    run("one_recovery")
 }
 
 #[test]

@@ -1,9 +1,9 @@
 # Runs the scenario $1 in the current directory, with its own network. All processes end with the script.
 set -euo pipefail
-[ $$ = 1 ] || exec unshare --map-root-user --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
+# An ordinary user who appeared as root would take root's socket directory, /tmp/meridian-0.
+[ $$ = 1 ] || exec unshare --map-current-user --keep-caps --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
 ip link set lo up
 docs=$(dirname "$0")/../../docs
-export XDG_RUNTIME_DIR=$PWD
 trap '[ $? = 0 ] || tail -vn 25 ./*.log' EXIT
 
 # prints TEXT COMMAND...: the command succeeds and prints TEXT.
@@ -72,6 +72,40 @@ lists() { meridian status >out && grep -qE "^$1" out; }
 is_protected() { prints 'automatically and without losing' meridian status; }
 
 quickstart() { page quickstart.md; }
+
+readme() {
+    cargo() {
+        while [ "$1" != -- ]; do shift; done
+        meridian "${@:2}" &>dev.log &
+        pid[dev]=$!
+        eventually grep -q 'Press Ctrl-C' dev.log
+    }
+    page ../README.md 'Run it in three regions' <<<y
+    prints 'Using `meridian dev`' meridian status
+    refuses 'no change of these keys' meridian undo --prefix other/ --revision last
+    kill "${pid[dev]}" && wait "${pid[dev]}"
+    refuses 'cannot query' meridian status
+    lacks 'meridian dev' out
+
+    echo "$SECONDS s: the commands find dev on any port, but prefer a node that is named or is the machine's own"
+    cargo -- dev --us-listen 127.0.0.1:0 --eu-listen 127.0.0.1:0
+    prints dev-us meridian status --details
+    refuses 'cannot query' meridian status --dir elsewhere
+    printf 'node = { name = "own", region = "us" }\nhome.endpoints = "http://127.0.0.1:1"\n[gateway.etcd]\n' >own.toml
+    meridian run --config own.toml &>own.log &
+    pid[own]=$!
+    eventually prints us/own meridian status
+    lose dev own
+
+    meridian() {
+        local MERIDIAN_DIR=$PWD/$machine
+        case $1 in
+        init | join | token) (unset -f meridian && sudo meridian "$@") ;;
+        *) command meridian "$@" ;;
+        esac
+    }
+    section ../README.md 'Run it in three regions'
+}
 
 install() {
     page install.md 'The service'
@@ -357,6 +391,32 @@ losses() {
     on eu-1 && client
     prints 'eu is the home' meridian recover --yes
     eventually prints OK etcdctl put after both
+    prints hello etcdctl get greeting
+}
+
+one_setting() {
+    on us-1 && sudo meridian init --region us && systemctl
+    join eu-1 gateway eu
+    on us-1 && client
+    export ETCDCTL_ENDPOINTS=https://${address[eu-1]}:2379
+    eventually prints OK etcdctl put greeting hello
+    refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
+    meridian config set quotas.team.prefix=team/ quotas.team.keys=0
+    eventually prints 'Applied on 2 of 2' meridian config show
+    refuses 'at most 0 keys' etcdctl put team/b 1
+    meridian config unset quotas.team
+    eventually prints OK etcdctl put team/b 1
+}
+
+one_recovery() {
+    on us-1 && sudo meridian init --region us && systemctl
+    join eu-1 site eu
+    client
+    eventually prints OK etcdctl put greeting hello
+    eventually prints 'without losing' meridian status
+    lose us-1
+    eventually prints 'eu is the home' meridian recover --yes
+    eventually prints OK etcdctl put after recovery
     prints hello etcdctl get greeting
 }
 

@@ -298,6 +298,20 @@ impl AdminClient {
         })
     }
 
+    /// Selects this user's running `meridian dev`, unless a node was named or the machine's own node may be running.
+    pub async fn or_dev(&self) -> Option<Self> {
+        if self.admin.is_some() || self.dir.dir.is_some() {
+            return None;
+        }
+        let dev = local::find_dev().await?.to_string().parse().ok()?;
+        let own = tokio::time::timeout(TIMEOUT, self.connect()).await.ok()?;
+        own.is_err_and(|error| !is_inconclusive(&error))
+            .then(|| Self {
+                admin: Some(dev),
+                ..self.clone()
+            })
+    }
+
     fn target(&self) -> Result<AdminTarget> {
         match (&self.admin, self.config()) {
             (Some(given), _) => Ok(given.clone()),

@@ -9,11 +9,12 @@ mod region;
 mod sites;
 mod wan;
 
-use std::{path::PathBuf, time::Duration};
+use std::{io::Write, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use live::StatusDisplay;
+use meridian_admin::{client::AdminClient, server::local};
 use meridian_conf::LogFormat;
 use meridian_node::{COMPONENT_STOP_TIMEOUT, all_ended};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
@@ -45,7 +46,7 @@ Examples:
 Then, in another terminal:
   etcdctl --endpoints=127.0.0.1:2379 put greeting hello
   etcdctl --endpoints=127.0.0.1:12379 get greeting
-  meridian status --admin 127.0.0.1:22378 --watch
+  meridian status --watch
   meridian dev kill-home
 
 MERIDIAN_LOG sets the log level; only errors are shown by default."
@@ -92,6 +93,15 @@ fn progress_interval(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a duration from 100ms to 1day".to_owned())
 }
 
+/// Makes `admin` select a running `meridian dev` if there is no other node to ask.
+pub(crate) async fn select_if_alone(admin: &mut AdminClient) {
+    if let Some(dev) = admin.or_dev().await {
+        // Nobody should take its answers for those of a node that is down.
+        let _ = writeln!(std::io::stderr(), "Using `meridian dev` at {dev}.");
+        *admin = dev;
+    }
+}
+
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     let display = StatusDisplay::open();
     let writer = display.clone();
@@ -124,7 +134,10 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
         )?);
     }
     let all = [0, 1, 2].map(|n| &regions[n]);
-    display.print(&welcome(&dir, options.rtt, all, &demo));
+    // Without the announcement, commands need --admin, and the examples show that.
+    let announcement = local::announce_dev(regions[0].admin).ok().flatten();
+    let is_found = announcement.is_some() && AdminClient::default().or_dev().await.is_some();
+    display.print(&welcome(&dir, options.rtt, all, &demo, is_found));
 
     let result = tokio::select! {
         _ = signals.next() => Ok(()),
@@ -147,7 +160,13 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     }
 }
 
-fn welcome(dir: &std::path::Path, rtt: Duration, regions: [&Region; 3], demo: &Demo) -> String {
+fn welcome(
+    dir: &std::path::Path,
+    rtt: Duration,
+    regions: [&Region; 3],
+    demo: &Demo,
+    is_found: bool,
+) -> String {
     let rows = regions.iter().map(|region| {
         [
             format!("  {}", region.name),
@@ -170,6 +189,11 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions: [&Region; 3], demo: &D
     let ports = console::strip_ansi_codes(&ports);
     let rtt = humantime::format_duration(rtt);
     let page = regions[0].admin;
+    let option = if is_found {
+        String::new()
+    } else {
+        format!(" --admin {page}")
+    };
     let hub = demo.sites[0].admin_address;
     let [us, eu, _] = regions.map(|region| region.port("etcd", "listen"));
     let consul = regions[1].port("consul", "http");
@@ -186,8 +210,8 @@ Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):
   etcdctl --endpoints={eu} get greeting --consistency=s
   curl -s http://{eu}/v3/kv/range -d '{{"key":"Z3JlZXRpbmc="}}'
   curl -s -X PUT http://{consul}/v1/kv/greeting -d hello
-  meridian status --admin {page}
-  meridian history greeting --admin {page}
+  meridian status{option}
+  meridian history greeting{option}
   meridian move switchover --to eu --admin {hub}
   meridian dev kill-home --dir {dir:?}
 

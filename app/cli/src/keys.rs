@@ -36,7 +36,7 @@ pub(crate) struct HistoryOptions {
 #[command(
     group = ArgGroup::new("point").args(["to", "to_revision", "revision"]).required(true),
     group = ArgGroup::new("keys").args(["key", "prefix", "revision"]).required(true).multiple(true),
-    after_help = "Examples:\n  meridian undo --prefix app/ --to 10m\n  meridian undo --revision 1042\n\n\
+    after_help = "Examples:\n  meridian undo --prefix app/ --to 10m\n  meridian undo --revision 1042\n  meridian undo --prefix app/ --revision last\n\n\
         Exits with 1 if a key changes between the confirmation and its write."
 )]
 pub(crate) struct UndoOptions {
@@ -46,7 +46,7 @@ pub(crate) struct UndoOptions {
     /// Return to this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
-    /// Revert only what these revisions changed: 7, or 7,10-12
+    /// Revert only what these revisions changed: 7, or 7,10-12, or `last` for the latest change of the keys
     #[arg(long, value_name = "REVISIONS")]
     revision: Option<String>,
     /// Include keys with a lease or a lock. A key whose lease has ended returns without one
@@ -141,12 +141,37 @@ impl Target {
         })
     }
 
+    /// Returns the revision of the latest change to the keys of `request`.
+    async fn last_revision(&self, request: &Request) -> Result<i64> {
+        let request = Request {
+            command: Command::History {
+                since: None,
+                until: None,
+            },
+            values: false,
+            limit: Some(1),
+            ..request.clone()
+        };
+        let mut revision = None;
+        let mut each = |text: &str| {
+            match parse_line(text)? {
+                Line::Change(change) => revision = change.revision,
+                Line::Failed { why } => bail!("{why}"),
+                _ => {}
+            }
+            Ok(())
+        };
+        client::post(&self.admin, PATH, serde_json::to_vec(&request)?, &mut each).await?;
+        revision.context(
+            "--revision last: the history has no change of these keys. See `meridian history`",
+        )
+    }
+
     /// Sends a request and prints its lines. Returns the last one, and the number of changes.
     async fn send(&self, request: &Request) -> Result<(Line, usize)> {
         let (mut last, mut changes) = (None, 0);
         let mut each = |text: &str| {
-            let line: Line = serde_json::from_str(text)
-                .context("the node sent an invalid line; check that it runs the same release")?;
+            let line = parse_line(text)?;
             match &line {
                 Line::Change(change) => {
                     changes += 1;
@@ -171,13 +196,19 @@ impl Target {
     }
 }
 
+fn parse_line(text: &str) -> Result<Line> {
+    serde_json::from_str(text)
+        .context("the node sent an invalid line; check that it runs the same release")
+}
+
 pub(crate) async fn history(
     HistoryOptions {
         since,
         until,
-        target,
+        mut target,
     }: HistoryOptions,
 ) -> Result<Exit> {
+    crate::dev::select_if_alone(&mut target.admin).await;
     let request = target.request(Command::History { since, until })?;
     if target.send(&request).await?.1 == 0 {
         show_note("No changes found.");
@@ -185,7 +216,8 @@ pub(crate) async fn history(
     Ok(Exit::Success)
 }
 
-pub(crate) async fn undo(options: UndoOptions) -> Result<Exit> {
+pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
+    crate::dev::select_if_alone(&mut options.target.admin).await;
     let target = &options.target;
     let mut undo = Undo {
         to: options
@@ -197,6 +229,11 @@ pub(crate) async fn undo(options: UndoOptions) -> Result<Exit> {
         confirm: None,
     };
     let mut request = target.request(Command::Undo(undo.clone()))?;
+    if options.revision.as_deref() == Some("last") {
+        // With a number, the confirmation and the printed commands mean the same change after further writes.
+        undo.revisions = Some(target.last_revision(&request).await?.to_string());
+        request.command = Command::Undo(undo.clone());
+    }
     let (line, _) = target.send(&request).await?;
     let Line::Planned {
         plan,
@@ -208,7 +245,7 @@ pub(crate) async fn undo(options: UndoOptions) -> Result<Exit> {
     else {
         bail!("the node sent no plan")
     };
-    let point = match (plan.to, &options.revision) {
+    let point = match (plan.to, &undo.revisions) {
         (Some(to), _) => format!("--to-revision {to}"),
         (None, revisions) => format!(
             "--revision {}",

@@ -194,7 +194,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => dev::execute(options),
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
         Command::Config(command) => config::execute(command),
-        Command::Status(options) => block_on(async |_| status::run(&options).await),
+        Command::Status(options) => block_on(async |_| status::run(options).await),
         Command::History(options) => block_on(async |_| keys::history(options).await),
         Command::Undo(options) => block_on(async |_| keys::undo(options).await),
 

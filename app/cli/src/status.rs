@@ -46,7 +46,9 @@ pub(crate) struct Options {
     admin: AdminClient,
 }
 
-pub(crate) async fn run(options: &Options) -> Result<Exit> {
+pub(crate) async fn run(mut options: Options) -> Result<Exit> {
+    crate::dev::select_if_alone(&mut options.admin).await;
+    let options = &options;
     if !options.watch {
         show_formatted(&load(options).await?.join("\n"));
         return Ok(Exit::Success);

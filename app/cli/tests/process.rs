@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -144,7 +145,7 @@ fn systemd_is_notified_of_the_state_and_of_the_stop() {
         .spawn()
         .unwrap();
     let first = messages.next();
-    signal(&child, "TERM");
+    signal(&child, Signal::TERM);
     let stopping = messages.any(|message| message.starts_with("STOPPING=1"));
     assert!(child.wait().unwrap().success() && stopping);
     assert!(first.unwrap().starts_with("STATUS=not ready: "));
@@ -252,12 +253,8 @@ fn wait_for_output(arguments: &[&str], expected: &[&str]) {
     }
 }
 
-fn signal(child: &Child, name: &str) {
-    let sent = Command::new("kill")
-        .args(["-s", name, &child.id().to_string()])
-        .status()
-        .unwrap();
-    assert!(sent.success());
+fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 struct Dev {
@@ -296,7 +293,7 @@ impl Dev {
             mut stdout,
             lines: _,
         } = self;
-        signal(&child, "INT");
+        signal(&child, Signal::INT);
         let mut rest = String::new();
         stdout.read_to_string(&mut rest).unwrap();
         assert!(rest.contains("shutting down"), "{rest}");
@@ -387,7 +384,7 @@ fn node_without_a_home_starts_and_stops_on_sigterm() {
         line.clear();
         assert!(stderr.read_line(&mut line).unwrap() > 0, "it ended");
     }
-    signal(&child, "TERM");
+    signal(&child, Signal::TERM);
     let mut rest = String::new();
     stderr.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
@@ -443,7 +440,7 @@ fn status_explains_a_missing_hub() {
         &["status", "--details", "--admin", &admin],
         &["NO HUB, NO LOG", "no hub is reachable: check that they run"],
     );
-    signal(&child, "TERM");
+    signal(&child, Signal::TERM);
     let mut rest = String::new();
     stderr.read_to_string(&mut rest).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");

@@ -16,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use meridian_runtime::os::network_namespace;
 use tokio::net::UnixStream;
 
 /// Used if it exists, as with systemd's `RuntimeDirectory=meridian`. Only root can create it.
@@ -116,6 +117,36 @@ pub async fn find(address: SocketAddr) -> Option<(UnixStream, PathBuf)> {
     None
 }
 
+/// Makes the commands of this user find the `meridian dev` whose admin port is at `address`, until the returned file
+/// is closed. Returns `None` if they find another instance, which started earlier.
+///
+/// # Errors
+/// If the user's socket directory is not usable.
+pub fn announce_dev(address: SocketAddr) -> io::Result<Option<File>> {
+    let mut file = File::options()
+        .append(true)
+        .create(true)
+        .open(dev_announcement()?)?;
+    if file.try_lock().is_err() {
+        return Ok(None);
+    }
+    file.set_len(0)?;
+    write!(file, "{address}")?;
+    Ok(Some(file))
+}
+
+/// Returns the admin port of this user's `meridian dev`, if that is running.
+pub async fn find_dev() -> Option<SocketAddr> {
+    let text = fs::read_to_string(dev_announcement().ok()?).ok()?;
+    let address = text.parse().ok()?;
+    // The file outlasts the process. Testing its lock could keep an instance that starts just now from taking it.
+    find(address).await.map(|_| address)
+}
+
+fn dev_announcement() -> io::Result<PathBuf> {
+    Ok(user_directory()?.join(format!("dev-{}", network_namespace())))
+}
+
 /// Reads the token of the socket at `path`, to which `stream` is connected.
 ///
 /// The token file's owner must be the user who runs the server. Otherwise a malicious server could replace
@@ -134,7 +165,7 @@ pub(super) fn token_path(socket: &Path) -> PathBuf {
 
 /// Includes the network namespace, because the same address can be bound once in each.
 fn socket_name(address: SocketAddr) -> String {
-    let namespace = fs::metadata("/proc/thread-self/ns/net").map_or(0, |file| file.ino());
+    let namespace = network_namespace();
     format!("{}-{}-{namespace}.sock", address.ip(), address.port())
 }
 
