@@ -39,7 +39,9 @@ pub(crate) fn java() -> Command {
 /// Looks for ZooKeeper and kazoo. Returns `false` if the test is skipped.
 pub(crate) fn has_zookeeper() -> Result<bool> {
     let kazoo = stdout_of(Command::new("/usr/bin/python3").args(["-c", "import kazoo"]));
-    let found = kazoo.and_then(|_| Ok(fs::metadata(JAR)?));
+    let found = kazoo
+        .and_then(|_| Ok(fs::metadata(JAR)?))
+        .and_then(|_| stdout_of(java().arg("-version")));
     Ok(require("ZooKeeper and kazoo", found)?.is_some())
 }
 

@@ -13,7 +13,8 @@ use crate::{
     build,
     nextest::Nextest,
     process::{self, OnTimeout},
-    setup, stages,
+    setup::{self, Tests},
+    stages,
     workspace::Workspace,
 };
 
@@ -337,7 +338,8 @@ fn run_ignored(mut command: Command, binary: Option<PathBuf>) -> Result<()> {
 
 /// Runs unit tests without a time limit.
 fn simulate(workspace: &Workspace, filterset: &str, settings: &str) -> Result<()> {
-    stages::report(|skipped| {
+    stages::report(workspace, Tests::Unit, |skipped| {
+        setup::install(workspace, Tests::Unit)?;
         let tests = Nextest::prepare(workspace, skipped)?;
         let mut command = tests.command("campaign");
         command.args(["--lib", "--filterset", filterset]);

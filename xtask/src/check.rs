@@ -6,7 +6,8 @@ use anyhow::Result;
 
 use crate::{
     nextest::Nextest,
-    process, setup,
+    process,
+    setup::Tests,
     stages::{report, stage},
     test,
     workspace::Workspace,
@@ -22,8 +23,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    report(|skipped| {
-        test::lint(workspace)?;
+    report(workspace, Tests::Unit, |skipped| {
+        test::lint_and_install(workspace, Tests::Unit)?;
         let selection = match &options.filter {
             Some(filter) => ["--".to_owned(), filter.clone()],
             None => {
@@ -40,7 +41,6 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                 ]
             }
         };
-        stage("setup", || setup::for_unit_tests(workspace))?;
         let tests = Nextest::prepare(workspace, skipped)?;
         let mut command = tests.command("default");
         command.args(["--lib", "--bins", "--status-level=fail"]);

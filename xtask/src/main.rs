@@ -13,6 +13,7 @@ mod check;
 mod deny;
 mod dist;
 mod fuzz;
+mod macos;
 mod nextest;
 mod process;
 mod setup;
@@ -26,7 +27,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-use crate::workspace::Workspace;
+use crate::{setup::Tests, workspace::Workspace};
 
 /// Meridian's automation.
 #[derive(Debug, Parser)]
@@ -56,6 +57,8 @@ enum Command {
     TestUpgrade(dist::test::PreviousRelease),
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,
+    /// Type-check the workspace for macOS, on any system.
+    CheckMacos,
     /// Check dependencies for security advisories, licences and sources.
     Deny,
     /// Compare Meridian's performance with other systems.
@@ -81,7 +84,8 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<()> {
     let workspace = Workspace::open()?;
     match cli.command {
-        Command::Setup => setup::for_all_tests(&workspace),
+        Command::Setup => setup::check(&workspace, Tests::All)
+            .and_then(|()| setup::install(&workspace, Tests::All)),
         Command::Check(options) => check::run(&workspace, &options),
         Command::Test => test::run(&workspace),
         Command::TestAll(options) => test::run_all(&workspace, &options),
@@ -90,6 +94,9 @@ fn run(cli: Cli) -> Result<()> {
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
         Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),
         Command::Deny => deny::run(&workspace, Err),
+        Command::CheckMacos => {
+            macos::install_target(&workspace).and_then(|()| macos::check(&workspace))
+        }
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Browser(options) => browser::run(&workspace, &options),

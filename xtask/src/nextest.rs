@@ -10,8 +10,6 @@ use tempfile::TempDir;
 
 use crate::{build::BINARY_VARIABLE, setup, workspace::Workspace};
 
-const VERSION: &str = "0.9.132";
-
 /// Tests keep their data here if there is room, because a slow disk doubles their run time. They kill
 /// processes, not machines, so they need no real disk.
 const RAM_DISK: &str = "/dev/shm";
@@ -32,13 +30,13 @@ pub(crate) struct Nextest<'a> {
 }
 
 impl<'a> Nextest<'a> {
-    /// Installs cargo-nextest if necessary.
+    /// Creates the directory. [`setup::install`] must have run.
     ///
     /// Tests that lack a prerequisite add a line to the file `skipped`.
     pub(crate) fn prepare(workspace: &'a Workspace, skipped: &'a Path) -> Result<Self> {
         Ok(Self {
             workspace,
-            program: setup::cargo_tool(workspace, "cargo-nextest", VERSION)?,
+            program: setup::nextest(workspace),
             scratch: scratch_dir()?,
             skipped,
         })

@@ -1,7 +1,7 @@
 //! `cargo xtask setup`: installs the programs that tests need. It starts no services.
 //!
-//! In CI, setup fails if a program is missing afterwards. Elsewhere only etcd is required, and tests that need
-//! another missing program are skipped.
+//! Most go into the workspace and need only Go. The rest are Debian packages, which only root can install.
+//! In CI, setup fails if a program is missing afterwards. Elsewhere the tests that need it are skipped.
 
 mod debian;
 
@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
 use crate::{
@@ -22,6 +22,11 @@ use crate::{
 };
 
 const ETCD_VERSION: &str = "3.6.16";
+
+const NEXTEST_VERSION: &str = "0.9.132";
+
+/// From this release on, Go downloads the newer toolchain that a module asks for.
+const GO_VERSION_MIN: (u32, u32) = (1, 21);
 
 /// The newest release that conda-forge has.
 const CONSUL_VERSION: &str = "1.7.3";
@@ -58,137 +63,221 @@ const GO_BUILD: [&str; 6] = [
     "-o",
 ];
 
-/// A program to install. `meridian-testkit` looks for it in the same places.
-struct Tool {
+/// The tests to prepare for. Each value includes the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tests {
+    /// Those of `cargo xtask check`.
+    Unit,
+    /// Those of `cargo xtask test`.
+    Default,
+    /// Those of `cargo xtask test-all`, and the campaigns.
+    All,
+}
+
+/// A program that comes from Debian's packages. `meridian-testkit` looks for it in the same places.
+struct SystemTool {
     name: &'static str,
+    needed_by: Tests,
+    is_installed: fn() -> bool,
+    packages: &'static [&'static str],
+}
+
+/// A program that setup installs into the workspace, without root.
+struct LocalTool {
+    name: &'static str,
+    needed_by: Tests,
     is_installed: fn(&Workspace) -> bool,
     install: fn(&Workspace) -> Result<()>,
 }
 
-const ETCD: Tool = Tool {
-    name: "etcd (built with Go)",
-    is_installed: |workspace| has_built_etcd(&workspace.tools()),
-    install: |workspace| etcd_for(&workspace.tools(), None).map(drop),
-};
-
-const OLDER_ETCD: Tool = Tool {
-    name: "etcd (Debian)",
-    is_installed: |_| process::on_path("etcd").is_some() && process::on_path("etcdctl").is_some(),
-    install: |_| debian::install(&["etcd-server", "etcd-client"]),
-};
-
-const PORCUPINE: Tool = Tool {
-    name: "Porcupine (built with Go)",
-    is_installed: has_current_porcupine,
-    install: |workspace| {
-        let mut go = go(&workspace.root().join("tests/porcupine"))?;
-        download(go.args(GO_BUILD).arg(workspace.tools().join("porcupine")))
+const SYSTEM_TOOLS: &[SystemTool] = &[
+    SystemTool {
+        name: "iproute2",
+        needed_by: Tests::Default,
+        is_installed: || process::on_path("ip").is_some(),
+        packages: &["iproute2"],
     },
-};
-
-/// What `cargo xtask test` needs beyond the unit tests.
-const TEST_TOOLS: &[Tool] = &[
-    Tool {
-        name: "iproute2 (Debian)",
-        is_installed: |_| process::on_path("ip").is_some(),
-        install: |_| debian::install(&["iproute2"]),
+    SystemTool {
+        name: "Python",
+        needed_by: Tests::Default,
+        is_installed: has_python,
+        packages: &["python3-venv"],
     },
-    Tool {
-        name: "ZooKeeper and kazoo (Debian)",
-        is_installed: |_| {
-            Path::new("/usr/share/zookeeper/bin/zkCli.sh").exists()
+    SystemTool {
+        name: "ZooKeeper and kazoo",
+        needed_by: Tests::Default,
+        is_installed: || {
+            process::on_path("java").is_some()
+                && Path::new("/usr/share/zookeeper/bin/zkCli.sh").exists()
                 && Path::new("/usr/lib/python3/dist-packages/kazoo").exists()
         },
-        install: |_| debian::install(&["zookeeper", "python3-kazoo"]),
+        packages: &["zookeeper", "python3-kazoo"],
     },
-    Tool {
-        name: "Python clients",
+    SystemTool {
+        name: "an older etcd",
+        needed_by: Tests::All,
+        is_installed: || {
+            process::on_path("etcd").is_some() && process::on_path("etcdctl").is_some()
+        },
+        packages: &["etcd-server", "etcd-client"],
+    },
+    SystemTool {
+        name: "Kerberos",
+        needed_by: Tests::All,
+        is_installed: || {
+            Path::new("/usr/sbin/kadmin.local").exists() && Path::new("/usr/bin/kvno").exists()
+        },
+        packages: &["krb5-kdc", "krb5-admin-server", "krb5-user"],
+    },
+];
+
+/// No test runs without those of [`Tests::Unit`].
+const LOCAL_TOOLS: &[LocalTool] = &[
+    LocalTool {
+        name: "etcd",
+        needed_by: Tests::Unit,
+        is_installed: |workspace| has_built_etcd(&workspace.tools()),
+        install: |workspace| etcd_for(&workspace.tools(), None).map(drop),
+    },
+    LocalTool {
+        name: "Porcupine",
+        needed_by: Tests::Unit,
+        is_installed: has_current_porcupine,
+        install: |workspace| {
+            let mut go = go(&workspace.root().join("tests/porcupine"))?;
+            download(go.args(GO_BUILD).arg(workspace.tools().join("porcupine")))
+        },
+    },
+    LocalTool {
+        name: "cargo-nextest",
+        needed_by: Tests::Unit,
+        is_installed: |workspace| nextest(workspace).exists(),
+        install: |workspace| cargo_tool(workspace, "cargo-nextest", NEXTEST_VERSION).map(drop),
+    },
+    LocalTool {
+        name: "Python's clients",
+        needed_by: Tests::Default,
         is_installed: |workspace| {
             let mut python = Command::new(workspace.tools().join("venv/bin/python"));
             process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
         },
         install: |workspace| install_python_clients(&workspace.tools()),
     },
-    Tool {
-        name: "Consul (conda-forge)",
+    LocalTool {
+        name: "Consul",
+        needed_by: Tests::Default,
         is_installed: |workspace| {
             env::var_os("CONSUL_BIN").is_some() || has_program(workspace, "consul", "consul")
         },
-        install: |workspace| {
-            conda_install(
-                &workspace.tools().join("consul"),
-                &format!("consul={CONSUL_VERSION}"),
-            )
-        },
+        install: |workspace| install_consul(&workspace.tools()),
     },
-];
-
-/// What only `cargo xtask test-all` and the campaigns need.
-const OTHER_TOOLS: &[Tool] = &[
-    OLDER_ETCD,
-    Tool {
-        name: "Kerberos (Debian)",
-        is_installed: |_| {
-            Path::new("/usr/sbin/kadmin.local").exists() && Path::new("/usr/bin/kvno").exists()
-        },
-        install: |_| debian::install(&["krb5-kdc", "krb5-admin-server", "krb5-user"]),
-    },
-    Tool {
-        name: "SeaweedFS (conda-forge)",
+    LocalTool {
+        name: "SeaweedFS",
+        needed_by: Tests::All,
         is_installed: |workspace| has_program(workspace, "seaweedfs", "weed"),
         install: |workspace| conda_install(&workspace.tools().join("seaweedfs"), "seaweedfs=4.18"),
     },
 ];
 
-/// Installs one release of etcd, and the linearizability checker.
-pub(crate) fn for_unit_tests(workspace: &Workspace) -> Result<()> {
+/// Fails if this machine cannot run `tests`, and says which will be skipped. Takes about a second.
+pub(crate) fn check(workspace: &Workspace, tests: Tests) -> Result<()> {
+    ensure!(
+        cfg!(target_os = "linux"),
+        "the tests need Linux. Run them in a virtual machine or a container"
+    );
+    if !has_built_etcd(&workspace.tools()) || !has_current_porcupine(workspace) {
+        check_go()?;
+    }
+    if let Some(advice) = advice(tests).filter(|_| debian::check_can_install().is_err()) {
+        let names = missing_system_tools(tests).map(|tool| tool.name);
+        let names = names.collect::<Vec<_>>().join(", ");
+        ensure!(!is_ci(), "this machine lacks {names}. {advice}");
+        println!("The tests that need these will be skipped: {names}. {advice}");
+    }
+    Ok(())
+}
+
+/// Installs what `tests` need, as far as this user can.
+pub(crate) fn install(workspace: &Workspace, tests: Tests) -> Result<()> {
     let tools = workspace.tools();
     fs::create_dir_all(&tools).with_context(|| format!("cannot create {}", tools.display()))?;
-    ensure!(
-        ETCD.ensure_installed(workspace)? || OLDER_ETCD.ensure_installed(workspace)?,
-        "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again."
-    );
-    install_all(workspace, &[PORCUPINE])
-}
-
-/// Installs what `cargo xtask test` needs.
-pub(crate) fn for_test(workspace: &Workspace) -> Result<()> {
-    for_unit_tests(workspace)?;
-    install_all(workspace, TEST_TOOLS)
-}
-
-/// Installs what `cargo xtask test-all` and the campaigns need.
-pub(crate) fn for_all_tests(workspace: &Workspace) -> Result<()> {
-    for_test(workspace)?;
-    install_all(workspace, OTHER_TOOLS)
-}
-
-fn install_all(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
-    tools
-        .iter()
-        .try_for_each(|tool| tool.ensure_installed(workspace).map(drop))
-}
-
-impl Tool {
-    /// Returns whether the tool is available afterwards. In CI, it is an error if not.
-    fn ensure_installed(&self, workspace: &Workspace) -> Result<bool> {
-        let name = self.name;
-        if !(self.is_installed)(workspace) {
-            println!("setup: {name}: installing");
-            if let Err(error) = (self.install)(workspace) {
-                println!("setup: {name}: {error:#}");
-            }
+    if debian::check_can_install().is_ok() {
+        for tool in missing_system_tools(tests) {
+            println!("setup: installing {}", tool.name);
+            tolerate_outside_ci(tool.name, debian::install(tool.packages))?;
         }
-        let is_available = (self.is_installed)(workspace);
-        if is_available {
-            println!("setup: {name}: available");
-        } else {
-            let is_ci = env::var_os("CI").is_some_and(|value| value == "true");
-            ensure!(!is_ci, "cannot install {name}");
-            println!("setup: {name}: NOT AVAILABLE; tests that need it will be skipped");
-        }
-        Ok(is_available)
     }
+    for tool in LOCAL_TOOLS.iter().filter(|tool| tool.needed_by <= tests) {
+        if (tool.is_installed)(workspace) {
+            continue;
+        }
+        println!("setup: installing {}", tool.name);
+        let result = (tool.install)(workspace);
+        if tool.needed_by == Tests::Unit {
+            result.with_context(|| format!("cannot install {}", tool.name))?;
+        } else {
+            tolerate_outside_ci(tool.name, result)?;
+        }
+    }
+    Ok(())
+}
+
+/// Names the one command that installs the missing programs for which setup needs root.
+pub(crate) fn advice(tests: Tests) -> Option<String> {
+    let packages: Vec<_> = missing_system_tools(tests)
+        .flat_map(|tool| tool.packages)
+        .copied()
+        .collect();
+    (!packages.is_empty()).then(|| {
+        format!(
+            "On Debian or Ubuntu, run: sudo apt-get install --no-install-recommends {}",
+            packages.join(" ")
+        )
+    })
+}
+
+fn missing_system_tools(tests: Tests) -> impl Iterator<Item = &'static SystemTool> {
+    let tools = SYSTEM_TOOLS.iter();
+    tools.filter(move |tool| tool.needed_by <= tests && !(tool.is_installed)())
+}
+
+fn tolerate_outside_ci(name: &str, installed: Result<()>) -> Result<()> {
+    match installed.with_context(|| format!("cannot install {name}")) {
+        Err(error) if !is_ci() => {
+            println!("setup: {error:#}. The tests that need it will be skipped")
+        }
+        result => result?,
+    }
+    Ok(())
+}
+
+fn is_ci() -> bool {
+    env::var_os("CI").is_some_and(|value| value == "true")
+}
+
+fn check_go() -> Result<()> {
+    let found = go(Path::new("/")).and_then(|mut go| process::output(go.arg("version")));
+    let (major, minor) = GO_VERSION_MIN;
+    let problem = match found {
+        Ok(text) if go_version(&text) >= Some(GO_VERSION_MIN) => return Ok(()),
+        Ok(text) => format!("this machine has {}", text.trim()),
+        Err(error) => format!("{error:#}"),
+    };
+    bail!(
+        "the tests build etcd with Go {major}.{minor} or later, but {problem}. Install it from https://go.dev/dl/, and put it in PATH"
+    )
+}
+
+/// Reads the major and minor number from the output of `go version`.
+fn go_version(text: &str) -> Option<(u32, u32)> {
+    let (major, rest) = text.rsplit_once(" go")?.1.split_once('.')?;
+    let minor = rest.split(|c: char| !c.is_ascii_digit()).next()?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+/// Debian's Python lacks `ensurepip` until `python3-venv` is installed.
+fn has_python() -> bool {
+    process::output(Command::new("python3").args(["-c", "import ensurepip, venv"])).is_ok()
 }
 
 /// Whether `program` is in PATH, or in the conda environment `prefix`.
@@ -206,14 +295,27 @@ fn has_current_porcupine(workspace: &Workspace) -> bool {
         .all(|name| modified(sources.join(name)) <= built)
 }
 
+/// Returns the path that cargo-nextest has after [`install`].
+pub(crate) fn nextest(workspace: &Workspace) -> PathBuf {
+    cargo_tool_path(workspace, "cargo-nextest", NEXTEST_VERSION)
+}
+
+fn cargo_tool_path(workspace: &Workspace, name: &str, version: &str) -> PathBuf {
+    let installed = format!("{name}-{version}/bin/{name}");
+    process::on_path(name).unwrap_or(workspace.tools().join(installed))
+}
+
 /// Returns the path of a cargo subcommand, and installs it if it is not in PATH.
 pub(crate) fn cargo_tool(workspace: &Workspace, name: &str, version: &str) -> Result<PathBuf> {
     let root = workspace.tools().join(format!("{name}-{version}"));
-    let program = process::on_path(name).unwrap_or(root.join("bin").join(name));
-    // conda-forge has a binary; compiling takes ten minutes on two cores.
+    let program = cargo_tool_path(workspace, name, version);
+    // conda-forge has a binary; compiling takes minutes.
     if !program.exists() && conda_install(&root, &format!("{name}={version}")).is_err() {
         let mut compile =
             workspace.cargo(["install", name, "--locked", "--debug", "--version", version]);
+        compile
+            .env("CARGO_PROFILE_DEV_DEBUG", "false")
+            .env("CARGO_INCREMENTAL", "0");
         process::run(compile.arg("--root").arg(&root))
             .with_context(|| format!("cannot install {name}"))?;
     }
@@ -245,6 +347,19 @@ pub(crate) fn conda_install(prefix: &Path, package: &str) -> Result<()> {
     download(Command::new(program).args(flags).arg(prefix).arg(package))
 }
 
+/// Takes conda-forge's binary, or else compiles the same release.
+fn install_consul(tools: &Path) -> Result<()> {
+    const MODULE: &str = "github.com/hashicorp/consul";
+    if conda_install(&tools.join("consul"), &format!("consul={CONSUL_VERSION}")).is_ok() {
+        return Ok(());
+    }
+    let sources = go_module(tools, [format!("{MODULE}@v{CONSUL_VERSION}")])?;
+    create_atomically(tools, "consul", |dir| {
+        let mut build = go(sources.path())?;
+        execute(build.args(GO_BUILD).arg(dir.join("bin/consul")).arg(MODULE))
+    })
+}
+
 fn has_built_etcd(tools: &Path) -> bool {
     let dir = tools.join(format!("etcd-{ETCD_VERSION}"));
     ETCD_PROGRAMS
@@ -261,14 +376,9 @@ pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<PathBuf> {
         return Ok(tools.join(name));
     }
     std::fs::create_dir_all(tools)?;
-    let sources = TempDir::with_prefix_in(".go-module-", tools)?;
     let package = |module| format!("go.etcd.io/etcd/{module}/v3");
-    execute(go(sources.path())?.args(["mod", "init", "meridian.invalid/tools"]))?;
-    download(
-        go(sources.path())?
-            .arg("get")
-            .args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))),
-    )?;
+    let packages = ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)));
+    let sources = go_module(tools, packages)?;
     create_atomically(tools, &name, |dir| {
         for (name, module) in ETCD_PROGRAMS {
             let mut build = go(sources.path())?;
@@ -278,6 +388,14 @@ pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<PathBuf> {
         Ok(())
     })?;
     Ok(tools.join(name))
+}
+
+/// Returns a temporary module that requires `packages`. `go install` refuses them, because they have `replace` directives.
+fn go_module(tools: &Path, packages: impl IntoIterator<Item = String>) -> Result<TempDir> {
+    let sources = TempDir::with_prefix_in(".go-module-", tools)?;
+    execute(go(sources.path())?.args(["mod", "init", "meridian.invalid/tools"]))?;
+    download(go(sources.path())?.arg("get").args(packages))?;
+    Ok(sources)
 }
 
 fn go(module: &Path) -> Result<Command> {
@@ -291,9 +409,9 @@ fn go(module: &Path) -> Result<Command> {
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary
 /// path where it was built.
 fn install_python_clients(tools: &Path) -> Result<()> {
+    ensure!(has_python(), "Python with venv is not installed");
     create_atomically(tools, "venv", |dir| {
-        execute(Command::new("python3").args(["-m", "venv"]).arg(dir))
-            .context("cannot create a virtual environment (on Debian, install python3-venv)")?;
+        execute(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
         let mut pip = Command::new(dir.join("bin/python"));
         pip.args(["-m", "pip", "install", "--quiet", "--no-input"]);
         download(pip.arg("--disable-pip-version-check").args(PYTHON_PACKAGES))
@@ -338,6 +456,24 @@ fn retry(delays: &[Duration], mut attempt: impl FnMut() -> Result<()>) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn go_versions_are_compared_as_numbers() {
+        for (text, is_enough) in [
+            ("go version go1.9.7 linux/amd64", false),
+            ("go version go1.19.8 linux/amd64", false),
+            ("go version go1.21 linux/arm64", true),
+            ("go version go1.27rc1 linux/amd64", true),
+            ("go version devel go1.27-0a1b2c linux/amd64", true),
+            ("", false),
+        ] {
+            assert_eq!(
+                go_version(text) >= Some(GO_VERSION_MIN),
+                is_enough,
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn a_download_is_repeated_until_it_succeeds_or_has_no_attempts_left() {

@@ -7,9 +7,10 @@ use anyhow::{Context, Result};
 use crate::{
     build,
     campaign::{Campaign, Options, Workload},
-    deny,
+    deny, macos,
     nextest::{self, Nextest},
-    process, setup,
+    process,
+    setup::{self, Tests},
     stages::{concurrently, report, stage},
     tidy,
     workspace::Workspace,
@@ -32,9 +33,9 @@ pub(crate) struct AllOptions {
 
 /// Runs the linters, the selection of `.config/nextest.toml` and conformance behind a hub, with fixed seeds.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    report(|skipped| {
-        lint(workspace)?;
-        let tests = prepare(workspace, skipped, setup::for_test)?;
+    report(workspace, Tests::Default, |skipped| {
+        lint_and_install(workspace, Tests::Default)?;
+        let tests = build_tests(workspace, skipped)?;
         stage("test", || process::run(&mut tests.command("default")))?;
         stage("conformance", || {
             process::run(&mut tests.command("conformance"))
@@ -44,12 +45,14 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Runs all linters, and every test with every installed etcd release and a new seed.
 pub(crate) fn run_all(workspace: &Workspace, options: &AllOptions) -> Result<()> {
-    report(|skipped| test_all(workspace, skipped, options))
+    report(workspace, Tests::All, |skipped| {
+        test_all(workspace, skipped, options)
+    })
 }
 
 /// Runs `test-all` and a short round of the main campaigns.
 pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
-    report(|skipped| {
+    report(workspace, Tests::All, |skipped| {
         setup::prometheus()?;
         test_all(workspace, skipped, &AllOptions::default())?;
         stage("alerts", || Campaign::Alerts.run(workspace))?;
@@ -84,10 +87,16 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
 
 fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Result<()> {
     if options.names.is_empty() {
-        lint(workspace)?;
+        lint_and_install(workspace, Tests::All)?;
         check_dependencies_and_docs(workspace, skipped)?;
+        stage("macos", || match macos::install_target(workspace) {
+            Ok(()) => macos::check(workspace),
+            Err(error) => skip(skipped, "check-macos", "Rust's library for macOS", &error),
+        })?;
+    } else {
+        stage("setup", || setup::install(workspace, Tests::All))?;
     }
-    let tests = prepare(workspace, skipped, setup::for_all_tests)?;
+    let tests = build_tests(workspace, skipped)?;
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
     let mut command = tests.command("all");
     command
@@ -105,25 +114,30 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         .with_context(|| format!("to repeat a test, run `cargo xtask test-all --seed {seed} NAME`"))
 }
 
-/// Runs rustfmt, `tidy` and clippy.
-pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
+/// Runs rustfmt, `tidy` and clippy. Meanwhile it installs what `tests` need, so that a failed download ends the
+/// command before the build.
+pub(crate) fn lint_and_install(workspace: &Workspace, tests: Tests) -> Result<()> {
     stage("fmt", || {
         process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
             .context("run `cargo fmt --all`")
     })?;
     stage("tidy", || tidy::run(workspace))?;
-    stage("clippy", || {
-        let args = "clippy --workspace --all-targets --locked -- -D warnings";
-        process::run(&mut workspace.cargo(args.split(' ')))
-    })
+    let clippy = "clippy --workspace --all-targets --locked -- -D warnings";
+    concurrently(
+        || {
+            stage("clippy", || {
+                process::run(&mut workspace.cargo(clippy.split(' ')))
+            })
+        },
+        || stage("setup", || setup::install(workspace, tests)),
+    )
 }
 
 fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<()> {
     stage("deny", || {
         // Licences and sources can be checked without the advisory database.
         deny::run(workspace, |error| {
-            let mut file = File::options().append(true).open(skipped)?;
-            Ok(writeln!(file, "advisories (`cargo xtask deny`): {error}")?)
+            skip(skipped, "deny", "the advisory database", &error)
         })
     })?;
     for (name, args) in [
@@ -141,15 +155,14 @@ fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<
     Ok(())
 }
 
-/// Installs the tools and builds the tests.
-fn prepare<'a>(
-    workspace: &'a Workspace,
-    skipped: &'a Path,
-    install: fn(&Workspace) -> Result<()>,
-) -> Result<Nextest<'a>> {
-    concurrently(
-        || stage("build", || build::run(workspace)),
-        || stage("setup", || install(workspace)),
-    )?;
+/// Adds a check to the list that [`report`] prints.
+fn skip(skipped: &Path, name: &str, needed: &str, error: &anyhow::Error) -> Result<()> {
+    let error = format!("{error:#}").replace(['\n', '\t'], " ");
+    let mut file = File::options().append(true).open(skipped)?;
+    Ok(writeln!(file, "{name}\t{needed}\t{error}")?)
+}
+
+fn build_tests<'a>(workspace: &'a Workspace, skipped: &'a Path) -> Result<Nextest<'a>> {
+    stage("build", || build::run(workspace))?;
     Nextest::prepare(workspace, skipped)
 }

@@ -3,11 +3,11 @@
 mod cycles;
 mod dependencies;
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{process, workspace::Workspace};
+use crate::workspace::Workspace;
 
 /// Code that must be deterministic, and the identifiers that it must not use.
 const DETERMINISTIC: &[&str] = &["crates/keyspace/", "crates/revlog/", "delegate/src/machine"];
@@ -21,6 +21,11 @@ const NONDETERMINISTIC: &[&str] = &[
     "TcpStream",
     "TcpListener",
 ];
+
+/// Interfaces that only Linux has, and the code that may use them. `cargo xtask check-macos` finds the others,
+/// but not a file that is missing at run time.
+const LINUX_ONLY: &[&str] = &["target_os", "\"/proc", "\"/sys"];
+const MAY_NEED_LINUX: &[&str] = &["crates/runtime/src/os.rs", "bench/", "xtask/"];
 
 const VAGUE_NAMES: &[&str] = &["util", "common", "helper", "misc", "manager"];
 
@@ -49,22 +54,32 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of every Rust file that git does not ignore, by relative path.
+/// Returns the text of every Rust file by its relative path. The workspace need not be a git clone.
 fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
-    let mut git = workspace.program("git");
-    // In CI, another user may own the clone.
-    git.args(["-c", "safe.directory=*", "ls-files", "-z", "--cached"]);
-    git.args(["--others", "--exclude-standard", "--", "*.rs"]);
-    let paths = process::output(&mut git).context("tidy must run in a git clone")?;
-    let mut sources = BTreeMap::new();
-    for path in paths.split('\0') {
-        let file = workspace.root().join(path);
-        if file.is_file() {
-            let text = fs::read_to_string(file).with_context(|| format!("cannot read {path}"))?;
-            sources.insert(path.to_owned(), text);
+    let (root, mut sources) = (workspace.root(), BTreeMap::new());
+    let mut directories = vec![root.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let path = entry.path();
+            if entry.file_type()?.is_dir() {
+                directories.extend(has_sources(&path).then_some(path));
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let name = path.strip_prefix(root)?.display().to_string();
+                let text =
+                    fs::read_to_string(&path).with_context(|| format!("cannot read {name}"))?;
+                sources.insert(name, text);
+            }
         }
     }
     Ok(sources)
+}
+
+/// Excludes hidden directories, and those with downloads or the results of a build.
+fn has_sources(directory: &Path) -> bool {
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    let is_cache = directory.join("CACHEDIR.TAG").exists();
+    !(name.starts_with('.') || name == "node_modules" || name == "target" || is_cache)
 }
 
 fn check_source(path: &str, text: &str) -> Vec<String> {
@@ -81,6 +96,8 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         report(1, &format!("`{name}` is vague: name it after its contents"));
     }
     let deterministic = DETERMINISTIC.iter().any(|prefix| path.starts_with(prefix));
+    let is_portable = !path.split('/').any(|name| name == "tests")
+        && !MAY_NEED_LINUX.iter().any(|prefix| path.starts_with(prefix));
     for (number, line) in (1..).zip(text.lines()) {
         for marker in words(line).filter(|word| UNFINISHED_MARKERS.contains(word)) {
             if !line.contains(&format!("{marker}(")) {
@@ -88,6 +105,9 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
             }
         }
         let code = line.split("//").next().unwrap_or_default();
+        if is_portable && LINUX_ONLY.iter().any(|text| code.contains(text)) {
+            report(number, "move what depends on Linux to meridian_runtime::os");
+        }
         for word in words(code).filter(|word| deterministic && NONDETERMINISTIC.contains(word)) {
             report(
                 number,
@@ -117,6 +137,7 @@ mod tests {
             ("a/src/utils/b.rs", "//! A.", "`utils` is vague"),
             ("a/src/b.rs", &unfinished, ":2: name an owner"),
             ("crates/revlog/a.rs", "//! A.\nuse tokio::a;", ":2: `tokio`"),
+            ("a/src/b.rs", "//! A.\nread(\"/proc/stat\");", ":2: move"),
         ] {
             let problems = check_source(path, text);
             assert!(

@@ -4,7 +4,8 @@ use std::{env, fs::File, io::Write, thread};
 
 use anyhow::Result;
 
-/// The variable that names the file in which skipped tests are listed, one per line.
+/// The variable that names the file in which skipped tests are listed. Each line has the test, what it needs and
+/// the error, separated by tabs.
 pub const SKIPPED_FILE_VARIABLE: &str = "MERIDIAN_SKIPPED_FILE";
 
 /// Whether this is a CI run, in which nothing may be skipped.
@@ -17,13 +18,13 @@ pub fn is_ci() -> bool {
 pub fn require<T>(what: &str, found: Result<T>) -> Result<Option<T>> {
     let error = match found {
         Ok(found) => return Ok(Some(found)),
-        Err(error) => error.context(format!("needs {what}")),
+        Err(error) if is_ci() => return Err(error.context(format!("needs {what}"))),
+        Err(error) => format!("{error:#}").replace(['\n', '\t'], " "),
     };
-    if is_ci() {
-        return Err(error);
-    }
-    let reason = format!("{error:#}").replace('\n', " ");
-    let line = format!("{}: {reason}\n", thread::current().name().unwrap_or("?"));
+    let line = format!(
+        "{}\t{what}\t{error}\n",
+        thread::current().name().unwrap_or("?")
+    );
     match env::var_os(SKIPPED_FILE_VARIABLE) {
         Some(path) => File::options()
             .append(true)

@@ -12,7 +12,7 @@ const APT_TIMEOUT: Duration = Duration::from_mins(10);
 /// A `policy-rc.d` script. Exit code 101 forbids starting a service.
 const POLICY: &str = "#!/bin/sh\n# Created by Meridian's `cargo xtask setup`. Delete it if setup is not running.\nexit 101\n";
 
-pub(super) fn install(packages: &[&str]) -> Result<()> {
+pub(super) fn check_can_install() -> Result<()> {
     ensure!(
         process::on_path("apt-get").is_some(),
         "apt-get is not available"
@@ -21,6 +21,11 @@ pub(super) fn install(packages: &[&str]) -> Result<()> {
         rustix::process::geteuid().is_root(),
         "apt-get requires root"
     );
+    Ok(())
+}
+
+pub(super) fn install(packages: &[&str]) -> Result<()> {
+    check_can_install()?;
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     without_services(Path::new("/usr/sbin/policy-rc.d"), || {
         // On a new machine, the package lists are often missing or outdated.
