@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest;
 use meridian_tests::{
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
+    gateway::run_cli,
     release::Release,
     request, standby,
     wait::eventually,
 };
+use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use crate::{
@@ -97,6 +100,42 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
         .await?;
     assert_reason(&status, &[&first, "meridian mirror bootstrap"])?;
     assert_stays_stopped(&fixture, "diverged").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promoted_standby_keeps_its_keys_and_gets_the_original_ttls() -> Result<()> {
+    const TTL: i64 = 300;
+    let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
+    fixture.mirrors[0].process.launch()?;
+    fixture.mirrors[0].process.ready().await?;
+    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let mut put = request::put("leased", "v");
+    put.lease = home.grant(TTL).await?;
+    let lookup = LeaseTimeToLiveRequest {
+        id: put.lease,
+        keys: true,
+    };
+    let written = expect::revision(home.put(put).await?.header.as_ref())?;
+    fixture.wait_for_revision(written, STALL_TIMEOUT).await?;
+    ensure!(standby.lease_time_to_live(lookup).await?.granted_ttl > TTL);
+
+    let config = fixture.mirrors[0].process.file().display().to_string();
+    let promote = async || {
+        let config = config.clone();
+        spawn_blocking(move || run_cli(&["mirror", "promote", "--config", &config], &[])).await?
+    };
+    let (code, output) = promote().await?;
+    ensure!(code == Some(1), "promoted while the mirror runs: {output}");
+    fixture.mirrors[0].process.kill();
+    fixture.home.kill(0);
+    let (code, output) = promote().await?;
+    ensure!(code == Some(0), "{output}");
+
+    let lease = standby.lease_time_to_live(lookup).await?;
+    expect::same("the TTL", lease.granted_ttl, TTL)?;
+    ensure!(lease.keys == ["leased"], "{lease:?}");
+    let kept = standby.range(request::list(&"before/".into())).await?;
+    expect::same("keys from before the mirror", kept.count, 50)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -45,11 +45,20 @@ fn parse_tail(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
         .collect()
 }
 
-/// A gateway has applied revisions that no standby received, and must rewind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
+    check_watch_cancellation(Plan::two_sites()?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_authenticated_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
+    check_watch_cancellation(Plan::two_sites()?.with_users()).await
+}
+
+/// A gateway has applied revisions that no standby received, and must rewind.
+async fn check_watch_cancellation(plan: Plan) -> Result<()> {
     let _permit = permit().await;
-    let mut sites = Installation::start(&Plan::two_sites()?.with_users()).await?;
+    let mut sites = Installation::start(&plan).await?;
     let kept = sites.write_marker("us").await?;
     sites.wait_for_revision(&sites.sites(), kept).await?;
     let gateway = sites.gateways[0].connect()?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use meridian_engine::{Level, Reader};
-use meridian_home::{EtcdError, ReadIndex, authority::Authority, cluster::WriteOp};
+use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::{
     Epoch,
@@ -173,6 +173,27 @@ fn switchovers_keep_replicas_leases_and_the_cluster_id() {
         );
         Ok(())
     });
+}
+
+/// The target's hub restarts during the switchover, so it cannot be sure that it has every lease.
+#[test]
+fn switchover_warns_if_it_cannot_copy_the_leases() {
+    for is_list_available in [true, false] {
+        scenario(SMALL, async |world| {
+            let down = hand_over_to_a_crashed_site(world).await?;
+            let _slow = world.etcd[US].intercept(move |call| {
+                let is_stuck = call.method == Method::LeaseLeases && !is_list_available;
+                is_stuck.then_some(Interference::Delay(ms(60_000)))
+            });
+            drop(down);
+            let leads = |status: crate::SiteStatus| status.stage == Stage::Leading;
+            world.until_site(EU, "leads", leads).await?;
+            let problems = world.status(EU).unwrap().problems;
+            let warns = problems.iter().any(|text| text.contains("lease not found"));
+            assert_eq!(warns, !is_list_available, "{problems:?}");
+            Ok(())
+        });
+    }
 }
 
 #[test]
@@ -524,6 +545,67 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
         })
         .await?;
         assert_eq!(History::of(world, US).last(), last);
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+/// Without an arbiter both sites lead until they meet. The one that had more of the former home's writes stays.
+#[test]
+fn one_of_two_concurrent_failovers_wins() {
+    scenario(Setup { sites: 3, ..SMALL }, async |world| {
+        let behind = Fault::Isolate.inject(world, AP).await;
+        for _ in 0..10 {
+            world.client(world.gateway(SA)).put("more").await.unwrap();
+        }
+        catches_up(world, EU, US).await?;
+        let former = Fault::CrashSite.inject(world, US).await;
+        let ahead = Fault::Isolate.inject(world, EU).await;
+        tokio::try_join!(world.fail_over(EU), world.fail_over(AP))?;
+        let [at_eu, at_ap] = [EU, AP].map(|site| world.client(world.hub(site)));
+        at_eu.put("kept").await.unwrap();
+        at_ap.put("lost").await.unwrap();
+        // The final checks ask this gateway which positions were lost, and it has no contact with `AP`.
+        let judge = world.gateway(SA).engine().unwrap();
+        judge.observe_topology(&History::of(world, AP).records().next_back().unwrap());
+
+        drop((behind, ahead));
+        let lost = lost_keys(world, AP).await;
+        assert!(
+            lost.iter().any(|line| line.starts_with("lost ")),
+            "{lost:?}"
+        );
+        let serves_the_winners_keys = || {
+            at_ap.engine().replica().is_some_and(|replica| {
+                replica.read(|keys| keys.get(b"kept").is_some() && keys.get(b"lost").is_none())
+            })
+        };
+        world
+            .until("ap serves what eu has", serves_the_winners_keys)
+            .await?;
+        let [eu, ap] = [EU, AP].map(|site| world.status(site).unwrap());
+        assert_eq!((eu.stage, ap.stage), (Stage::Leading, Stage::Following));
+        assert_eq!(eu.epoch, ap.epoch);
+        drop(former);
+        *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+/// The simulation checks throughout that at most one site may acknowledge a write.
+#[test]
+fn concurrent_failovers_with_an_arbiter_end_with_one_home() {
+    scenario(AUTOMATIC, async |world| {
+        world.hub(EU).site().unwrap().set_paused(true).await;
+        let former = Fault::CrashSite.inject(world, US).await;
+        let _apart = Fault::Partition(AP).inject(world, EU).await;
+        let (eu, ap) = tokio::join!(world.fail_over(EU), world.fail_over(AP));
+        assert!(eu.is_ok() != ap.is_ok(), "{eu:?}, {ap:?}");
+        let winner = if eu.is_ok() { EU } else { AP };
+        world
+            .until("the winner leads", || world.home() == Some(winner))
+            .await?;
+        drop(former);
         *world.rebuilds.lock() = true;
         Ok(())
     });

@@ -7,7 +7,7 @@ use meridian_delegate::link::simulation;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checked, SMALL,
+    Checked, Run, SMALL,
     faults::{Fault, Reuse, Rollback, tolerate},
     links, liveness, local_reads, ms,
     network::Heal,
@@ -37,9 +37,19 @@ macro_rules! bugs {
         $(
             #[test]
             fn $test() {
-                Bug::$bug.check();
+                Bug::$bug.check_absent();
             }
         )*
+
+        /// Shows that each test above fails with its bug.
+        mod fails_with_its_bug {
+            $(
+                #[test]
+                fn $test() {
+                    super::Bug::$bug.check_found();
+                }
+            )*
+        }
     };
 }
 
@@ -106,19 +116,26 @@ impl Bug {
         })
     }
 
-    /// Checks that the faults do no harm without the bug, and the expected harm with it.
-    fn check(self) {
-        let (setup, expected) = self.setup();
-        let run = || {
-            simulate(setup, super::setting("SEED").unwrap_or(1), async |world| {
-                world.settle().await?;
-                self.provoke(world).await
-            })
-        };
-        let correct = run();
+    /// Injects the faults that would expose this bug.
+    fn run(self) -> Run {
+        let seed = super::setting("SEED").unwrap_or(1);
+        simulate(self.setup().0, seed, async |world| {
+            world.settle().await?;
+            self.provoke(world).await
+        })
+    }
+
+    /// Checks that the faults do no harm without the bug.
+    fn check_absent(self) {
+        let correct = self.run();
         assert_eq!(correct.result, Ok(()), "{}", correct.log);
+    }
+
+    /// Checks that the faults do the expected harm with the bug.
+    fn check_found(self) {
+        let (_, expected) = self.setup();
         let _bug = self.plant();
-        let faulty = run();
+        let faulty = self.run();
         assert!(
             faulty
                 .result
