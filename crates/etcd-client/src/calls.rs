@@ -10,8 +10,11 @@
 use std::{
     pin::Pin,
     pin::pin,
-    sync::Arc,
-    task::{Context, Poll},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -33,8 +36,8 @@ use super::{
 use crate::transport::{
     grpc,
     timeouts::{
-        EJECTION_TIMEOUT, FROZEN_AFTER, FROZEN_WRITE_AFTER, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX,
-        RETRY_BACKOFF, SLOW_CALL_TIMEOUT,
+        EJECTION_TIMEOUT, FROZEN_AFTER, FROZEN_CATCH_UP_AFTER, FROZEN_WRITE_AFTER,
+        LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT,
     },
 };
 
@@ -280,6 +283,25 @@ pub(super) enum Consumer {
     Client,
 }
 
+/// How a stream is read.
+pub(super) struct StreamOptions {
+    pub(super) consumer: Consumer,
+    /// A larger message ends the stream with `OUT_OF_RANGE`.
+    pub(super) message_bytes_max: usize,
+    /// The reader sets this while the member has history to send.
+    pub(super) is_catching_up: Arc<AtomicBool>,
+}
+
+impl StreamOptions {
+    pub(super) fn of(consumer: Consumer) -> Self {
+        Self {
+            consumer,
+            message_bytes_max: usize::MAX,
+            is_catching_up: Arc::default(),
+        }
+    }
+}
+
 /// Opens a stream. Only the wait for a connection has a timeout, because etcd sends no response headers until
 /// it has a message to send.
 pub(super) async fn open_stream(
@@ -291,19 +313,18 @@ pub(super) async fn open_stream(
         Method::MaintenanceSnapshot | Method::KvRangeStream => Consumer::Client,
         _ => Consumer::Node,
     };
-    open_limited_stream(pool, call, call_timeout, usize::MAX, consumer).await
+    open_stream_with(pool, call, call_timeout, StreamOptions::of(consumer)).await
 }
 
-/// Like [`open_stream`], but a message above `message_bytes_max` ends the stream with `OUT_OF_RANGE`.
-pub(super) async fn open_limited_stream(
+/// Like [`open_stream`], with options.
+pub(super) async fn open_stream_with(
     pool: &Pool,
     call: StreamCall,
     call_timeout: Duration,
-    message_bytes_max: usize,
-    consumer: Consumer,
+    options: StreamOptions,
 ) -> Result<Replies, CallError> {
     let method = call.method;
-    let result = try_open(pool, call, call_timeout, message_bytes_max, consumer).await;
+    let result = try_open(pool, call, call_timeout, options).await;
     metrics::call_ended(method, &result);
     result
 }
@@ -312,8 +333,7 @@ async fn try_open(
     pool: &Pool,
     call: StreamCall,
     call_timeout: Duration,
-    message_bytes_max: usize,
-    consumer: Consumer,
+    options: StreamOptions,
 ) -> Result<Replies, CallError> {
     let StreamCall {
         method,
@@ -335,7 +355,7 @@ async fn try_open(
             _ => FROZEN_AFTER,
         };
         let mut frozen = Box::pin(target.endpoint.wait_until_frozen(limit));
-        let client = match consumer {
+        let client = match options.consumer {
             Consumer::Client => {
                 let mut dialer = target.endpoint.dialer.clone();
                 dialer.is_shared = false;
@@ -360,7 +380,7 @@ async fn try_open(
             }
             Consumer::Node => target.connection.client,
         };
-        let client = client.max_decoding_message_size(message_bytes_max);
+        let client = client.max_decoding_message_size(options.message_bytes_max);
         let opening = grpc::streaming(&client, method, metadata.clone(), requests.clone());
         let opened = tokio::select! {
             opened = opening => opened,
@@ -369,20 +389,24 @@ async fn try_open(
         let error = match opened {
             Ok((metadata, replies)) => {
                 let endpoint = target.endpoint;
+                let mut stuck = Box::pin(endpoint.wait_until_frozen(FROZEN_CATCH_UP_AFTER));
                 let mut replies = replies
                     .map_err(move |status| eject_if_unhealthy(&endpoint, grpc::call_error(status)));
-                let mut frozen = Some(frozen);
+                let mut has_ended = false;
                 let messages = stream::poll_fn(move |context| {
-                    let Some(freezing) = &mut frozen else {
+                    if has_ended {
                         return Poll::Ready(None);
-                    };
-                    match replies.poll_next_unpin(context) {
-                        Poll::Pending => freezing.poll_unpin(context).map(|()| {
-                            frozen = None;
-                            Some(Err(CallError::connection_lost()))
-                        }),
-                        ready => ready,
                     }
+                    if let Poll::Ready(reply) = replies.poll_next_unpin(context) {
+                        return Poll::Ready(reply);
+                    }
+                    if options.is_catching_up.load(Ordering::Relaxed) {
+                        ready!(stuck.poll_unpin(context));
+                    } else {
+                        ready!(frozen.poll_unpin(context));
+                    }
+                    has_ended = true;
+                    Poll::Ready(Some(Err(CallError::connection_lost())))
                 });
                 return Ok(Replies {
                     metadata,

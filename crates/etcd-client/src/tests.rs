@@ -334,8 +334,12 @@ async fn failed_dial_of_a_dedicated_connection_is_retried_on_another_endpoint() 
         metadata: MetadataMap::new(),
         requests: stream::pending().boxed(),
     };
-    let opening =
-        calls::open_limited_stream(&pool, call, TIMEOUT, usize::MAX, calls::Consumer::Client);
+    let opening = calls::open_stream_with(
+        &pool,
+        call,
+        TIMEOUT,
+        calls::StreamOptions::of(calls::Consumer::Client),
+    );
     let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap();
     assert!(opened.is_ok());
     assert_eq!(healthy.calls(), 1);

@@ -3,7 +3,13 @@
 //! etcd sends up to 1,000 revisions in one response, and fails if that exceeds 2 GiB. Only then does a watch
 //! request fragments, because etcd takes quadratic time to split a response.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -24,7 +30,7 @@ use tonic::Code;
 
 use super::{
     calls::{
-        Consumer, {self},
+        Consumer, StreamOptions, {self},
     },
     client::{LOWEST_KEY, NodeClient, malformed},
     decode::{
@@ -58,6 +64,8 @@ pub(super) struct HomeWatch {
     client: NodeClient,
     kind: WatchKind,
     replies: Replies,
+    /// Whether revisions up to `head` are still to come. `replies` then tolerates a silent member for longer.
+    is_catching_up: Arc<AtomicBool>,
     /// The events of a fragmented response so far. `None` unless this watch has requested fragments.
     fragments: Option<Vec<Event>>,
     /// Whether to open the watch again before the next response, with fragments if it has none, and vice versa.
@@ -147,14 +155,13 @@ impl HomeWatch {
             metadata: client.metadata().await?,
             requests,
         };
-        let mut replies = calls::open_limited_stream(
-            &client.pool,
-            call,
-            client.call_timeout,
-            bytes_max,
-            consumer,
-        )
-        .await?;
+        let options = StreamOptions {
+            message_bytes_max: bytes_max,
+            ..StreamOptions::of(consumer)
+        };
+        let is_catching_up = options.is_catching_up.clone();
+        let mut replies =
+            calls::open_stream_with(&client.pool, call, client.call_timeout, options).await?;
         let first = receive(&mut replies).await?;
         let sequencer = Sequencer {
             expected,
@@ -164,6 +171,7 @@ impl HomeWatch {
             client: client.clone(),
             kind: kind.clone(),
             replies,
+            is_catching_up,
             fragments: fragment.then(Vec::new),
             must_switch: false,
             sequencer,
@@ -181,6 +189,8 @@ impl HomeWatch {
             let (from, fragment) = (self.sequencer.expected, self.fragments.is_none());
             *self = Self::open_with(&self.client, &self.kind, from, fragment).await?;
         }
+        let is_behind = self.sequencer.expected <= self.head;
+        self.is_catching_up.store(is_behind, Ordering::Relaxed);
         let received = match self.first.take() {
             Some(first) => Ok(first),
             None => receive(&mut self.replies).await,

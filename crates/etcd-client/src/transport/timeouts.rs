@@ -36,6 +36,10 @@ pub(crate) const FROZEN_AFTER: Duration = Duration::from_millis(500);
 /// The same for writes and downloads. They cannot be repeated, so they tolerate a slow disk.
 pub(crate) const FROZEN_WRITE_AFTER: Duration = Duration::from_millis(1500);
 
+/// The same for a watch that has not caught up. Its own responses delay the checks of its member, and would do so
+/// at any other. A ping notices sooner that the whole process is frozen.
+pub(crate) const FROZEN_CATCH_UP_AFTER: Duration = Duration::from_secs(60);
+
 /// How long new calls avoid an unhealthy endpoint. Longer than the interval of the health checks, so that
 /// each failed check extends the ejection.
 pub(crate) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);

@@ -1,16 +1,21 @@
 //! Failures of one or two members in a cluster of three.
 
-use std::time::Duration;
+use std::{io, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
 use meridian_etcd_api::etcdserverpb as pb;
+use meridian_etcd_client::RemoteConfig;
 use meridian_home::{Call, EtcdError, Home, Method, Outcome, ReadIndex, StreamCall, keepalive};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::Log;
 use meridian_testkit::Release;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::{Instant, sleep, timeout},
+};
 
 use super::etcd::{TIMEOUT, TestHome, put, start};
 
@@ -207,5 +212,58 @@ async fn read_index_times_out_without_quorum() {
         // Below the general call timeout of 10 s.
         assert!(started.elapsed() < Duration::from_secs(9));
         home.stop().await;
+    }
+}
+
+/// Returns the URL of a proxy that passes on at most 1.6 MB of responses per second and connection.
+async fn behind_slow_link(member: SocketAddr) -> String {
+    async fn relay(mut client: TcpStream, member: SocketAddr) -> io::Result<()> {
+        let mut member = TcpStream::connect(member).await?;
+        let ((mut requests, mut to_client), (mut responses, mut to_member)) =
+            (client.split(), member.split());
+        let respond = async {
+            let mut buffer = vec![0; 16 << 10];
+            while let length @ 1.. = responses.read(&mut buffer).await? {
+                to_client.write_all(&buffer[..length]).await?;
+                sleep(Duration::from_millis(10)).await;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            result = tokio::io::copy(&mut requests, &mut to_member) => result.map(drop),
+            result = respond => result,
+        }
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(relay(client, member));
+        }
+    });
+    url
+}
+
+/// A backlog delays the health checks of the member that sends it, and of no other. On a busy machine, etcd's own work
+/// does that. Here they wait behind it on the only connection.
+#[tokio::test]
+async fn member_that_sends_a_backlog_is_not_left() {
+    let etcd = start(Release::newest().unwrap(), 3).await;
+    let (writer, value) = (TestHome::of(&etcd).await, "x".repeat(1 << 20));
+    let mut last = 0;
+    for _ in 0..8 {
+        last = writer.put("k", &value).await.unwrap();
+    }
+    let urls = join_all((0..3).map(|member| behind_slow_link(etcd.address(member)))).await;
+    let reader = TestHome::with_config(RemoteConfig {
+        connections: 1,
+        ..RemoteConfig::of(urls)
+    })
+    .await;
+    let mut log = reader.home.follow(Revision::new(2), None).await.unwrap();
+    let mut reached = 0;
+    while reached < last {
+        let commits = timeout(TIMEOUT, log.next()).await.unwrap();
+        reached = commits.unwrap().unwrap().last().unwrap().revision.get();
     }
 }

@@ -31,12 +31,15 @@ impl TestHome {
     }
 
     pub(super) async fn with_tls(etcd: &Etcd, tls: Option<RemoteTls>) -> Self {
-        let tasks = TaskGroup::root("test");
-        let urls = etcd.endpoints();
-        let config = RemoteConfig {
+        Self::with_config(RemoteConfig {
             tls,
-            ..RemoteConfig::of(urls)
-        };
+            ..RemoteConfig::of(etcd.endpoints())
+        })
+        .await
+    }
+
+    pub(super) async fn with_config(config: RemoteConfig) -> Self {
+        let tasks = TaskGroup::root("test");
         let home = RemoteHome::connect(config, &tasks).unwrap();
         let deadline = Instant::now() + TIMEOUT;
         loop {

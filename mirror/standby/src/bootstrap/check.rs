@@ -1,11 +1,14 @@
 //! Checks that a standby is a restore of this home, by its key count and a sample of its keys.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError, ResponseHeader,
     cluster::{Cluster, RangePage, RangeRead, is_compacted},
 };
 use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
+use tokio::time::Instant;
 
 use crate::{
     clusters::{REBUILD_ADVICE, SAVE_ADVICE, Side, Source, Standby},
@@ -17,6 +20,9 @@ const SAMPLE_KEYS_MAX: usize = 64;
 
 /// Enough to bisect 64 times, and to skip some common prefixes.
 const SAMPLE_REQUESTS_MAX: usize = 400;
+
+/// The requests are sequential, and the standby receives nothing meanwhile. A slow one gets a smaller sample.
+const SAMPLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The keys after a longer key are not sampled, because a request with two such bounds can exceed etcd's limit.
 const GAP_BOUND_BYTES_MAX: usize = 4 << 10;
@@ -219,6 +225,7 @@ async fn sample_keys(cluster: &Cluster, at: Revision) -> Result<Vec<Vec<u8>>, Ca
         cluster,
         at,
         requests_left: SAMPLE_REQUESTS_MAX,
+        deadline: Instant::now() + SAMPLE_TIME_MAX,
     };
     let (keys, first) = sampler.count_and_first(&[0], None).await?;
     let Some(first) = first else {
@@ -231,7 +238,7 @@ async fn sample_keys(cluster: &Cluster, at: Revision) -> Result<Vec<Vec<u8>>, Ca
         keys: keys - 1,
         misses: 0,
     }];
-    while sample.len() < SAMPLE_KEYS_MAX && sampler.requests_left > 0 {
+    while sample.len() < SAMPLE_KEYS_MAX && sampler.may_continue() {
         let Some(gap) = next_gap(&mut gaps) else {
             break;
         };
@@ -252,9 +259,14 @@ struct Sampler<'a> {
     cluster: &'a Cluster,
     at: Revision,
     requests_left: usize,
+    deadline: Instant,
 }
 
 impl Sampler<'_> {
+    fn may_continue(&self) -> bool {
+        self.requests_left > 0 && Instant::now() < self.deadline
+    }
+
     async fn count_and_first(
         &mut self,
         from: &[u8],
@@ -308,7 +320,7 @@ impl Sampler<'_> {
     async fn narrow(&mut self, gap: &mut Gap) -> Result<(), CallError> {
         // Binary search for the prefix length: all keys share `shared` bytes, but not `beyond` bytes.
         let (mut shared, mut beyond) = (0, gap.low.len() + 1);
-        while beyond - shared > 1 && self.requests_left > 0 {
+        while beyond - shared > 1 && self.may_continue() {
             let bytes = shared + (beyond - shared) / 2;
             let ends = [prefix_end(&gap.low[..bytes]), gap.high.clone()];
             let end = ends.into_iter().flatten().min();

@@ -444,3 +444,20 @@ async fn next_run_resumes_unless_the_download_was_idle_or_the_home_has_moved() {
         assert_eq!(served.len(), expected, "{change}");
     }
 }
+
+#[tokio::test]
+async fn slow_standby_is_checked_with_a_smaller_sample() {
+    let clusters = [TestCluster::embedded(), TestCluster::embedded()];
+    for cluster in &clusters {
+        for n in 0..100 {
+            cluster.put(format!("/registry/pods/{n}"), "v").await;
+        }
+    }
+    let [home, standby] = &clusters;
+    let slow = Standby {
+        cluster: crate::faults::slow(standby.home(), Duration::from_millis(250)),
+        ..standby.as_standby()
+    };
+    let checked = check(&home.as_source(), &slow).await.unwrap();
+    assert!((1..64).contains(&checked.sampled), "{checked:?}");
+}

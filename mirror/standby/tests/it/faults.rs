@@ -34,6 +34,7 @@ pub(crate) struct Interceptor {
     home: Arc<dyn Home>,
     budget: Arc<AtomicU32>,
     delaying: Option<(&'static str, watch::Receiver<bool>)>,
+    latency: Duration,
 }
 
 /// Delays the calls that contain `text` until `until` is true.
@@ -46,6 +47,18 @@ pub(crate) fn delaying(
         home: home.clone(),
         budget: Arc::new(u32::MAX.into()),
         delaying: Some((text, until)),
+        latency: Duration::ZERO,
+    };
+    Cluster::new(Arc::new(interceptor), None)
+}
+
+/// Delays every call by `latency`.
+pub(crate) fn slow(home: &Arc<dyn Home>, latency: Duration) -> Cluster {
+    let interceptor = Interceptor {
+        home: home.clone(),
+        budget: Arc::new(u32::MAX.into()),
+        delaying: None,
+        latency,
     };
     Cluster::new(Arc::new(interceptor), None)
 }
@@ -59,6 +72,7 @@ pub(crate) fn with_budget(home: &Arc<dyn Home>, budget: Arc<AtomicU32>) -> Clust
         home: home.clone(),
         budget,
         delaying: None,
+        latency: Duration::ZERO,
     };
     Cluster::new(Arc::new(interceptor), None)
 }
@@ -75,6 +89,9 @@ impl Home for Interceptor {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        if !self.latency.is_zero() {
+            sleep(self.latency).await;
+        }
         if let Some((text, until)) = &self.delaying
             && call
                 .message
