@@ -8,10 +8,12 @@ use meridian_tests::{
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect,
-    gateway::run_cli,
+    gateway::{binary, run_cli},
+    process::{Process, clean_command},
     release::Release,
     request, standby,
-    wait::eventually,
+    wait::{TIMEOUT, eventually},
+    wan::Gate,
 };
 use tokio::task::spawn_blocking;
 use tonic::Code;
@@ -136,6 +138,29 @@ async fn promoted_standby_keeps_its_keys_and_gets_the_original_ttls() -> Result<
     ensure!(lease.keys == ["leased"], "{lease:?}");
     let kept = standby.range(request::list(&"before/".into())).await?;
     expect::same("keys from before the mirror", kept.count, 50)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_waits_longer_for_a_connection_than_one_call() -> Result<()> {
+    let fixture = pair(&[]).await?;
+    let (mirror, dir) = (&fixture.mirrors[0], tempfile::tempdir()?);
+    mirror.gate_home(Gate::Cut);
+    let mut command = clean_command(&binary());
+    command
+        .args(["mirror", "bootstrap", "--dry-run", "--config"])
+        .arg(mirror.process.file())
+        .arg("--member=s1=http://127.0.0.1:2380")
+        .current_dir(&dir);
+    let mut bootstrap = Process::spawn("bootstrap", &mut command, &dir.path().join("log"))?;
+    eventually(TIMEOUT, "its first call fails", || async {
+        ensure!(bootstrap.log().contains("Waiting"), bootstrap.log_tail());
+        Ok(())
+    })
+    .await?;
+    mirror.gate_home(Gate::Open);
+    let status = bootstrap.wait_exit(TIMEOUT).await?;
+    ensure!(status.success(), bootstrap.log_tail());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

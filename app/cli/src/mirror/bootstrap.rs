@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
@@ -17,6 +17,10 @@ use meridian_standby::bootstrap::{
 use serde_json::{Value, json};
 
 use crate::command::{Exit, NodeFile, report, show_note, with_config};
+
+/// A call waits only seconds for a connection. On a busy machine, the first one of a process can take longer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -153,6 +157,7 @@ async fn run(
             target.endpoints_key
         ));
     }
+    wait_for_connection(&client).await;
     let plan = bootstrap.clone().plan(&client.home).await?;
     if options.dry_run {
         let result = json!({
@@ -192,6 +197,21 @@ async fn run(
         show_note(&format!("warning: {warning}"));
     }
     Ok(Exit::Success)
+}
+
+/// Returns after [`CONNECT_TIMEOUT`] at the latest. The next call then reports the error.
+async fn wait_for_connection(client: &HomeClient) {
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let is_missing = async || {
+        let status = client.home.status().await;
+        status.is_err_and(|error| error.is_no_connection())
+    };
+    if is_missing().await {
+        show_note("Waiting for a connection to the home.");
+        while Instant::now() < deadline && is_missing().await {
+            tokio::time::sleep(CONNECT_RETRY_DELAY).await;
+        }
+    }
 }
 
 fn paths_to_json(paths: &[PathBuf]) -> Value {
