@@ -22,6 +22,19 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 
 const CONCURRENT_TARGETS: usize = 2;
 
+/// The test that runs only these areas against `meridian dev`. All its cases need minutes of CPU time in a debug
+/// build, and its reads come from the same replica as a region's.
+const DEV_SAMPLE: &str = "dev-sample";
+const DEV_SAMPLE_AREAS: &[&str] = &[
+    "put",
+    "delete",
+    "txn",
+    "lease",
+    "watch_create",
+    "locks",
+    "json",
+];
+
 /// The groups of cases in execution order, and how many cases of each run concurrently.
 const GROUPS: [(Isolation, usize); 3] = [
     (Isolation::Exclusive, 1),
@@ -115,6 +128,16 @@ pub(crate) async fn run(cases: &[Case]) -> Result<()> {
         return Ok(());
     }
     let mut runs = Vec::new();
+    if has_flag("--list") {
+        println!("{DEV_SAMPLE}: test");
+    } else if filters == [DEV_SAMPLE] {
+        let mut selected = cases.to_vec();
+        selected.retain(|case| {
+            let name = case.name.split_once("::");
+            name.is_some_and(|(area, _)| DEV_SAMPLE_AREAS.contains(&area))
+        });
+        runs.push(run_target(Kind::DevEu, selected));
+    }
     for kind in Kind::all()? {
         if has_flag("--list") {
             println!("{}: test", kind.name());

@@ -403,6 +403,10 @@ fn go(module: &Path) -> Result<Command> {
     ensure!(program.is_file(), "Go is not installed");
     let mut command = Command::new(program);
     command.current_dir(module).env("CGO_ENABLED", "0");
+    if env::var_os("GOTOOLCHAIN").is_none() {
+        // Some distributions turn this off, and their Go may be too old for etcd.
+        command.env("GOTOOLCHAIN", "auto");
+    }
     Ok(command)
 }
 

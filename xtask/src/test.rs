@@ -31,7 +31,7 @@ pub(crate) struct AllOptions {
     names: Vec<String>,
 }
 
-/// Runs the linters, the selection of `.config/nextest.toml` and conformance behind a hub, with fixed seeds.
+/// Runs the linters, the selection of `.config/nextest.toml` and conformance, with fixed seeds.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(workspace, Tests::Default, |skipped| {
         lint_and_install(workspace, Tests::Default)?;
