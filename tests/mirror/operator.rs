@@ -77,7 +77,8 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
     fixture.mirrors[0].process.launch()?;
     fixture.mirrors[0].process.ready().await?;
-    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let home = fixture.home.connect(0)?;
+    let standby = fixture.standby.connect(0)?;
     let caught_up = write(&home, "a", 100).await?;
     fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
     let foreign = write(&standby, "foreign", 1).await?;
@@ -110,7 +111,8 @@ async fn promoted_standby_keeps_its_keys_and_gets_the_original_ttls() -> Result<
     let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
     fixture.mirrors[0].process.launch()?;
     fixture.mirrors[0].process.ready().await?;
-    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let home = fixture.home.connect(0)?;
+    let standby = fixture.standby.connect(0)?;
     let mut put = request::put("leased", "v");
     put.lease = home.grant(TTL).await?;
     let lookup = LeaseTimeToLiveRequest {
@@ -143,7 +145,8 @@ async fn promoted_standby_keeps_its_keys_and_gets_the_original_ttls() -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_waits_longer_for_a_connection_than_one_call() -> Result<()> {
     let fixture = pair(&[]).await?;
-    let (mirror, dir) = (&fixture.mirrors[0], tempfile::tempdir()?);
+    let mirror = &fixture.mirrors[0];
+    let dir = tempfile::tempdir()?;
     mirror.gate_home(Gate::Cut);
     let mut command = clean_command(&binary());
     command
@@ -166,7 +169,8 @@ async fn bootstrap_waits_longer_for_a_connection_than_one_call() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     let mut fixture = pair(&[STANDBY_LIMIT_FLAG]).await?;
-    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let home = fixture.home.connect(0)?;
+    let standby = fixture.standby.connect(0)?;
     // The standby is ahead of the home.
     let ahead = write(&standby, "theirs", 3).await?;
     fixture.mirrors[0].process.launch()?;
@@ -198,7 +202,8 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
     let fixture = pair(&[]).await?;
-    let (home, standby) = (fixture.home.connect(0)?, fixture.standby.connect(0)?);
+    let home = fixture.home.connect(0)?;
+    let standby = fixture.standby.connect(0)?;
     let mut compared = current_revision(&fixture.home).await?;
     for (ours, theirs) in MISMATCHES {
         for (key, value) in ours {

@@ -249,7 +249,8 @@ async fn behind_slow_link(member: SocketAddr) -> String {
 #[tokio::test]
 async fn member_that_sends_a_backlog_is_not_left() {
     let etcd = start(Release::newest().unwrap(), 3).await;
-    let (writer, value) = (TestHome::of(&etcd).await, "x".repeat(1 << 20));
+    let writer = TestHome::of(&etcd).await;
+    let value = "x".repeat(1 << 20);
     let mut last = 0;
     for _ in 0..8 {
         last = writer.put("k", &value).await.unwrap();
