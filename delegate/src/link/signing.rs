@@ -171,11 +171,15 @@ impl Keyring for LinkKeyring {
     fn is_own(&self, signature: &Signature) -> bool {
         self.keys.current().certificates == signature.certificates
     }
+
+    fn now_ms(&self) -> i64 {
+        meridian_runtime::unix_ms()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_revlog::topology::CLOCK_EPOCH_MAX;
+    use meridian_revlog::topology::epoch_max;
     use std::collections::BTreeMap;
 
     use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
@@ -250,7 +254,10 @@ mod tests {
                 "implausibly high",
             ),
             (
-                sign(&hub, with_epoch(Epoch::new(CLOCK_EPOCH_MAX + 2_000_000))),
+                sign(
+                    &hub,
+                    with_epoch(epoch_max(meridian_runtime::unix_ms() + 3_600_000)),
+                ),
                 "implausibly high",
             ),
             (

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
-use meridian_runtime::{next_tick, tick, ticker};
+use meridian_runtime::{next_tick, tick, ticker, unix_ms};
 
 pub(crate) use self::machine::{Claim, Heartbeat};
 use self::machine::{Machine, Record, Request, Response};
@@ -29,7 +29,7 @@ use meridian_home::{
     cluster::{Cluster, ExpectedKey, Step, WriteOp},
 };
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_revlog::topology::{EPOCH_MAX, Topology};
+use meridian_revlog::topology::{Topology, clock_epoch};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -43,6 +43,10 @@ const HOME_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
 const RECORD_BYTES_MAX: usize = 1024;
+
+/// How far the record's epoch may be ahead of the site's, or of a recovery's now: about 100 failovers. The record is not
+/// signed, and hubs adopt its epoch. Without this limit, a stolen witness could leave no epoch for a recovery.
+const EPOCH_STEP_MAX: u64 = 1_000_000;
 
 /// The state of automatic failover and synchronous mode at one site.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -270,8 +274,9 @@ impl ArbiterClient {
         request: &Request,
         member: Option<usize>,
     ) -> Result<(usize, Response), String> {
+        let known = self.state.lock().machine.site_epoch();
         let call = |index: usize| async move {
-            match call(&self.members[index], key, request).await? {
+            match call(&self.members[index], key, request, known).await? {
                 // The conflict may be with the first copy, whose response is still to come.
                 Response::Failed if member.is_some_and(|first| first != index) => {
                     Err("the record has changed".to_owned())
@@ -592,7 +597,13 @@ fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
     }
 }
 
-async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response, String> {
+/// `known` is the site's epoch.
+async fn call(
+    member: &Cluster,
+    key: &str,
+    request: &Request,
+    known: Epoch,
+) -> Result<Response, String> {
     let Request::Write(record, expect) = request else {
         let (_, stored) = member
             .get(key.as_bytes())
@@ -601,8 +612,9 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
         let Some(stored) = stored else {
             return Ok(Response::Read(None, Revision::ZERO));
         };
-        let record = parse(stored.fields().value)
-            .ok_or_else(|| format!("its key {key} is invalid and must be deleted"))?;
+        let record = parse(stored.fields().value, known).ok_or_else(|| {
+            format!("no hub can have written its key {key}, so one of its machines may be stolen")
+        })?;
         return Ok(Response::Read(Some(record), stored.mod_revision()));
     };
     let key = Bytes::from(key.to_owned());
@@ -623,10 +635,37 @@ async fn call(member: &Cluster, key: &str, request: &Request) -> Result<Response
     })
 }
 
-fn parse(value: &[u8]) -> Option<Record> {
+fn parse(value: &[u8], known: Epoch) -> Option<Record> {
     let record: Record = serde_json::from_slice(value).ok()?;
+    let epoch_max = known.max(clock_epoch(unix_ms())).get() + EPOCH_STEP_MAX;
     (value.len() <= RECORD_BYTES_MAX
-        && record.epoch.get() < EPOCH_MAX
+        && record.epoch.get() <= epoch_max
         && record.lease_ms <= LEASE_MS_MAX)
         .then_some(record)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_revlog::topology::{CLOCK_EPOCH_MAX, EPOCH_MAX};
+
+    use super::*;
+
+    #[test]
+    fn witness_cannot_raise_the_epoch_far() {
+        let recovered = clock_epoch(unix_ms()).get() + 100_000;
+        for (known, written, is_accepted) in [
+            (1, 10_100, true),
+            (1, recovered, true),
+            (CLOCK_EPOCH_MAX, CLOCK_EPOCH_MAX + 10_000, true),
+            (recovered, CLOCK_EPOCH_MAX, false),
+            (1, EPOCH_MAX - 1, false),
+        ] {
+            let value = serde_json::json!({
+                "home": "eu", "epoch": written, "lease_ms": 3_000, "in_sync": null, "revision": 0,
+                "claimed": true, "auth": false, "writer": 0,
+            });
+            let parsed = parse(value.to_string().as_bytes(), Epoch::new(known));
+            assert_eq!(parsed.is_some(), is_accepted, "{written} after {known}");
+        }
+    }
 }

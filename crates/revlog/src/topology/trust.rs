@@ -16,16 +16,17 @@ use super::{
     record::{KeyVersion, Signature},
 };
 
-/// The highest accepted `epoch` or `turn` (the number of write pauses and rollbacks in an epoch) of a record.
-/// It is low enough that incrementing them never overflows.
+/// The limit of [`epoch_max`]. It is low enough that incrementing an epoch never overflows.
 pub const EPOCH_MAX: u64 = 1 << 48;
 
-/// A recovery derives its epoch from the time, and may jump to any epoch up to this one.
+/// The limit of [`clock_epoch`].
 pub const CLOCK_EPOCH_MAX: u64 = 1 << 42;
 
-/// How far a higher epoch may be ahead of the last accepted one. A failover raises the epoch by about 10,000, so
-/// this allows for 100 failovers.
-const EPOCH_STEP_MAX: u64 = 1_000_000;
+/// The start of 2026 in Unix milliseconds.
+const CLOCK_START_MS: i64 = 1_767_225_600_000;
+
+/// How fast [`epoch_max`] grows: by the epochs of one recovery in about a second.
+const EPOCHS_PER_MS: u64 = 100;
 
 /// Separates these signatures from the TLS handshakes that use the same key.
 const SIGNATURE_CONTEXT: &[u8] = b"meridian topology record 1\0";
@@ -38,6 +39,22 @@ const REASON_CHARS_MAX: usize = 300;
 
 /// The binary declares this metric, because this crate cannot depend on `runtime`.
 const REJECTED_METRIC: &str = "meridian_topology_rejected_total";
+
+/// Returns the epoch that a recovery at the Unix time `now_ms` exceeds. So the later of two recoveries wins, although it
+/// knows nothing of the earlier one.
+pub fn clock_epoch(now_ms: i64) -> Epoch {
+    let elapsed_ms = u64::try_from(now_ms.saturating_sub(CLOCK_START_MS)).unwrap_or(0);
+    Epoch::new(elapsed_ms.min(CLOCK_EPOCH_MAX))
+}
+
+/// Returns the highest `epoch` or `turn` that a node accepts from a hub at the Unix time `now_ms`.
+///
+/// The limit moves with the clock, so a stolen hub cannot use the epochs up: whichever it has chosen, a higher one is
+/// soon accepted.
+pub fn epoch_max(now_ms: i64) -> Epoch {
+    let limit = CLOCK_EPOCH_MAX + clock_epoch(now_ms).get() * EPOCHS_PER_MS;
+    Epoch::new(limit.min(EPOCH_MAX))
+}
 
 /// When the signer's certificate must be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +86,9 @@ pub trait Keyring: Send + Sync {
 
     /// Whether `signature` carries this node's current certificate.
     fn is_own(&self, signature: &Signature) -> bool;
+
+    /// The time in Unix milliseconds.
+    fn now_ms(&self) -> i64;
 }
 
 /// Why a record is not accepted.
@@ -202,17 +222,11 @@ impl Trust {
             return Err(Rejection::Signature(why));
         }
         match &self.state.lock().newest {
-            _ if record.epoch.get().max(record.turn) > EPOCH_MAX => {
+            _ if record.epoch.get().max(record.turn) > epoch_max(keyring.now_ms()).get() => {
                 Err(Rejection::Implausible(record.epoch))
             }
             Some(newest) if record.cluster_id != newest.cluster_id => {
                 Err(Rejection::Foreign(record.cluster_id))
-            }
-            Some(newest)
-                if record.epoch.get()
-                    > newest.epoch.get().max(CLOCK_EPOCH_MAX) + EPOCH_STEP_MAX =>
-            {
-                Err(Rejection::Implausible(record.epoch))
             }
             _ => Ok(()),
         }

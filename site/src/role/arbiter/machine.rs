@@ -117,6 +117,8 @@ struct Leadership {
     candidate: Option<Candidate>,
     /// The highest revision that the release policy has allowed at a probe.
     released: Revision,
+    /// The home's revision at the last probe.
+    head: Option<Revision>,
 }
 
 pub(super) struct Machine {
@@ -237,6 +239,7 @@ impl Machine {
             required: self.others.clone(),
             candidate: None,
             released: Revision::ZERO,
+            head: None,
         });
     }
 
@@ -321,6 +324,7 @@ impl Machine {
                 .iter()
                 .map(|region| (region.as_str(), position(region))),
         );
+        leadership.head = Some(revision);
         leadership.released = leadership.released.max(stored.min(revision));
         for (region, standby) in &mut leadership.standbys {
             standby.position = position(region);
@@ -450,6 +454,11 @@ impl Machine {
         }
     }
 
+    /// The highest epoch that the site has seen in a topology record.
+    pub(super) fn site_epoch(&self) -> Epoch {
+        self.epoch
+    }
+
     pub(super) fn highest_epoch(&self) -> Epoch {
         self.epoch
             .max(self.record().map_or(Epoch::ZERO, |record| record.epoch))
@@ -569,10 +578,12 @@ impl Machine {
             record.synchronous = self.config.is_synchronous()
                 && (leadership.standbys[region].is_current
                     || old.is_some_and(|old| old.synchronous));
-            record.revision = leadership.standbys[region]
-                .position
-                .get()
-                .max(old.map_or(0, |old| old.revision));
+            // No standby has stored more than the home. A forged revision would otherwise prevent all failovers.
+            let recorded = old.map_or(0, |old| old.revision);
+            let recorded = leadership
+                .head
+                .map_or(recorded, |head| recorded.min(head.get()));
+            record.revision = leadership.standbys[region].position.get().max(recorded);
         }
         let is_due = leadership
             .renewed
