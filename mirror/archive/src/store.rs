@@ -4,6 +4,8 @@
 //! The header and the body are sealed separately with AES-256-GCM, so that a reader can fetch the header alone. The
 //! object's key follows from the archive's key, the salt and the name. An archive without a key uses the empty
 //! one, which detects damage but hides nothing.
+//!
+//! After a key has been replaced, its file also has the former ones, which only open objects.
 
 use std::{
     any::Any,
@@ -21,6 +23,7 @@ use aws_lc_rs::{
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_home::CallError;
+use meridian_runtime::tls::{Reloading, TlsError};
 use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
@@ -35,6 +38,9 @@ const SALT_BYTES: usize = 24;
 const PREFIX_BYTES: usize = MAGIC.len() + 1 + SALT_BYTES + 4;
 const TAG_BYTES: usize = 16;
 const KEY_BYTES_MIN: usize = 32;
+
+/// Precedes each former key in a key file.
+const FORMER_KEY: &[u8] = b"\nformer ";
 
 /// Several times the largest header.
 const HEADER_BYTES_MAX: u64 = 32 << 10;
@@ -109,41 +115,54 @@ impl From<CallError> for ArchiveError {
 pub struct Store {
     pub(crate) url: String,
     objects: Arc<dyn ObjectStore>,
-    key: hmac::Key,
+    /// Returns the contents of the key file.
+    key_file: Arc<dyn Fn() -> Arc<Vec<u8>> + Send + Sync>,
     pub(crate) has_key: bool,
 }
 
 impl Store {
     /// Reads the key, and checks the URL. `ca` is a PEM file with more CAs to trust. Sends no request.
+    ///
+    /// The key file is read again when it changes.
     pub fn open(url: &str, key_file: Option<&Path>, ca: Option<&Path>) -> Result<Self> {
-        let read = |file: &Path| {
-            fs::read(file).map_err(|error| {
-                ArchiveError::Invalid(format!("cannot use the key {}: {error}", file.display()))
-            })
+        let Some(file) = key_file.map(Path::to_owned) else {
+            return Self::with_key(url, None, ca);
         };
-        Self::with_key(url, key_file.map(read).transpose()?.as_deref(), ca)
+        let contents = Reloading::new(vec![file.clone()], move || {
+            let unusable = |problem| TlsError::new(&file, problem, "name the archive's key");
+            let contents = fs::read(&file).map_err(|error| unusable(error.to_string()))?;
+            check_key(&contents).map_err(unusable)?;
+            Ok(contents)
+        });
+        let contents = contents
+            .map_err(|error| ArchiveError::Invalid(format!("cannot use the key {error}")))?;
+        let store = Self::with_key(url, Some(&contents.current()), ca)?;
+        Ok(Self {
+            key_file: Arc::new(move || contents.current()),
+            ..store
+        })
     }
 
     /// Like [`Self::open`], with the contents of a key file.
     pub fn with_key(url: &str, key: Option<&[u8]>, ca: Option<&Path>) -> Result<Self> {
-        let secret = key.map(<[u8]>::trim_ascii);
-        if secret.is_some_and(|secret| secret.len() < KEY_BYTES_MIN) {
+        if let Some(Err(problem)) = key.map(check_key) {
             return Err(ArchiveError::Invalid(format!(
-                "cannot use the key: it has fewer than {KEY_BYTES_MIN} bytes. Create one with `openssl rand -hex 32`"
+                "cannot use the key: {problem}"
             )));
         }
         let objects = catch_unwind(|| connect(url, ca))
             .unwrap_or_else(|panic| Err(ArchiveError::from_panic(panic).into()))
             .map_err(|error| ArchiveError::Invalid(format!("cannot use {url}: {error}")))?;
-        Ok(Self::new(url, objects, secret))
+        Ok(Self::new(url, objects, key))
     }
 
     pub(crate) fn new(url: &str, objects: Arc<dyn ObjectStore>, key: Option<&[u8]>) -> Self {
+        let contents = Arc::new(key.unwrap_or_default().to_vec());
         Self {
             url: url.to_owned(),
             objects,
             has_key: key.is_some(),
-            key: hmac::Key::new(hmac::HMAC_SHA256, key.unwrap_or_default()),
+            key_file: Arc::new(move || contents.clone()),
         }
     }
 
@@ -232,7 +251,7 @@ impl Store {
         aws_lc_rs::rand::fill(&mut salt).expect("the system has random numbers");
         let len = ((header.len() + TAG_BYTES) as u32).to_be_bytes();
         let prefix = [&MAGIC[..], &[self.has_key.into()], &salt, &len].concat();
-        let key = self.key_for(name, &prefix);
+        let key = object_key(split_keys(&(self.key_file)())[0], name, &prefix);
         blocking(move || {
             let mut parts = [prefix, header, body.encode()];
             for (index, part) in (0..).zip(&mut parts[1..]) {
@@ -344,19 +363,45 @@ impl Store {
     }
 
     fn unseal(&self, name: &str, object: &[u8], index: u8, part: &[u8]) -> Option<Vec<u8>> {
-        let (key, mut part) = (self.key_for(name, &object[..PREFIX_BYTES]), part.to_vec());
-        let len = key
-            .open_in_place(nonce(index), Aad::empty(), &mut part)
-            .ok()?
-            .len();
-        part.truncate(len);
-        Some(part)
+        split_keys(&(self.key_file)()).into_iter().find_map(|key| {
+            let mut part = part.to_vec();
+            let len = object_key(key, name, &object[..PREFIX_BYTES])
+                .open_in_place(nonce(index), Aad::empty(), &mut part)
+                .ok()?
+                .len();
+            part.truncate(len);
+            Some(part)
+        })
     }
+}
 
-    fn key_for(&self, name: &str, prefix: &[u8]) -> LessSafeKey {
-        let key = hmac::sign(&self.key, &[prefix, name.as_bytes()].concat());
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("both have 32 bytes"))
+/// Returns the current key in a key file, followed by the former ones.
+fn split_keys(mut file: &[u8]) -> Vec<&[u8]> {
+    let mut keys = Vec::new();
+    while let Some(end) = file
+        .windows(FORMER_KEY.len())
+        .position(|it| it == FORMER_KEY)
+    {
+        keys.push(file[..end].trim_ascii());
+        file = &file[end + FORMER_KEY.len()..];
     }
+    keys.push(file.trim_ascii());
+    keys
+}
+
+fn check_key(file: &[u8]) -> Result<(), String> {
+    if split_keys(file)[0].len() < KEY_BYTES_MIN {
+        return Err(format!(
+            "it has fewer than {KEY_BYTES_MIN} bytes. Create one with `openssl rand -hex 32`"
+        ));
+    }
+    Ok(())
+}
+
+fn object_key(archive_key: &[u8], name: &str, prefix: &[u8]) -> LessSafeKey {
+    let archive_key = hmac::Key::new(hmac::HMAC_SHA256, archive_key);
+    let key = hmac::sign(&archive_key, &[prefix, name.as_bytes()].concat());
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("both have 32 bytes"))
 }
 
 /// Adds the cause, which the library's message omits for a failed connection.
@@ -377,7 +422,6 @@ fn explain(error: &Error) -> String {
     text
 }
 
-/// Each key seals one header and one body.
 /// Reads an object, and the decrypted parts of one, for `fuzz/`.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
@@ -392,6 +436,7 @@ pub fn fuzz(input: &[u8]) {
     }
 }
 
+/// Each key seals one header and one body.
 fn nonce(index: u8) -> Nonce {
     Nonce::assume_unique_for_key([index; 12])
 }
@@ -419,5 +464,26 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down.
         Err(_) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn replaced_key_opens_no_later_object_and_its_successor_opens_all() -> Result {
+        let objects = Arc::new(InMemory::new());
+        let old = Store::new("", objects.clone(), Some(b"old\n"));
+        let new = Store::new("", objects, Some(b"new\nformer old\nformer first"));
+        old.create_empty("earlier").await?;
+        new.create_empty("later").await?;
+        new.get::<()>("earlier").await?;
+        new.get::<()>("later").await?;
+        let stolen = old.get::<()>("later").await;
+        assert!(matches!(stolen, Err(ArchiveError::Damaged(_, ALTERED))));
+        Ok(())
     }
 }
