@@ -22,6 +22,9 @@ pub(crate) struct Selection {
     /// Restore from revisions that the home has lost. --dry-run lists the branches
     #[arg(long, value_name = "NUMBER")]
     branch: Option<u64>,
+    /// Also take users, passwords and permissions back, even if that turns authentication off
+    #[arg(long)]
+    old_users: bool,
 }
 
 impl Selection {
@@ -45,7 +48,19 @@ impl Selection {
         };
         let restored = archive.restore(self.target(), self.branch, &progress).await;
         bar.finish_and_clear();
-        let (plan, image) = restored?;
+        let (mut plan, mut image) = restored?;
+        // An earlier state may let in whom the operator has locked out since.
+        if !self.old_users
+            && let Some((auth_revision, users)) = plan.newest_users.take()
+        {
+            show_warning(
+                "authentication stays on, with the newest users, passwords and permissions. To restore those of that revision, add --old-users",
+            );
+            plan.users = users.inventory.users.len();
+            plan.lacks_users = false;
+            image.auth_revision = auth_revision;
+            image.users = users;
+        }
         for warning in &plan.warnings {
             show_warning(warning);
         }

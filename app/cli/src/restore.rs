@@ -31,7 +31,7 @@ const QUOTA_MIN: u64 = 2 << 30;
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)), after_help = "\
-The new cluster has the keys, leases and users of the chosen revision. It starts a billion revisions \
+The new cluster has the keys and leases of the chosen revision. While authentication is on, it keeps the newest users. It starts a billion revisions \
 after the archive's end, so no client sees the revision go back. To put back only some keys while \
 clients run, use `meridian undo`. If all machines are lost, and for a drill, use `meridian init --restore-from URL`.
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_home::cluster::Users;
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 use meridian_standby::{bootstrap::Image, reserved::GUARD};
 use serde::Serialize;
@@ -68,6 +69,9 @@ pub struct Plan {
     /// The installation's newest state. It contains secrets.
     #[serde(skip)]
     pub installation: Option<String>,
+    /// The archive's newest auth revision and users, if they have authentication enabled and are not the image's.
+    #[serde(skip)]
+    pub newest_users: Option<(u64, Users)>,
     /// The revision at which the new cluster starts.
     pub new_revision: i64,
     /// The number of keys.
@@ -196,6 +200,31 @@ impl Archive {
         Ok(())
     }
 
+    /// Adds the newest users that are left, unless they are the `restored` ones.
+    async fn add_newest_users(
+        &self,
+        catalog: &Catalog,
+        restored: &Users,
+        plan: &mut Plan,
+    ) -> Result {
+        let copies = catalog.users();
+        let referenced = catalog
+            .chain
+            .iter()
+            .rev()
+            .filter_map(|link| link.header.users.as_ref());
+        for users in referenced {
+            if let Some(name) = copies.get(&users.digest) {
+                let stored = self.store.get::<()>(name).await?.1.users;
+                plan.newest_users = stored
+                    .filter(|(_, newest)| newest.inventory.enabled && newest != restored)
+                    .map(|(auth_revision, newest)| (auth_revision + AUTH_BUMP, newest));
+                break;
+            }
+        }
+        Ok(())
+    }
+
     async fn restore_from(
         &self,
         catalog: &Catalog,
@@ -317,6 +346,7 @@ impl Archive {
             Err(error) => return Err(error),
         };
 
+        self.add_newest_users(catalog, &users, &mut plan).await?;
         if matches!(target, Target::Time(_) | Target::Ago(_)) && *time.end() > end_ms {
             plan.warnings
                 .push(format!("the archive ends at {}", format_time(end_ms)));

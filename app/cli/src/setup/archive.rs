@@ -75,7 +75,7 @@ impl Options {
     pub(super) fn open(&self, dir: &Directory) -> Result<Archives<'_>> {
         ensure!(
             self.restore_from.is_some() || self.selection == Selection::default(),
-            "--to, --to-revision and --branch need --restore-from"
+            "--to, --to-revision, --branch and --old-users need --restore-from"
         );
         let read = |file: &PathBuf| {
             fs::read(file).with_context(|| format!("cannot read {}", file.display()))
