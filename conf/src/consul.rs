@@ -18,6 +18,9 @@ use crate::{
     },
 };
 
+/// The prefix of the etcd keys that have Consul's data.
+pub const CONSUL_PREFIX: &str = "meridian/v1/consul/";
+
 /// The default of `gateway.consul.kv_prefix`.
 pub const KV_PREFIX: &str = "meridian/v1/consul/kv/";
 const PRIVATE_NETWORKS: &str =

@@ -18,6 +18,7 @@ use meridian_conf::GENERATED_FILE;
 use meridian_delegate::link::member_line;
 use meridian_runtime::{tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
@@ -28,7 +29,7 @@ use crate::{
     },
     keys::Key,
     protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any, hash},
-    record::{Address, Machine, Record, Removal, Role},
+    record::{Address, Machine, Record, Role, removal::Removal},
 };
 
 const RECORD: &str = "installation.json";
@@ -37,20 +38,38 @@ pub(crate) const CERTIFICATE: &str = "node.crt";
 /// The address that the operator has last given this machine. The record follows it.
 const ADDRESS: &str = "address.json";
 
-/// The removals that a recovery has undone, until they have been repeated.
-const MISSED_REMOVALS: &str = "missed-removals.json";
+/// See [`Missed`].
+const MISSED: &str = "missed.json";
 
 /// The chain of a hub's intermediate CA. It is empty on the hub that has the root key.
 const ISSUERS: &str = "issuers.crt";
 
 /// The root that etcd trusts, and that verifies etcd.
-const ETCD_ROOT: &str = "etcd-ca.crt";
+pub(crate) const ETCD_ROOT: &str = "etcd-ca.crt";
 
 /// The roots of links, which also check the key of each certificate.
 const LINK_ROOTS: &str = "links-ca.crt";
 
 /// The secret of the token with which a transient gateway joins again.
 pub(crate) const TOKEN: &str = "token.json";
+
+/// What this machine enforces although its record lacks it: because a recovery from an outdated record has undone it, or
+/// because there was no home to store it.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Missed {
+    pub(crate) removals: Vec<Removal>,
+    /// The ids of revoked tokens.
+    pub(crate) tokens: Vec<String>,
+}
+
+impl Missed {
+    /// Drops what `record` has.
+    fn retain_for(&mut self, record: &Record) {
+        self.removals.retain(|removal| record.has_missed(removal));
+        self.tokens
+            .retain(|id| record.invitations.iter().any(|token| token.id() == *id));
+    }
+}
 
 /// The directory of one node. The methods that are not `async` block the thread.
 #[derive(Clone, Debug)]
@@ -228,8 +247,16 @@ impl Directory {
                 .machines
                 .retain(|one| Some(one.id().to_string().as_str()) != suspect);
         }
-        let hubs = record.hubs_near(&me.region);
+        let hubs = record.hubs_for(&me, &self.missed(&record).removals);
         call_any(&key, &root, &hubs, request, limit).await
+    }
+
+    /// Sends a request to one hub, once.
+    pub async fn call_hub(&self, hub: &Machine, request: &Request) -> Result<Reply, Refusal> {
+        let key = self.key(Self::NODE_KEY).map_err(Refusal::unavailable)?;
+        let root = self.root().map_err(Refusal::unavailable)?;
+        let address = [(hub.address(hub.port), Some(hub.key.clone()))];
+        call_any(&key, &root, &address, request, Duration::ZERO).await
     }
 
     /// Fails while a hub may run a release that would drop the record's newer fields.
@@ -244,11 +271,10 @@ impl Directory {
     /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if
     /// all known hubs have moved or are gone. Returns whether that record was newer.
     pub async fn find_hubs(&self, token: &Token) -> Result<bool> {
-        let known = self.stored_record()?.hubs_near(&token.region);
-        let unknown = token
-            .hubs
-            .iter()
-            .filter(|hub| known.iter().all(|(address, _)| address != *hub));
+        let stored = self.stored_record()?;
+        let known = stored.hubs();
+        let is_known = |address: &String| known.iter().any(|hub| hub.address(hub.port) == *address);
+        let unknown = token.hubs.iter().filter(|hub| !is_known(hub));
         let hubs = Vec::from_iter(unknown.map(|hub| (hub.clone(), None)));
         if hubs.is_empty() {
             return Ok(false);
@@ -263,8 +289,11 @@ impl Directory {
         )
         .await?;
         let record = reply.record.context("the hub sent no record")?;
-        let is_newer = record.supersedes(&self.stored_record()?);
+        let is_newer = record.supersedes(&stored);
         if is_newer {
+            let checked =
+                stored.check_successor(&record, &self.missed(&stored).removals, unix_ms());
+            checked.context("the record there is refused")?;
             self.store(&record)?;
         }
         Ok(is_newer)
@@ -328,15 +357,21 @@ impl Directory {
         let me = self.own_entry(record)?;
         let old = self.record().ok();
         self.grant_permits(record, me, old.as_ref())?;
+        let mut missed = self.missed(record);
         if let Some((old, _)) = &old {
-            let mut missed = self.missed_removals(record);
-            let new = Vec::from_iter(
-                old.removals()
-                    .filter(|it| record.has_missed(it) && !missed.contains(it)),
+            let before = missed.clone();
+            missed
+                .removals
+                .extend(old.removals().filter(|it| !before.removals.contains(it)));
+            missed.tokens.extend(
+                old.revoked_tokens
+                    .iter()
+                    .filter(|id| !before.tokens.contains(id))
+                    .cloned(),
             );
-            if !new.is_empty() {
-                missed.extend(new);
-                self.write(MISSED_REMOVALS, serde_json::to_vec(&missed)?)?;
+            missed.retain_for(record);
+            if missed != before {
+                self.store_missed(&missed)?;
             }
             // A recovery from an outdated record must not undo a revocation.
             let is_recovery = record.recovery_epoch() > old.recovery_epoch();
@@ -350,6 +385,7 @@ impl Directory {
             .machines
             .iter()
             .filter(|one| one.role != Role::Witness)
+            .filter(|one| one.key == me.key || one.is_trusted(&missed.removals))
             .map(|one| {
                 member_line(
                     &one.id(),
@@ -358,20 +394,14 @@ impl Directory {
                     &one.grant.prefixes,
                 ) + "\n"
             });
-        self.write("members", String::from_iter(members))?;
-        if old.is_some_and(|(old, _)| old.removed != record.removed) {
-            // Until then, a removed hub could still open a link and sign a topology record.
-            meridian_runtime::tls::reload_file(&self.path("members"));
-        }
-        let client_cas = record.client_ca_file()?;
-        if self.read("clients-ca.crt").ok().as_ref() != Some(&client_cas) {
-            self.write("clients-ca.crt", client_cas)?;
-            meridian_runtime::tls::reload_file(&self.path("clients-ca.crt"));
-        }
+        // Until the reload, a removed hub could still open a link and sign a topology record.
+        self.write_and_reload("members", &members.collect::<String>())?;
+        self.write_and_reload("clients-ca.crt", &record.client_ca_file()?)?;
+        let removed = record.removed.iter().map(|old| &old.key);
+        let revoked = removed.chain(missed.removals.iter().map(|removal| &removal.key));
         self.write(
             "etcd.crl",
-            self.key(Self::NODE_KEY)?
-                .revocation_list(record.removed.iter().map(|old| &old.key))?,
+            self.key(Self::NODE_KEY)?.revocation_list(revoked)?,
         )?;
         let header = "# Meridian rewrites this file. To change a setting, run `meridian config set KEY=VALUE`.\n\n";
         self.write(
@@ -381,15 +411,33 @@ impl Directory {
         self.write(RECORD, serde_json::to_vec_pretty(stored)?)
     }
 
-    /// Returns the removals that this node knows of, and that `record` lacks.
-    pub(crate) fn missed_removals(&self, record: &Record) -> Vec<Removal> {
-        let text = self
-            .disk
-            .read(&self.path(MISSED_REMOVALS))
-            .unwrap_or_default();
-        let mut missed: Vec<Removal> = serde_json::from_slice(&text).unwrap_or_default();
-        missed.retain(|removal| record.has_missed(removal));
+    /// Like [`Self::store`], but keeps nothing of the stored record.
+    pub(crate) fn reset(&self, record: &Record) -> Result<()> {
+        let missed = self.missed(record);
+        self.store(record)?;
+        self.store_missed(&missed)?;
+        self.store(record)
+    }
+
+    /// Like [`Self::write`], for a file that the running node must not use in its old form any longer.
+    fn write_and_reload(&self, file: &str, contents: &str) -> Result<()> {
+        if self.read(file).ok().as_deref() != Some(contents) {
+            self.write(file, contents)?;
+            meridian_runtime::tls::reload_file(&self.path(file));
+        }
+        Ok(())
+    }
+
+    /// Returns what this node knows of, and `record` lacks.
+    pub(crate) fn missed(&self, record: &Record) -> Missed {
+        let text = self.disk.read(&self.path(MISSED)).unwrap_or_default();
+        let mut missed: Missed = serde_json::from_slice(&text).unwrap_or_default();
+        missed.retain_for(record);
         missed
+    }
+
+    pub(crate) fn store_missed(&self, missed: &Missed) -> Result<()> {
+        self.write(MISSED, serde_json::to_vec(missed)?)
     }
 
     /// Lets the members found the clusters that `record` has newly assigned to this machine. A permit is granted only

@@ -9,7 +9,7 @@ pub(crate) mod rollout;
 mod upkeep;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     future::pending,
     path::PathBuf,
@@ -47,7 +47,7 @@ use crate::{
         Next,
         member::{REMOVAL_TIMEOUT, Replacement},
     },
-    record::{Record, Role},
+    record::{Machine, Record, Role},
     settings::Digest,
 };
 
@@ -245,7 +245,7 @@ impl Driver {
             &tasks,
         );
         if let Ok(hub) = self.as_hub() {
-            self.spawn("record", upkeep::RecordUpkeep(hub.clone()), &tasks);
+            self.spawn("record", upkeep::RecordUpkeep::new(hub.clone()), &tasks);
             self.spawn("arbiter", arbiter::Arbiter::new(hub), &tasks);
         }
         let reason = tokio::select! {
@@ -310,6 +310,21 @@ impl Driver {
         cached.as_ref().map(|it| it.text.clone())
     }
 
+    /// Returns the key prefixes of the Consul and ZooKeeper frontends in all regions, if this machine is a hub.
+    pub fn frontend_prefixes(&self) -> BTreeSet<String> {
+        let settings = match self.exchange.get() {
+            Some(exchange) => Some(exchange.current()),
+            None => self
+                .local
+                .as_ref()
+                .and_then(|local| blocking(|| local.dir.settings()).ok())
+                .map(Arc::new),
+        };
+        settings
+            .map(|it| it.frontend_prefixes())
+            .unwrap_or_default()
+    }
+
     /// Whether the node's certificate and its members follow the roots and revocations in `record`.
     pub(crate) fn enforces(&self, record: &Record) -> bool {
         let has_restarted = |kind, state: MemberState| {
@@ -342,6 +357,7 @@ impl Driver {
         if let Some(local) = &self.local {
             problems.extend(local.rejoin_problem.lock().clone());
             problems.extend(local.second_home_problem());
+            problems.extend(local.distrust_problems());
         }
         problems.extend(self.unacknowledged().iter().map(|path| {
             let review = match path.extension() {
@@ -511,6 +527,15 @@ impl HubMachine {
             );
         }
         outlook
+    }
+
+    /// Like [`Self::outlook`], for any hub. Returns `None` if that does not respond.
+    async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
+        if hub.key == self.local.me.key {
+            Some(self.outlook().await)
+        } else {
+            self.local.outlook_of(hub).await
+        }
     }
 
     pub(crate) fn exchange(&self) -> Result<&Arc<Exchange>> {

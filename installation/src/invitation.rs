@@ -1,6 +1,6 @@
 //! What the record stores of a token.
 
-use std::fmt;
+use std::{fmt, net::IpAddr};
 
 use anyhow::{Result, bail, ensure};
 use meridian_conf::{HostPort, check_name};
@@ -70,9 +70,23 @@ pub(crate) fn is_valid_host(host: &str) -> bool {
 
 /// Returns the same text for all spellings of a host that TLS clients take as equal.
 pub(crate) fn canonical_host(host: &str) -> String {
-    match host.parse::<std::net::IpAddr>() {
+    match host.parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().to_string(),
         Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
+    }
+}
+
+/// Whether `host` is one of the addresses that all machines of a trial on one computer share.
+pub(crate) fn is_localhost(host: &str) -> bool {
+    ["127.0.0.1", "::1", "localhost"].contains(&canonical_host(host).as_str())
+}
+
+/// Whether `host` is an IP address of a private network (RFC 1918, RFC 6598 and RFC 4193).
+pub(crate) fn is_private(host: &str) -> bool {
+    match host.parse().map(|ip: IpAddr| ip.to_canonical()) {
+        Ok(IpAddr::V4(ip)) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
+        Ok(IpAddr::V6(ip)) => ip.is_unique_local(),
+        Err(_) => false,
     }
 }
 

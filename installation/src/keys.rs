@@ -19,7 +19,10 @@ use aws_lc_rs::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use meridian_delegate::link::prefix_uri;
-use meridian_runtime::{tls::common_name, unix_secs, unix_time};
+use meridian_runtime::{
+    tls::{common_name, provider},
+    unix_secs, unix_time,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -28,12 +31,12 @@ use rcgen::{
 };
 use rustls::{
     RootCertStore,
-    client::verify_server_name,
+    client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
     crypto::{
         aws_lc_rs::hpke::DH_KEM_P256_HKDF_SHA256_AES_256 as HPKE,
         hpke::{EncapsulatedSecret, Hpke, HpkePublicKey},
     },
-    pki_types::{CertificateDer, pem::PemObject},
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
     server::ParsedCertificate,
 };
 use serde::{Deserialize, Serialize};
@@ -317,6 +320,30 @@ pub(crate) fn is_client_ca(pem: &str, key: &PublicKey) -> bool {
     !pem.contains('#')
         && subject.as_ref() == Some(&name)
         && issuer_names(pem).is_ok_and(|all| all == [name])
+}
+
+/// Fails unless the CA `root` (PEM) has certified `key` as a hub's in `chain` (PEM). The certificate may have expired.
+pub(crate) fn check_hub(chain: &str, key: &PublicKey, root: &str) -> Result<()> {
+    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    let (leaf, issuers) = chain.split_first().context("the chain is empty")?;
+    ensure!(
+        PublicKey::of_certificate(leaf)? == *key,
+        "the certificate is for another key"
+    );
+    let parsed = ParsedCertificate::try_from(leaf)?;
+    verify_server_name(&parsed, &HUB_NAME.try_into()?)?;
+    let start = x509_parser::parse_x509_certificate(leaf)?
+        .1
+        .validity()
+        .not_before
+        .timestamp();
+    Ok(verify_server_cert_signed_by_trust_anchor(
+        &parsed,
+        &PublicKey::of_pem(root)?.as_root()?,
+        issuers,
+        UnixTime::since_unix_epoch(Duration::from_secs(start.try_into()?)),
+        provider().signature_verification_algorithms.all,
+    )?)
 }
 
 /// Returns the common name of the issuer of each certificate in a PEM chain.

@@ -30,6 +30,7 @@ mod hub;
 mod invitation;
 mod keys;
 mod local;
+mod permissions;
 mod planner;
 mod protocol;
 mod record;

@@ -4,14 +4,15 @@
 //! an external cluster may be able to write it. The highest version wins, so restoring etcd does not undo a change.
 
 use std::{
-    collections::BTreeMap, convert::Infallible, future::pending, path::Path, sync::Arc,
-    time::Duration,
+    collections::BTreeMap, convert::Infallible, future::pending, net::IpAddr, path::Path,
+    sync::Arc, time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, topology::epoch_max};
 use meridian_runtime::{Backoff, unix_ms};
 use meridian_site::Outlook;
 use serde::{Deserialize, Serialize};
@@ -21,12 +22,13 @@ use tokio::{
 };
 
 use crate::{
-    directory::{CERTIFICATE, Directory, TOKEN},
+    directory::{CERTIFICATE, Directory, ETCD_ROOT, Missed, TOKEN},
     disk::blocking,
     hub::Hub,
-    keys::{Key, PublicKey, check_fresh, check_prefixes},
+    keys::{Key, PublicKey, check_fresh, check_hub, check_prefixes},
+    permissions::Standing,
     protocol::{Caller, Network, RESPONSE_TIMEOUT, Refusal, Reply, Request, Tcp},
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, removal::Removal},
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -48,6 +50,9 @@ const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
 /// A witness that runs asks each hub for the record more often than this.
 const WITNESS_SILENCE: Duration = RESPONSE_TIMEOUT.saturating_add(OUTLOOK_TIMEOUT);
 
+/// What an operator does about two homes that do not accept each other.
+pub(crate) const KEEP_ONE_HOME: &str = "Decide whose data to keep. Stop the machines of the other side, and join them again with empty directories";
+
 /// Returns the time in Unix milliseconds.
 pub(crate) type Clock = Box<dyn Fn() -> i64 + Send + Sync>;
 
@@ -65,9 +70,12 @@ pub struct LocalRecord {
     pub(crate) dir: Directory,
     /// This machine when the node started.
     pub(crate) me: Machine,
-    key: Key,
+    pub(crate) key: Key,
     root: PublicKey,
     record: watch::Sender<Arc<Record>>,
+    missed: parking_lot::Mutex<Missed>,
+    /// The hubs whose newer record this node has refused, and why.
+    refused: parking_lot::Mutex<BTreeMap<PublicKey, String>>,
     changing: Mutex<()>,
     /// See [`Self::propose`]. It ends at that time.
     proposal: parking_lot::Mutex<Option<(Arc<Record>, Instant)>>,
@@ -88,6 +96,8 @@ pub struct LocalRecord {
 struct Signed {
     record: String,
     hub: PublicKey,
+    /// The signer's certificate, for a hub that has missed its joining.
+    chain: String,
     signature: String,
 }
 
@@ -115,6 +125,8 @@ impl LocalRecord {
             key: dir.key(Directory::NODE_KEY)?,
             root: dir.root()?,
             record: watch::Sender::new(Arc::new(dir.stored_record()?)),
+            missed: dir.missed(&dir.stored_record()?).into(),
+            refused: Default::default(),
             changing: Mutex::default(),
             proposal: Default::default(),
             witnesses: Default::default(),
@@ -132,7 +144,7 @@ impl LocalRecord {
                     local.record.send_replace(Arc::new(record));
                 }
                 Err(Refusal::Unavailable(problem)) => {
-                    for hub in local.get().hubs() {
+                    for hub in local.trusted_hubs(&local.get()) {
                         let reply = local.call(hub, &Request::Fetch(-1)).await;
                         if local.me.state.is_transient
                             && matches!(reply, Err(Refusal::NotListed(_)))
@@ -189,16 +201,105 @@ impl LocalRecord {
         request: &Request,
         limit: Duration,
     ) -> Result<Reply, Refusal> {
-        let hubs = self.get().hubs_near(&self.me.region);
+        let hubs = self.get().hubs_for(&self.me, &self.missed_removals());
         self.network
             .call_any(self.caller(), &hubs, request, limit)
             .await
     }
 
-    /// Returns `None` if the hub does not respond.
+    /// Whether `source` is an address of `host`. On one computer, a request can come from any loopback address.
+    pub(crate) async fn is_address_of(&self, host: &str, source: IpAddr) -> bool {
+        let source = source.to_canonical();
+        let addresses = self.network.resolve(host).await;
+        let mut addresses = addresses.iter().map(IpAddr::to_canonical);
+        addresses.any(|ip| ip == source || ip.is_loopback() && source.is_loopback())
+    }
+
+    /// Returns `None` if the hub does not respond. Of a hub whose record this node refuses, only the epoch counts.
     pub(crate) async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
         let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Outlook)).await;
-        reply.ok()?.ok()?.outlook
+        let outlook = reply.ok()?.ok()?.outlook;
+        let mut outlook = outlook.filter(|it| it.epoch <= epoch_max(self.now()))?;
+        if self.has_refused(&hub.key) {
+            outlook = Outlook {
+                epoch: outlook.epoch,
+                ..Outlook::default()
+            };
+        } else if hub.state.suspended_in.is_some() {
+            // That may be a removed hub.
+            outlook.working_home = None;
+        }
+        Some(outlook)
+    }
+
+    /// The removals that this node enforces although the record lacks them.
+    pub(crate) fn missed_removals(&self) -> Vec<Removal> {
+        self.missed.lock().removals.clone()
+    }
+
+    /// The same for the ids of revoked tokens.
+    pub(crate) fn missed_revocations(&self) -> Vec<String> {
+        self.missed.lock().tokens.clone()
+    }
+
+    /// Refuses the stolen machine named `id` from now on, without a change of the record.
+    pub(crate) fn lock_out(&self, id: &str) -> Result<()> {
+        let mut result = Ok(());
+        let update = |record: &mut Arc<Record>| {
+            result = self.add_missed_removal(id, record);
+        };
+        // Also wakes the tasks that follow that machine.
+        blocking(|| self.record.send_modify(update));
+        result
+    }
+
+    fn add_missed_removal(&self, id: &str, record: &Record) -> Result<()> {
+        let target = record
+            .machines
+            .iter()
+            .find(|one| one.id().to_string() == id);
+        let target = target.filter(|one| one.key != self.me.key);
+        let target = target.with_context(|| format!("there is no other machine {id}"))?;
+        let mut missed = self.dir.missed(record);
+        missed.removals.retain(|removal| removal.key != target.key);
+        missed.removals.push(Removal {
+            key: target.key.clone(),
+            is_stolen: true,
+        });
+        self.dir.store_missed(&missed)?;
+        *self.missed.lock() = missed;
+        tracing::warn!(node = id, "machine locked out");
+        self.dir.store(record)
+    }
+
+    /// Returns the hubs in `record` whose word counts: this one, and those that cannot be speaking for a removed one.
+    pub(crate) fn trusted_hubs<'a>(&self, record: &'a Record) -> Vec<&'a Machine> {
+        let missed = self.missed_removals();
+        let mut hubs = record.hubs();
+        hubs.retain(|hub| {
+            hub.key == self.me.key || hub.is_trusted(&missed) && !self.has_refused(&hub.key)
+        });
+        hubs
+    }
+
+    /// Whether this node refuses the record of the hub that has `key`.
+    pub(crate) fn has_refused(&self, key: &PublicKey) -> bool {
+        self.refused.lock().contains_key(key)
+    }
+
+    /// Describes the hubs whose record this node refuses.
+    pub(crate) fn distrust_problems(&self) -> Vec<String> {
+        let record = self.get();
+        let refused = self.refused.lock();
+        let describe = |hub: &Machine| {
+            let reason = refused.get(&hub.key)?;
+            Some(format!(
+                "{0} has another list of machines, which this node refuses: {reason}. Stop {0}, run `meridian remove {0}`, and join it \
+                 again with an empty directory",
+                hub.id()
+            ))
+        };
+        record.machines.iter().filter_map(describe).collect()
     }
 
     /// Notes a request from a witness, which has no port at which to probe it.
@@ -218,8 +319,7 @@ impl LocalRecord {
     /// Reports that `removed` follows a recovery which `remover` has missed. Neither accepts the other's record.
     pub(crate) fn report_second_home(&self, removed: &Machine, remover: &Machine) {
         let problem = format!(
-            "there may be two homes: {0} has removed {1}, and {1} follows a recovery that {0} has missed. Decide whose data \
-             to keep. Stop the machines of the other side, and join them again with empty directories",
+            "there may be two homes: {0} has removed {1}, and {1} follows a recovery that {0} has missed. {KEEP_ONE_HOME}",
             remover.id(),
             removed.id()
         );
@@ -273,21 +373,32 @@ impl LocalRecord {
     }
 
     /// Stores `record` if it is newer. A record without this node is published, but not stored.
+    ///
+    /// Fails with a [`Refusal`] if it would undo a removal or use up a counter.
     pub(crate) fn adopt(&self, record: Record) -> Result<()> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {
-            let is_newer = record.supersedes(old);
-            if is_newer && record.machine(&self.me.key).is_some() {
-                result = self.dir.store(&record);
+            if !record.supersedes(old) {
+                return false;
             }
-            let is_adopted = is_newer && result.is_ok();
-            if is_adopted {
+            result = self.store_successor(old, &record);
+            if result.is_ok() {
                 *old = Arc::new(record);
             }
-            is_adopted
+            result.is_ok()
         };
         blocking(|| self.record.send_if_modified(replace));
         result
+    }
+
+    fn store_successor(&self, old: &Record, new: &Record) -> Result<()> {
+        let checked = old.check_successor(new, &self.missed_removals(), self.now());
+        checked.map_err(Refusal::rejected)?;
+        if new.machine(&self.me.key).is_some() {
+            self.dir.store(new)?;
+            *self.missed.lock() = self.dir.missed(new);
+        }
+        Ok(())
     }
 
     /// Lets the other sites fetch `record` before this machine stores it. Returns when one of them has passed it back, or
@@ -319,7 +430,7 @@ impl LocalRecord {
     pub(crate) async fn fetch_from(&self, hub: &Machine) {
         let fetched = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Fetch(-1))).await;
         if let Ok(Ok(reply)) = fetched {
-            self.adopt_reply(reply);
+            self.adopt_reply(hub, reply);
         }
     }
 
@@ -332,8 +443,9 @@ impl LocalRecord {
                 return Refusal::Removed;
             }
             let mut fetches = FuturesUnordered::new();
+            let missed = self.missed_removals();
             for hub in record.hubs() {
-                if hub.key != self.me.key {
+                if hub.key != self.me.key && !hub.is_among(&missed) {
                     fetches.push(self.follow_hub(hub, &record));
                 }
             }
@@ -361,13 +473,18 @@ impl LocalRecord {
 
     fn check_chain(&self, chain: &str) -> Result<()> {
         let record = self.get();
-        let grant = &record.machine(&self.me.key).unwrap_or(&self.me).grant;
-        for host in grant.hosts.iter().chain([&self.me.host]) {
+        let listed = record.machine(&self.me.key).unwrap_or(&self.me);
+        // The record gets this machine's new address later.
+        let me = Machine {
+            host: self.me.host.clone(),
+            ..listed.clone()
+        };
+        for host in me.certified_hosts() {
             check_fresh(chain, host, self.now())?;
         }
         ensure!(chain.contains(&record.endorsement), "it has another issuer");
         record.authorities.check_paths(chain, &self.dir.root()?)?;
-        check_prefixes(chain, &grant.prefixes)
+        check_prefixes(chain, &me.grant.prefixes)
     }
 
     pub(crate) async fn renew_certificate(&self) -> Result<()> {
@@ -387,30 +504,51 @@ impl LocalRecord {
     }
 
     /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.
+    ///
+    /// The next change overwrites any other value, so whoever can write the key cannot prevent a change with it.
     pub(crate) async fn read(&self, hub: &dyn Hub, durability: Durability) -> Result<Revision> {
         let Some((value, revision)) = hub.read_record(durability).await? else {
             return Ok(Revision::ZERO);
         };
-        let known = self.get();
         if let Ok(signed) = serde_json::from_slice::<Signed>(&value)
             && let Ok(record) = serde_json::from_str::<Record>(&signed.record)
-            && record.supersedes(&known)
+            && record.supersedes(&self.get())
         {
-            let is_hub = known
-                .machine(&signed.hub)
-                .is_some_and(|signer| signer.role == Role::Site);
-            // A hub that this one has missed may have signed it. Overwriting it would undo that change.
-            ensure!(
-                is_hub
-                    && signed
-                        .hub
-                        .has_signed(&message(&signed.record), &signed.signature),
-                "the key {} is not signed by a known hub. If this lasts, delete the key in etcd",
-                crate::record::KEY.escape_ascii()
-            );
-            self.adopt(record)?;
+            let adopted = self
+                .check_signer(&signed)
+                .map_err(|error| Refusal::rejected(error).into());
+            match adopted.and_then(|()| self.adopt(record)) {
+                Err(error) if error.is::<Refusal>() => {
+                    planted!(StopsAtAForgedRecord, return Err(error));
+                    tracing::warn!(
+                        "ignored the value of {}: {error}",
+                        crate::record::KEY.escape_ascii()
+                    );
+                }
+                result => result?,
+            }
         }
         Ok(revision)
+    }
+
+    fn check_signer(&self, signed: &Signed) -> Result<()> {
+        ensure!(
+            signed
+                .hub
+                .has_signed(&message(&signed.record), &signed.signature),
+            "its signature is wrong"
+        );
+        match Standing::of(&signed.hub, &self.get(), &self.missed_removals()) {
+            Standing::Site | Standing::Suspended => Ok(()),
+            // A hub that this one has missed may have signed it. Overwriting it would undo that change.
+            Standing::Stranger => {
+                let root = blocking(|| self.dir.read(ETCD_ROOT))?;
+                check_hub(&signed.chain, &signed.hub, &root).context("no hub has signed it")
+            }
+            Standing::Removed | Standing::Gateway | Standing::Witness => {
+                bail!("no hub has signed it")
+            }
+        }
     }
 
     /// Applies `change` to the newest record, and returns the result. `change` sees the version that it will get.
@@ -467,16 +605,89 @@ impl LocalRecord {
         let signed = Signed {
             signature: self.key.sign(&message(&record))?,
             hub: self.key.public(),
+            chain: blocking(|| self.dir.read(CERTIFICATE))?,
             record,
         };
         Ok(serde_json::to_vec(&signed)?)
     }
 
-    fn adopt_reply(&self, reply: Reply) {
+    /// Whether this gateway or witness takes `new` from `hub`, whatever its own record says. It cannot pass a record on, so
+    /// a stolen hub can give it one that no other hub knows of, and that outranks the removal.
+    fn must_reset(&self, hub: &Machine, new: &Record) -> bool {
+        planted!(GatewayKeepsAForgedRecord, return false);
+        let old = self.get();
+        let trusted = self.trusted_hubs(&old);
+        let is_locked_out = |one: &&Machine| {
+            new.removed
+                .iter()
+                .any(|it| it.key == one.key && it.state.is_locked_out)
+        };
+        self.me.role != Role::Site
+            && trusted.iter().any(|one| one.key == hub.key)
+            && trusted.iter().any(is_locked_out)
+            && new.machine(&self.me.key).is_some()
+            && new.has_usable_counters(self.now())
+            && !(new.supersedes(&old)
+                && old
+                    .check_successor(new, &self.missed_removals(), self.now())
+                    .is_ok())
+    }
+
+    /// Replaces the record, and forgets the removals that only the old one had.
+    fn reset(&self, new: Record) -> Result<()> {
+        let mut result = Ok(());
+        let replace = |old: &mut Arc<Record>| {
+            result = self.dir.reset(&new);
+            if result.is_ok() {
+                *self.missed.lock() = self.dir.missed(&new);
+                *old = Arc::new(new);
+                tracing::warn!(
+                    "went back to a hub's list of machines, because a removed hub may have made the later one"
+                );
+            }
+            result.is_ok()
+        };
+        blocking(|| self.record.send_if_modified(replace));
+        result
+    }
+
+    fn adopt_reply(&self, hub: &Machine, reply: Reply) {
         *self.rejoin_problem.lock() = None;
-        if let Some(Err(error)) = reply.record.map(|record| self.adopt(record)) {
-            tracing::error!("cannot store the installation record: {error:#}");
+        let adopted = match reply.record {
+            Some(record) if self.must_reset(hub, &record) => self.reset(record),
+            Some(record) => self.adopt(record),
+            None => Ok(()),
+        };
+        let refusal = match adopted {
+            Ok(()) => None,
+            Err(error) if error.is::<Refusal>() => Some(error.to_string()),
+            Err(error) => {
+                return tracing::error!("cannot store the installation record: {error:#}");
+            }
+        };
+        let before = match &refusal {
+            Some(reason) => self.refused.lock().insert(hub.key.clone(), reason.clone()),
+            None => self.refused.lock().remove(&hub.key),
+        };
+        if before.is_some() != refusal.is_some() {
+            tracing::warn!(hub = %hub.id(), refusal, "trust in a hub has changed");
+            // Wakes the tasks that take settings from it.
+            self.record.send_modify(|_| {});
         }
+    }
+
+    /// Whether this node believes `hub` if that calls it removed. A removed hub may have told it so.
+    async fn believes(&self, hub: &Machine, record: &Record) -> bool {
+        planted!(BelievesAnyHub, return true);
+        if self.trusted_hubs(record).contains(&hub) {
+            return true;
+        }
+        self.call(hub, &Request::LastRecovery)
+            .await
+            .is_ok_and(|reply| {
+                let epoch = reply.recovery.unwrap_or(Epoch::ZERO);
+                record.accepts_recovery(epoch, reply.recovered_by.as_ref(), &self.missed_removals())
+            })
     }
 
     /// Returns when `hub` reports that this node was removed.
@@ -500,9 +711,14 @@ impl LocalRecord {
                 }
                 Ok(reply) => {
                     version = record.version;
-                    self.adopt_reply(reply);
+                    self.adopt_reply(hub, reply);
                 }
                 Err(Refusal::NotListed(_)) if self.me.state.is_transient => self.rejoin(hub).await,
+                Err(Refusal::NotListed(_) | Refusal::Removed)
+                    if !self.believes(hub, record).await =>
+                {
+                    sleep(RETRY_DELAY_MAX).await;
+                }
                 Err(refusal) if self.is_left_out(&refusal) => {
                     return Refusal::Rejected(format!(
                         "this machine was removed by a recovery on a machine that did not know it. Keep {}, which may have the last copy \
@@ -538,7 +754,7 @@ impl LocalRecord {
             format: Record::FORMAT,
         };
         match self.call(hub, &request).await {
-            Ok(reply) => self.adopt_reply(reply),
+            Ok(reply) => self.adopt_reply(hub, reply),
             Err(Refusal::Rejected(reason)) => {
                 let problem = format!(
                     "the installation has dropped this gateway, and it cannot join again: {reason}. Then run `meridian join TOKEN` here"
@@ -608,6 +824,6 @@ impl LocalRecord {
     }
 }
 
-fn message(record: &str) -> Vec<u8> {
+pub(crate) fn message(record: &str) -> Vec<u8> {
     [b"meridian installation 1\0", record.as_bytes()].concat()
 }

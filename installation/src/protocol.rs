@@ -3,7 +3,7 @@
 //! The caller signs keying material of the TLS session with its node key. It needs no certificate, so a node whose
 //! certificate has expired can renew it.
 
-use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
@@ -22,7 +22,7 @@ use crate::{
     clients::Clients,
     invitation::{Grant, Invitation},
     keys::{HUB_NAME, Key, PUBLIC_KEY_BYTES, PublicKey},
-    record::{Address, INVITATION_MS_MAX, Machine, Record, Role},
+    record::{Address, INVITATION_MS_MAX, Machine, Record, Role, removal::RecoveryAuthor},
     settings::{
         Digest, Edit, SharedSettings,
         progress::{Lagging, Report, Summary},
@@ -144,7 +144,7 @@ pub(crate) fn hash(secret: &[u8]) -> Vec<u8> {
     digest(&SHA256, secret).as_ref().to_vec()
 }
 
-/// A request to a hub. Each can be repeated.
+/// A request to a hub. Each can be repeated. The module `permissions` says who may make it.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
@@ -166,48 +166,48 @@ pub enum Request {
     Fetch(i64),
     /// Asks for a new certificate.
     Renew,
-    /// Makes tokens valid. Only hubs may do that.
+    /// Makes tokens valid.
     Invite(Vec<Invitation>),
-    /// Ends the token with this [`Invitation::id`]. Only hubs may do that.
+    /// Ends the token with this [`Invitation::id`].
     RevokeToken(String),
-    /// Sets [`Record::endorsement`]. Only hubs may do that.
+    /// Sets [`Record::endorsement`].
     Endorse(String),
     /// Raises [`Record::format`], if all hubs have this release.
     RaiseFormat,
-    /// Removes a machine. Only hubs may remove others.
+    /// Removes the caller.
+    Leave,
+    /// Removes a machine whose keys may be in other hands.
     Remove {
         /// `REGION/NAME`.
         id: String,
-        /// Whether the client certificates that it has issued become invalid.
-        revokes_clients: bool,
-        /// Whether its keys may be in other hands.
-        #[serde(default)]
-        locks_out: bool,
+        /// Whether everything that it has issued or known becomes invalid, and nothing delays that.
+        is_stolen: bool,
+        /// Whether this is meant for the earlier machines with that name, and spares the present one.
+        is_former: bool,
     },
-    /// Like `Remove` with `locks_out`, but spares the machine that has the name now. Only hubs may do that.
-    RemoveFormer {
-        /// `REGION/NAME`.
-        id: String,
-        /// As for `Remove`.
-        revokes_clients: bool,
-    },
-    /// Lists client certificates. Only hubs may do that.
+    /// Makes this hub refuse the stolen machine with this name, and remove it when it can. It needs no home.
+    LockOut(String),
+    /// Asks for the settings and the outlook, for a suspended hub that has got the removal.
+    CatchUp,
+    /// Ends the caller's suspension.
+    Resume,
+    /// Lists client certificates.
     AddClients(Clients),
-    /// Revokes the certificates of the client with this name. Only hubs may do that.
+    /// Revokes the certificates of the client with this name.
     RevokeClient(String),
-    /// Creates a new root. Only hubs may do that.
+    /// Creates a new root.
     RotateRoot,
-    /// Makes the new root, which has this key, the only one. Only hubs may do that.
+    /// Makes the new root, which has this key, the only one.
     RetireRoot(PublicKey),
     /// Asks which machines do not enforce this [`Record::access_version`] yet.
     Lagging(i64),
-    /// Asks for the epoch of the last recovery that the hub knows. A removed machine may do that too.
+    /// Asks for the epoch of the last recovery that the hub knows.
     LastRecovery,
     /// The hub has removed the caller, but the caller follows a recovery that the hub has missed.
     MissedRecovery,
-    /// Reports that the caller has a new address. Only hubs may do that, because a certificate for it follows.
+    /// Reports that the caller has a new address.
     Move(Address),
-    /// Asks what the hub sees, and what its machine has. Only hubs may do that.
+    /// Asks what the hub sees, and what its machine has.
     Outlook,
     /// Checks a request and changes nothing.
     DryRun(Box<Request>),
@@ -221,6 +221,8 @@ pub enum Request {
 pub enum SettingsRequest {
     /// Changes them, and asks for a [`Summary`].
     Edit(Edit),
+    /// Asks for a [`Summary`] of those that the caller may have.
+    Show,
     /// Asks for those that the caller may have.
     Fetch,
     /// Like `Fetch`, but waits for news.
@@ -232,7 +234,7 @@ pub enum SettingsRequest {
     },
     /// Asks whether the caller may restart now.
     Turn,
-    /// Moves the home to this region, before or after a restart. Only hubs may do that.
+    /// Moves the home to this region, before or after a restart.
     Switchover(String),
 }
 
@@ -263,6 +265,8 @@ pub struct Reply {
     pub archive_key: Option<String>,
     /// The answer to [`Request::LastRecovery`].
     pub recovery: Option<meridian_revlog::Epoch>,
+    /// The machine that has made that recovery.
+    pub recovered_by: Option<RecoveryAuthor>,
     /// The settings that the caller may have, if it has asked for them or joins.
     pub settings: Option<SharedSettings>,
     /// The answer to [`SettingsRequest::Edit`].
@@ -353,6 +357,9 @@ pub(crate) trait Network: Send + Sync {
         request: &Request,
     ) -> Result<Reply, Refusal>;
 
+    /// Returns the addresses of a DNS name or an IP address, or none if that fails.
+    async fn resolve(&self, host: &str) -> Vec<IpAddr>;
+
     /// See [`call_any`].
     async fn call_any(
         &self,
@@ -395,6 +402,12 @@ impl Network for Tcp {
         request: &Request,
     ) -> Result<Reply, Refusal> {
         call(caller, hub, request).await
+    }
+
+    async fn resolve(&self, host: &str) -> Vec<IpAddr> {
+        let found = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
+        let addresses = found.into_iter().flatten().flatten();
+        addresses.map(|address| address.ip()).collect()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The list of machines, and the rules for changing it. It does no I/O.
 
 mod access;
+pub(crate) mod removal;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,13 +15,14 @@ use meridian_revlog::Epoch;
 use meridian_site::Recovery;
 use serde::{Deserialize, Serialize};
 
+use self::removal::{RecoveryAuthor, Removal};
 pub use crate::invitation::Role;
 use crate::{
     authorities::Authorities,
     clients::Clients,
     etcd::Kind,
-    invitation::{Grant, Invitation, canonical_host, is_valid_host},
-    keys::{PublicKey, is_client_ca},
+    invitation::{Grant, Invitation, canonical_host, is_localhost, is_private, is_valid_host},
+    keys::{Key, PublicKey, is_client_ca},
 };
 
 /// The etcd key of the record.
@@ -28,7 +30,6 @@ pub const KEY: &[u8] = b"meridian/v1/installation";
 
 /// With about 400 bytes for each machine, these limits keep the record below etcd's request limit.
 const MACHINES_MAX: usize = 1_000;
-const REMOVED_MAX: usize = 1_000;
 const INVITATIONS_MAX: usize = 100;
 const GENERATIONS_MAX: usize = 32;
 const CLIENT_CAS_MAX: usize = 200;
@@ -95,6 +96,16 @@ pub struct MachineState {
     /// Whether `meridian remove` has taken back what a machine keeps when it only leaves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_locked_out: bool,
+    /// Whether it was removed as stolen.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stolen: bool,
+    /// Set for a hub that has missed the removal of another one, to the epoch at that time. It may have followed the removed
+    /// hub, so nobody follows it until it has caught up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_in: Option<Epoch>,
+    /// Whether nothing shows that `host` is its own address. Its certificate then has only its token's hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_address_unproven: bool,
 }
 
 /// Where a machine is. See the same fields of [`Machine`].
@@ -160,19 +171,28 @@ impl Machine {
         !are_apart && self.host == other.host && self.port.abs_diff(other.port) <= 5
     }
 
+    /// The names under which clients accept its certificate.
+    pub(crate) fn certified_hosts(&self) -> impl Iterator<Item = &String> {
+        let own = (!self.state.is_address_unproven).then_some(&self.host);
+        own.into_iter().chain(&self.grant.hosts)
+    }
+
+    fn is_certified_for(&self, host: &str) -> bool {
+        let host = canonical_host(host);
+        self.certified_hosts()
+            .any(|name| canonical_host(name) == host)
+    }
+
     /// Fails if one of the two is a witness whose certificate the other one's clients would accept.
     fn check_names_against(&self, other: &Self) -> Result<()> {
         for (witness, server) in [(self, other), (other, self)] {
-            let host = canonical_host(&witness.host);
-            let mut names = server.grant.hosts.iter().chain([&server.host]);
-            // A trial on one machine has only these.
-            let is_local = ["127.0.0.1", "::1", "localhost"].contains(&host.as_str());
-            let is_allowed = is_local || witness.grant.hosts.contains(&witness.host);
+            let host = &witness.host;
+            let is_allowed = is_localhost(host) || witness.grant.hosts.contains(&witness.host);
             ensure!(
                 witness.role != Role::Witness
                     || server.role == Role::Witness
                     || is_allowed
-                    || names.all(|name| canonical_host(name) != host),
+                    || !server.is_certified_for(host),
                 "the witness {} could pose as {} at {host}. Choose another --address, or join the witness with a token from \
                  `meridian token --witness {} --host {}`",
                 witness.id(),
@@ -228,13 +248,6 @@ impl ClientCa {
     }
 }
 
-/// The removal of a machine.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Removal {
-    pub(crate) key: PublicKey,
-    pub(crate) revokes_clients: bool,
-}
-
 /// The `meridian init --restore-from` that has created an installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
@@ -244,6 +257,14 @@ pub struct Restore {
     pub revision: i64,
     /// Identifies the archive's newest object at that time. A later one shows that the old installation is alive.
     pub archive_end: u64,
+}
+
+/// For each secret that the hubs create, the last [`Record::version`] that has called for a new one, or zero.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rotations {
+    pub(crate) hub_password: i64,
+    pub(crate) frontend_password: i64,
+    pub(crate) archive_key: i64,
 }
 
 /// The installation.
@@ -285,7 +306,17 @@ pub struct Record {
     pub recovery: Option<Recovery>,
     /// The machine on which it ran.
     #[serde(default)]
-    pub recovered_by: Option<PublicKey>,
+    pub recovered_by: Option<RecoveryAuthor>,
+    /// A random number for each of the last removals of hubs. The removed hub never learns it, so it cannot forge a record
+    /// that seems to know of its removal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removal_ids: Vec<u64>,
+    /// The ids of the tokens that were revoked last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked_tokens: Vec<String>,
+    /// The last versions that have called for new secrets.
+    #[serde(default)]
+    pub rotations: Rotations,
     /// The last generations of each site whose cluster was replaced, and the newest epoch before each of them.
     #[serde(default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
@@ -330,21 +361,6 @@ impl Record {
             version: now.max(self.version + 1),
             ..self.clone()
         }
-    }
-
-    pub(crate) fn removals(&self) -> impl Iterator<Item = Removal> {
-        self.removed.iter().map(|old| Removal {
-            key: old.key.clone(),
-            revokes_clients: self
-                .client_cas
-                .iter()
-                .all(|ca| ca.hub.as_ref() != Some(&old.key)),
-        })
-    }
-
-    /// Whether `removal` has to be repeated. A recovery from an outdated record brings machines back.
-    pub(crate) fn has_missed(&self, Removal { key, .. }: &Removal) -> bool {
-        self.machine(key).is_some() && self.recovered_by.as_ref() != Some(key)
     }
 
     /// Returns the generation of the cluster in which a machine of `region` runs a member of this kind.
@@ -438,12 +454,20 @@ impl Record {
         Ok(())
     }
 
-    /// Makes the site of `me` the home, with a new arbiter.
-    pub(crate) fn recover(&mut self, me: &Machine, recovery: Recovery, running: &[PublicKey]) {
+    /// Makes the site of the machine that has `key` the home, with a new arbiter.
+    pub(crate) fn recover(
+        &mut self,
+        key: &Key,
+        recovery: Recovery,
+        running: &[PublicKey],
+    ) -> Result<()> {
+        self.recovered_by = Some(RecoveryAuthor::sign(key, recovery.epoch)?);
         self.recovery = Some(recovery);
-        self.recovered_by = Some(me.key.clone());
-        planted!(RecoversWithTheOldArbiter, return);
-        self.replace_arbiter(&me.key, running);
+        // The operator has chosen this machine, whatever it has missed.
+        self.resume(&key.public());
+        planted!(RecoversWithTheOldArbiter, return Ok(()));
+        self.replace_arbiter(&key.public(), running);
+        Ok(())
     }
 
     /// Lets `founder` create the next generation of its site's cluster. The record's version must be new.
@@ -494,10 +518,15 @@ impl Record {
         hubs
     }
 
-    /// Returns the addresses and keys of the hubs, those in `region` first.
-    pub(crate) fn hubs_near(&self, region: &str) -> Vec<(String, Option<PublicKey>)> {
+    /// Returns the addresses and keys of the hubs that `me` sends its requests to, those in its region first.
+    pub(crate) fn hubs_for(
+        &self,
+        me: &Machine,
+        missed: &[Removal],
+    ) -> Vec<(String, Option<PublicKey>)> {
         let mut hubs = self.hubs();
-        hubs.sort_by_key(|hub| hub.region != region);
+        hubs.retain(|hub| hub.key == me.key || hub.is_trusted(missed));
+        hubs.sort_by_key(|hub| hub.region != me.region);
         hubs.iter()
             .map(|hub| (hub.address(hub.port), Some(hub.key.clone())))
             .collect()
@@ -539,6 +568,8 @@ impl Record {
 
     /// Adds `new`, and uses up its token unless that is reusable. `depth` is that of the admitting hub. Does nothing if
     /// `new` has joined. The record must be discarded after an error.
+    ///
+    /// The caller sets [`MachineState::is_address_unproven`] unless the request has come from the address of `new`.
     pub(crate) fn admit(
         &mut self,
         new: &Machine,
@@ -592,10 +623,13 @@ impl Record {
             self.machines.len() < limit,
             "the installation has {limit} machines. Remove one first"
         );
-        let new = Machine {
+        let mut new = Machine {
             grant,
             ..new.clone()
         };
+        new.state.is_address_unproven = !self.may_certify_address(&new);
+        // Its clients may use only the token's hosts, such as a load balancer.
+        let can_do_without = new.role == Role::Gateway && !new.grant.hosts.is_empty();
         for old in &self.machines {
             let id = old.id();
             ensure!(
@@ -619,9 +653,16 @@ impl Record {
                 }
             );
         }
+        ensure!(
+            !new.state.is_address_unproven || can_do_without,
+            "--address {0} belongs to another machine, or this request has not come from there. If it is right, join with a token \
+             that was created with --host {0}",
+            new.host
+        );
         let mut state = MachineState {
             has_started: is_returning,
             is_transient,
+            is_address_unproven: new.state.is_address_unproven,
             ..MachineState::default()
         };
         if new.role == Role::Site {
@@ -634,7 +675,7 @@ impl Record {
             }
             ensure!(
                 self.client_cas.len() < CLIENT_CAS_MAX,
-                "the installation has {CLIENT_CAS_MAX} client CAs. Run `meridian remove --revoke-clients` for a former hub"
+                "the installation has {CLIENT_CAS_MAX} client CAs. Run `meridian remove REGION/NAME --former --stolen` for a former hub"
             );
             let key = PublicKey::of_pem(client_ca).context("the client CA is not a certificate")?;
             state.depth = DEPTH_MAX.min(depth + 1);
@@ -655,6 +696,36 @@ impl Record {
         Ok(())
     }
 
+    /// Whether a machine that joins gets a certificate for the address that it has named. See [`Self::admit`].
+    fn may_certify_address(&self, new: &Machine) -> bool {
+        let is_granted = new
+            .grant
+            .hosts
+            .iter()
+            .any(|host| canonical_host(host) == canonical_host(&new.host));
+        if is_granted || new.role == Role::Site {
+            return true;
+        }
+        planted!(CertifiesAnyAddress, return true);
+        let is_proven = !new.state.is_address_unproven;
+        let has_better_claim = |old: &Machine| match old.role {
+            Role::Site => !is_localhost(&new.host),
+            // Private addresses repeat between regions.
+            Role::Gateway => {
+                !is_proven && old.region == new.region && old.grant.prefixes != new.grant.prefixes
+            }
+            Role::Witness => false,
+        };
+        let mut holders = self
+            .machines
+            .iter()
+            .filter(|old| old.is_certified_for(&new.host));
+        // Behind NAT, no request comes from a private address. Only under the operator's CA could a certificate for one
+        // deceive the clients of other services.
+        let is_harmless = is_private(&new.host) && self.endorsement.is_empty();
+        (is_proven || is_harmless) && !holders.any(has_better_claim)
+    }
+
     /// Drops transient gateways without revoking their keys.
     pub(crate) fn drop_gateways(&mut self, keys: &[PublicKey]) {
         self.machines
@@ -673,75 +744,6 @@ impl Record {
             new.state.founds_site = new.role == Role::Site && !sites.contains(&new.region);
             self.fill_arbiter(key, &[]);
         }
-    }
-
-    /// Removes the machine named `id`. Does nothing if it has been removed.
-    pub(crate) fn remove(
-        &mut self,
-        id: &str,
-        home: Option<&str>,
-        revokes_clients: bool,
-    ) -> Result<()> {
-        let has_id = |machine: &Machine| machine.id().to_string() == id;
-        if let Some(index) = self.machines.iter().position(has_id) {
-            let old = self.machines.remove(index);
-            let sites = Vec::from_iter(self.hubs().into_iter().map(|hub| hub.region.clone()));
-            if old.role == Role::Site && old.state.has_started && !sites.contains(&old.region) {
-                ensure!(
-                    !sites.is_empty(),
-                    "{id} is the last hub. To end the installation, stop it and delete its directory"
-                );
-                ensure!(
-                    home.is_some_and(|home| home != old.region),
-                    "{id} is the last hub of the home. Run `meridian move switchover --to REGION` first"
-                );
-                if self.first == old.region {
-                    self.first.clone_from(&sites[0]);
-                }
-            }
-            // It may have created tokens with which it could return. Reusable ones end below, if it was stolen.
-            if old.role == Role::Site {
-                self.invitations.retain(|token| token.is_reusable);
-            }
-            // An arbiter ends with its last member. One that is not in use may never have been founded.
-            let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
-            match ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
-                true => self.replace_arbiter(&old.key, &[]),
-                false => self.fill_arbiter(&old.key, &[]),
-            }
-            if self.removed.len() >= REMOVED_MAX {
-                // Whoever has a reusable token must not be able to push a hub out of etcd's revocation list.
-                let gateway = self
-                    .removed
-                    .iter()
-                    .position(|one| one.role == Role::Gateway);
-                self.removed.remove(gateway.unwrap_or(0));
-            }
-            self.removed.push(Machine {
-                grant: Grant::default(),
-                ..old
-            });
-        }
-        self.remove_former(id, revokes_clients)
-    }
-
-    /// Like [`Self::remove`], for all machines named `id` that have been removed.
-    pub(crate) fn remove_former(&mut self, id: &str, revokes_clients: bool) -> Result<()> {
-        let all = Vec::from_iter(self.removed.iter().filter(|old| old.id().to_string() == id));
-        ensure!(
-            !all.is_empty(),
-            "there is no machine {id}. `meridian status` lists them as REGION/NAME"
-        );
-        for old in all
-            .iter()
-            .filter(|old| revokes_clients && old.role == Role::Site)
-        {
-            self.invitations.clear();
-            self.client_cas
-                .retain(|ca| ca.hub.as_ref() != Some(&old.key));
-        }
-        self.drop_orphaned_clients();
-        Ok(())
     }
 
     /// Gives the arbiter one member in each of three regions. It is created once there are three regions and two
@@ -783,8 +785,8 @@ impl Record {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
-    use crate::keys::{Key, check_fresh};
+    use super::{removal::REMOVED_MAX, *};
+    use crate::keys::check_fresh;
 
     pub(crate) fn machine(region: &str, name: &str, role: Role) -> Machine {
         Machine {
@@ -837,6 +839,13 @@ pub(crate) mod tests {
             .collect()
     }
 
+    /// Runs `meridian remove` while `us` is the home and all hubs respond.
+    fn remove(record: &mut Record, id: &str, is_stolen: bool) -> Result<()> {
+        let removals = record.removals_of(id, false, is_stolen)?;
+        let running = record.hub_keys();
+        record.remove(&removals, Some((Epoch::FIRST, "us")), &running)
+    }
+
     #[test]
     fn former_hubs_lose_their_access_after_their_name_is_reused() -> Result<()> {
         let mut record = Record {
@@ -844,19 +853,72 @@ pub(crate) mod tests {
             ..Record::default()
         };
         join(&mut record, "us", "a", Role::Site);
-        for _ in 0..2 {
-            join(&mut record, "us", "b", Role::Site);
-            record.remove("us/b", Some("us"), false)?;
+        for role in [Role::Site, Role::Site, Role::Gateway] {
+            join(&mut record, "us", "b", role);
+            let key = record.machines[1].key.clone();
+            record.leave(&key, Some("us"))?;
         }
+        // A thief may have chosen the gateway's name.
+        remove(&mut record, "us/b", true)?;
         join(&mut record, "us", "b", Role::Site);
-        record.lock_out("us/b")?;
-        assert_eq!(
-            Vec::from_iter(record.client_cas.iter().map(|ca| ca.is_closed)),
-            [false, true, true, false]
-        );
-        record.remove_former("us/b", true)?;
-        assert_eq!([record.machines.len(), record.client_cas.len()], [2, 2]);
+        for (is_stolen, closed) in [
+            (false, &[false, true, true, false][..]),
+            (true, &[false, false]),
+        ] {
+            let removals = record.removals_of("us/b", true, is_stolen)?;
+            record.remove(&removals, None, &[])?;
+            let found: Vec<_> = record.client_cas.iter().map(|ca| ca.is_closed).collect();
+            assert_eq!(found, closed);
+            assert_eq!(record.machines.len(), 2);
+        }
         Ok(())
+    }
+
+    #[test]
+    fn certificate_has_only_a_proven_private_or_granted_address() {
+        let site = Machine {
+            host: "10.0.0.1".into(),
+            ..machine("us", "a", Role::Site)
+        };
+        // The address, whether the request has come from it, the token's host, the operator's CA, and the certificate.
+        for (host, is_proven, granted, endorsement, expected) in [
+            ("own.example.org", true, None, "CA", Some("own.example.org")),
+            ("login.example.org", false, None, "", None),
+            ("192.0.2.1", false, None, "", None),
+            ("10.0.0.2", false, None, "", Some("10.0.0.2")),
+            ("10.0.0.2", false, None, "CA", None),
+            ("10.0.0.2", false, Some("lb"), "CA", Some("lb")),
+            ("10.0.0.1", true, None, "", None),
+            ("::ffff:10.0.0.1", true, Some("lb"), "", Some("lb")),
+            (
+                "nat.example.org",
+                false,
+                Some("nat.example.org"),
+                "CA",
+                Some("nat.example.org"),
+            ),
+        ] {
+            let mut record = with_reusable_tokens();
+            record.machines.push(site.clone());
+            record.endorsement = endorsement.into();
+            record.invitations[0]
+                .grant
+                .hosts
+                .extend(granted.map(str::to_owned));
+            let mut new = machine("eu", "g", Role::Gateway);
+            new.host = host.into();
+            new.port = 9_000;
+            new.state.is_address_unproven = !is_proven;
+            let certified = record.admit(&new, &[3], "", 0, 0).ok().map(|()| {
+                let hosts = record.machine(&new.key).unwrap().certified_hosts();
+                hosts.cloned().collect::<BTreeSet<_>>()
+            });
+            assert_eq!(
+                certified,
+                expected.map(|name| [name.to_owned()].into()),
+                "{host}"
+            );
+        }
     }
 
     #[test]
@@ -953,7 +1015,7 @@ pub(crate) mod tests {
             ["us/a", "eu/a", "ap/a"]
         );
         record.has_arbiter = true;
-        record.remove("us/a", Some("us"), false).unwrap();
+        remove(record, "us/a", false).unwrap();
         assert_eq!(
             join(record, "af", "a", Role::Site),
             ["us/b", "eu/a", "ap/a"]
@@ -966,7 +1028,7 @@ pub(crate) mod tests {
                 .count(),
             1
         );
-        record.remove("us/b", Some("us"), false).unwrap_err();
+        remove(record, "us/b", false).unwrap_err();
     }
 
     #[test]
@@ -981,6 +1043,8 @@ pub(crate) mod tests {
         ] {
             join(record, region, name, Role::Site);
         }
+        let key = Key::generate().unwrap();
+        record.machines[3].key = key.public();
         let [us_a, us_b, _, eu_b, _] = &record.machines.clone()[..] else {
             unreachable!()
         };
@@ -998,16 +1062,15 @@ pub(crate) mod tests {
             home: "eu".to_owned(),
             epoch: Epoch::new(9),
         };
-        recovered.recover(eu_b, recovery, &[]);
+        recovered.recover(&key, recovery, &[]).unwrap();
         recovered.replace_cluster(eu_b, Epoch::new(1));
         record.version = 1_000;
-        record.remove("us/a", Some("us"), true).unwrap();
-        record.remove("eu/b", Some("us"), false).unwrap();
+        remove(record, "us/a", true).unwrap();
         assert_eq!(
             Vec::from_iter(record.removals().filter(|it| recovered.has_missed(it))),
             [Removal {
                 key: us_a.key.clone(),
-                revokes_clients: true
+                is_stolen: true
             }]
         );
         assert!(recovered.supersedes(record) && !record.supersedes(&recovered));
@@ -1036,7 +1099,7 @@ pub(crate) mod tests {
         record
             .admit(&new, &[2], "", 0, INVITATION_MS_MAX)
             .unwrap_err();
-        record.remove("eu/a", Some("us"), false).unwrap();
+        remove(record, "eu/a", false).unwrap();
         record.admit(&new, &[2], "", 0, 1).unwrap_err();
     }
 
@@ -1067,7 +1130,7 @@ pub(crate) mod tests {
     fn reusable_token_outlives_a_removed_hub_unless_that_was_stolen() {
         let mut record = with_reusable_tokens();
         for (name, is_stolen) in [("b", false), ("c", false), ("d", true)] {
-            record.remove("eu/a", Some("us"), is_stolen).unwrap();
+            remove(&mut record, "eu/a", is_stolen).unwrap();
             let new = machine("eu", name, Role::Gateway);
             let joined = record.admit(&new, &[3], "", 0, 999 * INVITATION_MS_MAX);
             assert_eq!(joined.is_err(), is_stolen);
@@ -1098,11 +1161,11 @@ pub(crate) mod tests {
     #[test]
     fn reusable_token_neither_fills_the_record_nor_ends_the_revocation_of_a_hub() {
         let mut record = with_reusable_tokens();
-        record.remove("eu/a", Some("us"), false).unwrap();
+        remove(&mut record, "eu/a", false).unwrap();
         let gateway = |name| machine("eu", name, Role::Gateway);
         record.removed.resize(REMOVED_MAX, gateway("old"));
         record.admit(&gateway("b"), &[3], "", 0, 0).unwrap();
-        record.remove("eu/b", Some("us"), false).unwrap();
+        remove(&mut record, "eu/b", false).unwrap();
         assert_eq!(record.removed.len(), REMOVED_MAX);
         assert_eq!(record.removed[0].role, Role::Site);
 

@@ -1,8 +1,13 @@
 //! The hub's side of `protocol`.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use meridian_runtime::{
     TaskGroup, accept,
@@ -15,9 +20,9 @@ use crate::{
     directory::{CERTIFICATE, Directory},
     driver::{Driver, HubMachine},
     endorsement,
-    etcd::split_name,
     keys::PublicKey,
     local::Commit,
+    permissions::Standing,
     protocol::{
         Envelope, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply, Request, SettingsRequest,
         challenge, hash, receive, send,
@@ -61,7 +66,7 @@ pub fn listen(
             async move {
                 let served = connection
                     .draining
-                    .run_until_cancelled(server.serve(connection.stream))
+                    .run_until_cancelled(server.serve(connection.stream, connection.peer.ip()))
                     .await;
                 if let Some(Err(error)) = served {
                     tracing::debug!(peer = %connection.peer, %error, "installation request failed");
@@ -78,7 +83,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    async fn serve(&self, stream: Stream<tokio::net::TcpStream>) -> Result<()> {
+    async fn serve(&self, stream: Stream<tokio::net::TcpStream>, source: IpAddr) -> Result<()> {
         let Stream::Right(mut stream) = stream else {
             return Ok(());
         };
@@ -94,7 +99,7 @@ impl Server {
         // A hub counts a machine as running for as long as this request is open.
         let ends_with_caller = matches!(request, Request::Settings(SettingsRequest::Sync { .. }));
         let response = tokio::select! {
-            response = self.respond(&key, request) => response,
+            response = self.respond(&key, source, request) => response,
             _ = stream.read_u8(), if ends_with_caller => return Ok(()),
         };
         let reply = response.map(|reply| Reply {
@@ -104,222 +109,233 @@ impl Server {
         timeout(RESPONSE_TIMEOUT, send(&mut stream, &reply)).await?
     }
 
-    /// Handles a request from the machine that has `key`.
+    /// Handles a request that has come from the address `source`, and that `key` has signed.
     pub(crate) async fn respond(
         &self,
         key: &PublicKey,
+        source: IpAddr,
         request: Request,
     ) -> Result<Reply, Refusal> {
-        let HubMachine { local, hub, .. } = &self.machine;
+        let local = &self.machine.local;
         let (commit, request) = match request {
             Request::DryRun(request) => (Commit::DryRun, *request),
             request => (Commit::Normal, request),
         };
-        if local
-            .get()
-            .machine(key)
-            .is_some_and(|caller| caller.role == Role::Witness)
-        {
-            local.observe_witness(key);
-        }
-        local.observe_gateway(key);
-        if let Request::Fetch(version) = request
-            && let Some(caller) = local.get().machine(key)
-        {
-            let mut records = local.subscribe();
-            let _ = timeout(
-                RESPONSE_TIMEOUT,
-                records.wait_for(|record| is_news(&local.record_for(caller, record), version)),
-            )
-            .await;
-        }
-        let known = local.get();
+        let known = self.authorize(key, &request)?;
         let mut reply = Reply {
             format: Record::FORMAT,
             ..Reply::default()
         };
-        match (&request, known.machine(key)) {
-            (Request::LastRecovery, _) => reply.recovery = Some(known.recovery_epoch()),
-            (Request::MissedRecovery, _) => {
-                let caller = known.removed.iter().find(|old| old.key == *key);
-                if let Some(caller) = caller.filter(|caller| caller.role == Role::Site) {
+        match &request {
+            Request::LastRecovery => {
+                reply.recovery = Some(known.recovery_epoch());
+                reply.recovered_by.clone_from(&known.recovered_by);
+            }
+            Request::MissedRecovery => {
+                let mut hubs = known.removed.iter().filter(|old| old.role == Role::Site);
+                if let Some(caller) = hubs.find(|old| old.key == *key) {
                     local.report_second_home(caller, &local.me);
                 }
             }
-            _ if known.removed.iter().any(|old| old.key == *key) => return Err(Refusal::Removed),
-            (
-                Request::Join {
-                    secret,
-                    machine,
-                    client_ca,
-                    format,
-                },
-                _,
-            ) if machine.key == *key => {
-                let admit = |record: &mut Record| {
-                    ensure!(
-                        *format >= record.format,
-                        "this machine has an older release than the installation. Upgrade it first"
-                    );
-                    let is_new_hub = machine.role == Role::Site && record.machine(key).is_none();
-                    record.admit(
-                        machine,
-                        &hash(secret),
-                        client_ca,
-                        local.me.state.depth,
-                        local.now(),
-                    )?;
-                    if is_new_hub {
-                        local.dir.share_cas(record)?;
-                    }
-                    Ok(())
-                };
-                // A stranger must not cause requests to etcd.
-                admit(&mut (*known).clone()).map_err(Refusal::rejected)?;
-                let record = local.change(&**hub, commit, admit).await?;
-                if commit != Commit::DryRun {
-                    tracing::info!(node = %machine.id(), role = %machine.role, "machine joined");
-                    reply = self
-                        .welcome(machine, client_ca, record)
-                        .map_err(Refusal::unavailable)?;
-                }
-            }
-            (_, None) => return Err(Refusal::NotListed(known.recovery_epoch())),
-            (Request::Fetch(version), Some(caller)) => {
-                let record = local.record_for(caller, &known);
-                reply.record = is_news(&record, *version).then(|| (*record).clone());
-            }
-            (Request::Settings(inner), Some(caller)) => {
-                let exchange = self.machine.exchange().map_err(Refusal::unavailable)?;
-                reply = exchange
-                    .respond(caller, inner.clone(), commit == Commit::DryRun)
-                    .await?;
-            }
-            (Request::Outlook, Some(caller)) if caller.role == Role::Site => {
-                reply.outlook = Some(self.machine.outlook().await);
-            }
-            (Request::Move(address), Some(caller)) if caller.role == Role::Site => {
-                reply.record = Some(self.set_address(caller, address, commit).await?);
-            }
-            (Request::Renew, Some(caller)) => {
-                reply.chain = local
-                    .dir
-                    .certify(&known, caller, local.now())
-                    .map_err(Refusal::unavailable)?;
-            }
-            (Request::Start, _) => {
-                let start = |record: &mut Record| {
-                    record.start(key);
-                    Ok(())
-                };
-                reply.record = Some(local.change(&**hub, commit, start).await?);
-            }
-            (Request::Invite(new), Some(caller)) if caller.role == Role::Site => {
-                let invite = |record: &mut Record| {
-                    ensure!(record.machine(key).is_some(), "this machine was removed");
-                    record.invite(new, local.now())
-                };
-                reply.record = Some(local.change(&**hub, commit, invite).await?);
-            }
-            (Request::RevokeToken(id), Some(caller)) if caller.role == Role::Site => {
-                let revoke = |record: &mut Record| {
-                    record.invitations.retain(|token| token.id() != *id);
-                    Ok(())
-                };
-                reply.record = Some(local.change(&**hub, commit, revoke).await?);
-            }
-            (Request::Endorse(chain), Some(caller)) if caller.role == Role::Site => {
-                let endorse = |record: &mut Record| {
-                    endorsement::check(chain, &local.dir.newest_root()?)?;
-                    match record.is_rotating() {
-                        true => record.authorities.next_endorsement.clone_from(chain),
-                        false => record.endorsement.clone_from(chain),
-                    }
-                    Ok(())
-                };
-                reply.record = Some(local.change(&**hub, commit, endorse).await?);
-            }
-            (Request::AddClients(new), Some(caller)) if caller.role == Role::Site => {
-                let add = |record: &mut Record| record.add_clients(new, local.now());
-                reply.record = Some(self.change_access(key, commit, add).await?);
-            }
-            (Request::RevokeClient(name), Some(caller)) if caller.role == Role::Site => {
-                let revoke = |record: &mut Record| {
-                    // It may be one that this hub has just issued. A full list must not prevent a revocation.
-                    if !record.lists_client(name) {
-                        local
-                            .dir
-                            .add_unlisted(&local.dir.unlisted_files(), record, local.now())?;
-                    }
-                    record.revoke_client(name, local.now())
-                };
-                reply.record = Some(self.change_access(key, commit, revoke).await?);
-            }
-            (
-                Request::RemoveFormer {
-                    id,
-                    revokes_clients,
-                },
-                Some(caller),
-            ) if caller.role == Role::Site => {
-                let remove = |record: &mut Record| {
-                    let removed = record.remove_former(id, *revokes_clients);
-                    removed.with_context(|| {
-                        format!("no machine named {id} has left or was removed. Omit --former")
-                    })?;
-                    record.lock_out(id)
-                };
-                reply.record = Some(self.change_access(key, commit, remove).await?);
-            }
-            (Request::RotateRoot, Some(caller)) if caller.role == Role::Site => {
-                reply.record = Some(self.change_access(key, commit, Record::rotate_root).await?);
-            }
-            (Request::RetireRoot(next), Some(caller)) if caller.role == Role::Site => {
-                let retire =
-                    |record: &mut Record| record.retire_root(local.dir.root_in(record)?, next);
-                reply.record = Some(self.change_access(key, commit, retire).await?);
-            }
-            (Request::Lagging(version), Some(caller)) if caller.role == Role::Site => {
-                let exchange = self.machine.exchange().map_err(Refusal::unavailable)?;
-                reply.lagging =
-                    Some(exchange.with_reports(|reports, at| reports.lagging(*version, at)));
-            }
-            (Request::RaiseFormat, _) => reply.record = Some(self.raise_format(commit).await?),
-            (
-                Request::Remove {
-                    id,
-                    revokes_clients,
-                    locks_out,
-                },
-                Some(caller),
-            ) if caller.role == Role::Site || caller.id().to_string() == *id => {
-                // A machine must not choose the root that locks it out.
-                let locks_out = *locks_out && local.me.id().to_string() != *id;
-                reply.record = Some(self.remove(id, *revokes_clients, locks_out, commit).await?);
-            }
+            Request::Join { .. } => reply = self.join(key, source, &request, commit).await?,
             _ => {
-                return Err(Refusal::Rejected(
-                    "only a machine with the role site may do that. Run the command there".into(),
-                ));
+                let caller = known.machine(key).ok_or(Refusal::Removed)?;
+                reply = self.respond_to_member(caller, &request, commit).await?;
+                // It may have been removed while it has waited for news.
+                if matches!(request, Request::Fetch(_) | Request::Settings(_)) {
+                    self.authorize(key, &request)?;
+                }
             }
         }
         Ok(reply)
     }
 
-    /// Changes fields that an older hub would drop, for the hub that has `key`.
-    async fn change_access(
+    /// Fails unless `key` may make `request`. Returns the record that allows it.
+    fn authorize(&self, key: &PublicKey, request: &Request) -> Result<Arc<Record>, Refusal> {
+        let local = &self.machine.local;
+        let known = local.get();
+        let standing = self.standing(key, &known);
+        standing.check(request, known.recovery_epoch())?;
+        if standing == Standing::Witness {
+            local.observe_witness(key);
+        }
+        local.observe_gateway(key);
+        Ok(known)
+    }
+
+    fn standing(&self, key: &PublicKey, record: &Record) -> Standing {
+        let local = &self.machine.local;
+        match Standing::of(key, record, &local.missed_removals()) {
+            // Its own operator may be about to remove the hubs that it waits for.
+            Standing::Suspended if *key == local.me.key => Standing::Site,
+            standing => standing,
+        }
+    }
+
+    async fn respond_to_member(
+        &self,
+        caller: &Machine,
+        request: &Request,
+        commit: Commit,
+    ) -> Result<Reply, Refusal> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        let exchange = || self.machine.exchange().map_err(Refusal::unavailable);
+        let mut reply = Reply::default();
+        match request {
+            Request::Fetch(version) => reply.record = self.wait_for_record(caller, *version).await,
+            Request::Settings(inner) => {
+                reply = exchange()?
+                    .respond(caller, inner.clone(), commit == Commit::DryRun)
+                    .await?;
+            }
+            Request::Outlook => reply.outlook = Some(self.machine.outlook().await),
+            Request::CatchUp => {
+                reply.settings = Some((*exchange()?.current()).clone());
+                reply.outlook = Some(self.machine.outlook().await);
+            }
+            Request::Lagging(version) => {
+                reply.lagging =
+                    Some(exchange()?.with_reports(|reports, at| reports.lagging(*version, at)));
+            }
+            Request::Renew => {
+                let chain = local.dir.certify(&local.get(), caller, local.now());
+                reply.chain = chain.map_err(Refusal::unavailable)?;
+            }
+            Request::Move(address) => {
+                reply.record = Some(self.set_address(caller, address, commit).await?)
+            }
+            Request::RaiseFormat => reply.record = Some(self.raise_format(commit).await?),
+            Request::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
+            Request::Remove {
+                id,
+                is_stolen,
+                is_former,
+            } => {
+                let removals = local.get().removals_of(id, *is_former, *is_stolen);
+                let removals = removals.map_err(Refusal::rejected)?;
+                reply.record = Some(self.machine.remove(caller, &removals, commit).await?);
+            }
+            Request::LockOut(id) if commit != Commit::DryRun => {
+                local.lock_out(id).map_err(Refusal::rejected)?;
+            }
+            Request::LockOut(_) => {}
+            _ => {
+                // An older hub would drop what these change.
+                if matches!(
+                    request,
+                    Request::AddClients(_)
+                        | Request::RevokeClient(_)
+                        | Request::RotateRoot
+                        | Request::RetireRoot(_)
+                ) {
+                    self.raise_format(commit).await?;
+                }
+                let change = |record: &mut Record| {
+                    // The home may have a newer record than the one that has allowed the request.
+                    self.standing(&caller.key, record)
+                        .check(request, record.recovery_epoch())?;
+                    self.apply(&caller.key, request, record)
+                };
+                reply.record = Some(local.change(&**hub, commit, change).await?);
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Makes the change of `record` that the machine with `key` has asked for.
+    fn apply(&self, key: &PublicKey, request: &Request, record: &mut Record) -> Result<()> {
+        let local = &self.machine.local;
+        match request {
+            Request::Start => record.start(key),
+            Request::Resume => record.resume(key),
+            Request::Invite(new) => record.invite(new, local.now())?,
+            Request::RevokeToken(id) => record.revoke_tokens(std::slice::from_ref(id)),
+            Request::Endorse(chain) => {
+                endorsement::check(chain, &local.dir.newest_root()?)?;
+                if record.is_rotating() {
+                    record.authorities.next_endorsement.clone_from(chain);
+                } else {
+                    record.endorsement.clone_from(chain);
+                }
+            }
+            Request::AddClients(new) => record.add_clients(new, local.now())?,
+            Request::RevokeClient(name) => {
+                // It may be one that this hub has just issued. A full list must not prevent a revocation.
+                if !record.lists_client(name) {
+                    local
+                        .dir
+                        .add_unlisted(&local.dir.unlisted_files(), record, local.now())?;
+                }
+                record.revoke_client(name, local.now())?;
+            }
+            Request::RotateRoot => record.rotate_root()?,
+            Request::RetireRoot(next) => record.retire_root(local.dir.root_in(record)?, next)?,
+            _ => bail!("the request is no change of the record"),
+        }
+        Ok(())
+    }
+
+    /// Returns the record once `caller`, which has `version`, may lack it. Returns `None` after a while without news.
+    async fn wait_for_record(&self, caller: &Machine, version: i64) -> Option<Record> {
+        let local = &self.machine.local;
+        let mut records = local.subscribe();
+        let has_news = |record: &Arc<Record>| is_news(&local.record_for(caller, record), version);
+        let _ = timeout(RESPONSE_TIMEOUT, records.wait_for(has_news)).await;
+        let record = local.record_for(caller, &local.get());
+        is_news(&record, version).then(|| (*record).clone())
+    }
+
+    async fn join(
         &self,
         key: &PublicKey,
+        source: IpAddr,
+        request: &Request,
         commit: Commit,
-        change: impl Fn(&mut Record) -> Result<()>,
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Reply, Refusal> {
         let HubMachine { local, hub, .. } = &self.machine;
-        self.raise_format(commit).await?;
-        let checked = |record: &mut Record| {
-            ensure!(record.machine(key).is_some(), "this machine was removed");
-            change(record)
+        let (secret, machine, client_ca, format) = match request {
+            Request::Join {
+                secret,
+                machine,
+                client_ca,
+                format,
+            } if machine.key == *key => (secret, machine, client_ca, format),
+            _ => return Err(Refusal::Rejected("a machine joins with its own key".into())),
         };
-        local.change(&**hub, commit, checked).await
+        let admit = |record: &mut Record, is_address_unproven| {
+            ensure!(
+                *format >= record.format.min(Record::FORMAT),
+                "this machine has an older release than the installation. Upgrade it first"
+            );
+            let is_new_hub = machine.role == Role::Site && record.machine(key).is_none();
+            let mut new = machine.clone();
+            new.state.is_address_unproven = is_address_unproven;
+            record.revoke_tokens(&local.missed_revocations());
+            record.admit(
+                &new,
+                &hash(secret),
+                client_ca,
+                local.me.state.depth,
+                local.now(),
+            )?;
+            if is_new_hub {
+                local.dir.share_cas(record)?;
+            }
+            Ok(())
+        };
+        // A stranger must not cause requests to etcd or to DNS.
+        admit(&mut (*local.get()).clone(), false).map_err(Refusal::rejected)?;
+        let is_unproven =
+            machine.role != Role::Site && !local.is_address_of(&machine.host, source).await;
+        let record = local
+            .change(&**hub, commit, |record| admit(record, is_unproven))
+            .await?;
+        if commit == Commit::DryRun {
+            return Ok(Reply::default());
+        }
+        tracing::info!(node = %machine.id(), role = %machine.role, "machine joined");
+        self.welcome(machine, client_ca, record)
+            .map_err(Refusal::unavailable)
     }
 
     /// Returns the certificates and secrets for a machine that has joined.
@@ -411,110 +427,11 @@ impl Server {
             })
             .await
     }
-
-    async fn remove(
-        &self,
-        id: &str,
-        revokes_clients: bool,
-        locks_out: bool,
-        commit: Commit,
-    ) -> Result<Record, Refusal> {
-        let HubMachine { local, hub, .. } = &self.machine;
-        let known = local.get();
-        let remove = |record: &mut Record| {
-            record.remove(id, self.machine.home().as_deref(), revokes_clients)?;
-            if locks_out {
-                record.lock_out(id)?;
-            }
-            Ok(())
-        };
-        tokio::try_join!(
-            self.check_majority_without(id, &known),
-            self.check_arbiter_without(id, &known)
-        )?;
-        let planned = local.change(&**hub, Commit::DryRun, remove).await?;
-        if commit == Commit::DryRun {
-            return Ok(planned);
-        }
-        if let Some(leaving) = known.machines.iter().find(|one| one.id().to_string() == id) {
-            let removed = self.machine.remove_deciding_members(leaving, &known).await;
-            match removed {
-                // A thief must not be able to delay the revocation.
-                Err(error) if revokes_clients => tracing::warn!("{error:#}"),
-                result => result.map_err(Refusal::unavailable)?,
-            }
-        }
-        local.change(&**hub, commit, remove).await
-    }
-
-    /// Delays the removal of the arbiter's only voter until the next holder of a seat has joined it.
-    async fn check_arbiter_without(&self, id: &str, record: &Arc<Record>) -> Result<(), Refusal> {
-        let (leaving, others): (Vec<_>, Vec<_>) =
-            record.arbiter().partition(|one| one.id().to_string() == id);
-        let (Some(leaving), Some(next), true) =
-            (leaving.first(), others.first(), record.has_arbiter)
-        else {
-            return Ok(());
-        };
-        let silent = self
-            .machine
-            .silent_seats(record)
-            .await
-            .map_err(Refusal::unavailable)?;
-        if silent.contains(&leaving.key) || silent.len() < others.len() {
-            return Ok(());
-        }
-        Err(Refusal::Unavailable(format!(
-            "{id} has the arbiter's only working member. Wait until {0} has joined it, or run `meridian remove {0}` first",
-            next.id()
-        )))
-    }
-
-    /// Refuses a removal after which the home's cluster would have no quorum.
-    async fn check_majority_without(&self, id: &str, record: &Record) -> Result<(), Refusal> {
-        let HubMachine { local, hub, .. } = &self.machine;
-        let home = self.machine.home().unwrap_or_default();
-        let (leaving, mut others): (Vec<_>, Vec<_>) = record
-            .site(&home)
-            .filter(|one| one.in_site_cluster())
-            .partition(|one| one.id().to_string() == id);
-        if leaving.is_empty() || others.is_empty() {
-            return Ok(());
-        }
-        let members = hub
-            .home_members()
-            .await
-            .context("the home does not list its members");
-        let members = members.map_err(Refusal::unavailable)?;
-        // A machine that has started may not have the data yet.
-        others.retain(|other| {
-            let mut voters = members.iter().filter(|member| !member.is_learner);
-            voters.any(|voter| split_name(&voter.name).0 == other.member_name())
-        });
-        if others.is_empty() {
-            return Err(Refusal::Rejected(format!(
-                "{id} has the home's only copy of the data. Wait until the etcd of another machine there has caught up"
-            )));
-        }
-        let mut probes = Vec::new();
-        for other in &others {
-            probes.push(
-                async move { (!local.responds(other).await).then(|| other.id().to_string()) },
-            );
-        }
-        let silent = Vec::from_iter(join_all(probes).await.into_iter().flatten());
-        match silent.len() * 2 < others.len() {
-            true => Ok(()),
-            false => Err(Refusal::Rejected(format!(
-                "without {id} the home would have no majority, because {0} does not respond. Start it, or run `meridian remove {0}` first",
-                silent[0]
-            ))),
-        }
-    }
 }
 
-/// Whether a caller at `version` may lack `record`. It may lack a recovery although its version is higher, if the former
-/// home has made later changes.
+/// Whether a caller at `version` may lack `record`. It may lack a recovery or the removal of a hub although its version is
+/// higher, if the former home or that hub has made later changes.
 fn is_news(record: &Record, version: i64) -> bool {
-    record.version > version || record.recovery.is_some() && version != record.version
+    let may_outrank = record.recovery.is_some() || !record.removal_ids.is_empty();
+    record.version > version || may_outrank && version != record.version
 }

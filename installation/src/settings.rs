@@ -5,6 +5,7 @@
 
 pub(crate) mod applied;
 pub(crate) mod progress;
+mod secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +16,22 @@ use meridian_conf::{HIDDEN, Kind, Scope, Setting, is_within};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use crate::record::{Machine, Record, Role};
+pub(crate) use self::secrets::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS};
+use crate::record::{Machine, Record, Role, removal::FUTURE_MS_MAX};
 
-/// Secrets that the hubs create. No command shows or changes them.
-pub(crate) const HUB_PASSWORD: &str = "secret.hub";
-pub(crate) const FRONTEND_PASSWORD: &str = "secret.frontend";
-pub(crate) const ARCHIVE_KEY: &str = "secret.archive";
-const SECRETS: &str = "secret";
+const CONSUL: &str = "gateway.consul";
+const ZOOKEEPER: &str = "gateway.zookeeper";
+const FRONTENDS: [&str; 2] = [CONSUL, ZOOKEEPER];
 
-const FRONTENDS: [&str; 2] = ["gateway.consul", "gateway.zookeeper"];
+/// What a gateway that is restricted to prefixes does not receive. With the keys, it could pose as the other gateways.
+const NOT_OF_TENANTS: [&str; 6] = [
+    CONSUL,
+    ZOOKEEPER,
+    "gateway.etcd.tls.cert",
+    "gateway.etcd.tls.key",
+    "tracing.tls.cert",
+    "tracing.tls.key",
+];
 
 /// The tables that other machines than hubs receive.
 const OF_GATEWAYS: [&str; 7] = [
@@ -31,17 +39,11 @@ const OF_GATEWAYS: [&str; 7] = [
 ];
 const OF_WITNESSES: [&str; 1] = ["log"];
 
-/// The tables that those machines may change. With any other, they could get at data or secrets, or restart the hubs.
-const OPEN_TO_ALL: [&str; 2] = ["local_reads", "quotas"];
-
 /// The tables that a running node can change.
 const RELOADED: [&str; 3] = ["local_reads", "quotas", SECRETS];
 
 const BYTES_MAX: usize = 1 << 20;
 const TOMBSTONES_MAX: usize = 2_048;
-
-/// A thousand years. The bound moves with the clock, so a later version always exists.
-const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
 
 /// The settings of one machine, by key. The value of a file is its contents in Base64.
 pub(crate) type Values = BTreeMap<String, Value>;
@@ -149,7 +151,7 @@ impl Edit {
 
     fn removes(&self, name: &str, entry: &Entry) -> bool {
         let matches = |pattern: &String| match split_name(pattern).1 {
-            "" => name.starts_with(pattern) && entry.version > 0,
+            "" => name.starts_with(pattern) && entry.version > 0 && !is_within(name, SECRETS),
             _ => is_within(name, pattern),
         };
         !self.set.contains_key(name) && self.unset.iter().any(matches)
@@ -192,7 +194,7 @@ impl SharedSettings {
     pub(crate) fn detach(&mut self, has_archive: bool) -> Option<String> {
         self.0.retain(|name, _| match split_name(name).1 {
             "archive.retention" => has_archive,
-            key => !is_within_any(key, &["archive", ARCHIVE_KEY, "link.neighbours"]),
+            key => !is_within_any(key, &["archive", SECRETS, "link.neighbours"]),
         });
         let policy = self.0.remove("move.on_standby_loss")?.value?;
         (policy.as_str() == Some("wait")).then(|| {
@@ -200,22 +202,6 @@ impl SharedSettings {
              `meridian config set move.on_standby_loss=wait` again"
                 .to_owned()
         })
-    }
-
-    /// Creates the secrets that are missing, unless they are `in_use`. Of two secrets with one name, the older one wins a merge.
-    pub(crate) fn create_secrets(&mut self, in_use: &Values, now: i64) -> Result<()> {
-        for name in [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY] {
-            let mut bytes = [0; 32];
-            aws_lc_rs::rand::fill(&mut bytes)?;
-            self.0.entry(name.to_owned()).or_insert(Entry {
-                version: -now,
-                nonce: fastrand::u64(..),
-                value: in_use.get(name).cloned().or(Some(
-                    String::from_iter(bytes.map(|byte| format!("{byte:02x}"))).into(),
-                )),
-            });
-        }
-        Ok(())
     }
 
     /// Adds the changes that only `other` has.
@@ -226,6 +212,7 @@ impl SharedSettings {
                 self.0.insert(name.clone(), new.clone());
             }
         }
+        self.drop_old_passwords();
         // Only quotas have names without a bound.
         let unset = self.0.iter().filter(|(name, entry)| {
             entry.value.is_none() && is_within(split_name(name).1, "quotas")
@@ -237,12 +224,11 @@ impl SharedSettings {
         }
     }
 
-    /// Makes a change for `caller`. In a retry, values that stay the same get a new version too, so that a machine on
+    /// Makes a change. In a retry, values that stay the same get a new version too, so that a machine on
     /// which they have failed tries them again.
     pub(crate) fn edit(
         &mut self,
         edit: &Edit,
-        caller: &Machine,
         record: &Record,
         is_retry: bool,
         now: i64,
@@ -266,11 +252,6 @@ impl SharedSettings {
         let mut differences = Vec::new();
         for (name, new) in changes {
             let old = self.0.get(name).and_then(|entry| entry.value.as_ref());
-            let key = split_name(name).1;
-            ensure!(
-                old.or(new).is_none() || may_change(caller, key),
-                "{key}: only a machine with the role site may change it. Run the command there"
-            );
             if old != new {
                 differences.push(Difference {
                     name: name.clone(),
@@ -278,7 +259,7 @@ impl SharedSettings {
                     new: new.map(|value| display(name, value)),
                 });
             }
-            if old != new || is_retry && may_change(caller, key) {
+            if old != new || is_retry {
                 let entry = Entry {
                     version,
                     nonce: fastrand::u64(..),
@@ -336,15 +317,34 @@ impl SharedSettings {
         let mut used = Vec::from_iter(self.used_by(machine));
         used.sort_by_key(|(name, _)| split_name(name).0.is_some());
         let mut values = Values::new();
-        for (name, entry) in used {
-            values.extend(
-                entry
-                    .value
-                    .clone()
-                    .map(|value| (split_name(name).1.to_owned(), value)),
-            );
+        for (name, value) in used
+            .into_iter()
+            .filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
+        {
+            if is_within(name, SECRETS) {
+                secrets::insert(&mut values, name, value);
+            } else {
+                values.insert(split_name(name).1.to_owned(), value.clone());
+            }
         }
         values
+    }
+
+    /// Returns the key prefixes of the frontends that any region runs.
+    pub(crate) fn frontend_prefixes(&self) -> BTreeSet<String> {
+        let mut prefixes = BTreeSet::new();
+        for (name, value) in self.present() {
+            let key = split_name(name).1;
+            if is_within(key, CONSUL) {
+                prefixes.insert(meridian_conf::CONSUL_PREFIX.to_owned());
+            } else if is_within(key, ZOOKEEPER) {
+                prefixes.insert(meridian_conf::ZOOKEEPER_PREFIX.to_owned());
+            }
+            if ["gateway.consul.kv_prefix", "gateway.zookeeper.prefix"].contains(&key) {
+                prefixes.extend(value.as_str().map(str::to_owned));
+            }
+        }
+        prefixes
     }
 
     /// Identifies [`Self::values_for`], and each attempt to unset a key that needs a restart.
@@ -383,9 +383,12 @@ impl SharedSettings {
                 .iter()
                 .any(|(region, key)| is_within(key, table) && !has_user(*region))
         });
-        self.0.iter().filter(move |(name, _)| match name.as_str() {
-            FRONTEND_PASSWORD => needs_login,
-            _ => uses(machine, name),
+        self.0.iter().filter(move |(name, _)| {
+            if is_within(name, FRONTEND_PASSWORD) {
+                needs_login
+            } else {
+                uses(machine, name)
+            }
         })
     }
 }
@@ -394,15 +397,11 @@ fn uses(machine: &Machine, name: &str) -> bool {
     let (region, key) = split_name(name);
     let is_for_role = match machine.role {
         Role::Site => key != "link.neighbours",
-        Role::Gateway if is_restricted(machine) && is_within_any(key, &FRONTENDS) => false,
+        Role::Gateway if is_restricted(machine) && is_within_any(key, &NOT_OF_TENANTS) => false,
         Role::Gateway => is_within_any(key, &OF_GATEWAYS),
         Role::Witness => is_within_any(key, &OF_WITNESSES),
     };
     is_for_role && region.is_none_or(|region| region == machine.region)
-}
-
-fn may_change(machine: &Machine, key: &str) -> bool {
-    machine.role == Role::Site || !is_restricted(machine) && is_within_any(key, &OPEN_TO_ALL)
 }
 
 pub(crate) fn is_restricted(machine: &Machine) -> bool {

@@ -8,6 +8,8 @@
 //! - `liveness` injects random faults, and keeps some of them for ever.
 //! - `gateways` lets gateways with a reusable token come and go.
 //! - `access` revokes clients and machines, and rotates the root.
+//! - `requests` sends every request with every kind of key.
+//! - `theft` lets a thief use a machine's keys before and after its removal.
 //! - `planted` proves that these find bugs.
 //!
 //! By default they run a sample. `cargo xtask test-all` runs every case, and `installation-sim` adds many seeds.
@@ -22,7 +24,10 @@ mod liveness;
 mod losses;
 mod node;
 mod planted;
+mod requests;
 mod state;
+mod theft;
+mod thief;
 mod world;
 
 use std::time::Duration;

@@ -59,3 +59,4 @@ pub use site::{CommandHandler, FORWARDED, Site, StartError};
 pub use status::health::SiteHealth;
 pub use status::metrics::METRICS;
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
+pub use users::own::FrontendPrefixes;

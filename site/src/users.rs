@@ -131,15 +131,16 @@ async fn note_enabled(cx: &Context, is_enabled: bool, was_enabled: &mut bool) {
     }
 }
 
-/// Creates the built-in users where `AuthEnable` does not: for a frontend that is turned on later, and at an external
-/// cluster, whose operator may enable authentication there directly at any time.
+/// Sets the built-in users up where `AuthEnable` does not: for a new password or frontend, and at an external cluster,
+/// whose operator may enable authentication there directly at any time.
 async fn keep_own_users(cx: &Context) {
     let state = &cx.parts.users;
     let mut checked = None;
     loop {
         let version = state.cache.known().version;
-        let current = Some((version, state.own.logins.lock().len()));
-        if (version.enabled || !cx.parts.config.is_managed) && checked != current {
+        let is_needed = version.enabled || !cx.parts.config.is_managed;
+        let current = is_needed.then(|| (version, state.own.builtin()));
+        if is_needed && checked != current {
             match state.own.ensure(&state.store).await {
                 Ok(()) => checked = current,
                 Err(error) => tracing::debug!(%error, "cannot check the built-in users"),

@@ -100,3 +100,8 @@ fn settings_are_rolled_out_without_a_failed_write_and_can_be_taken_back() -> Res
 fn clients_and_machines_lose_their_access_and_the_root_rotates_while_clients_write() -> Result<()> {
     run("access")
 }
+
+#[test]
+fn one_command_removes_a_stolen_home_and_replaces_its_secrets() -> Result<()> {
+    run("theft")
+}

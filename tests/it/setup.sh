@@ -484,7 +484,7 @@ access() {
     eventually prints late as fake eu-1 2379 get secret
     as forged eu-1 7381 watch secret --rev 1 >direct 2>/dev/null &
     eventually grep late direct
-    prints rotate-root meridian remove us/us-1
+    prints 'us/us-1 --former --stolen' meridian remove us/us-1
     eventually prints OK as app/client eu-1 2379 put secret removed
     sed '1,/END/d' eu-1/node.crt >>forged.crt
     refuses Error as forged eu-1 7381 get secret
@@ -524,6 +524,66 @@ access() {
     eventually prints OK as app/client us-2 2379 put secret last
 }
 
+theft() {
+    # as_builtin USER FILE COMMAND...: logs in with the newest password in a stolen file.
+    as_builtin() { env --unset=ETCDCTL_USER etcdctl --user "meridian:$1" --password "$(head -n 1 "$2")" "${@:3}"; }
+    put_in_consul() {
+        printf 'PUT /v1/kv/key HTTP/1.0\r\nHost: localhost\r\nX-Consul-Token: consul-token\r\n\r\n' |
+            openssl s_client -quiet -ignore_unexpected_eof -cert app/client.crt -key app/client.key "${address[$1]}:8500"
+    }
+    is_archived() { meridian status --json >out && grep -qE "\"last\": ?${1:?}\b" out; }
+    revision() { etcdctl --command-timeout 30s --dial-timeout 30s put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
+    mkdir archive
+    on us-1 && sudo meridian init --region us --archive "file://$PWD/archive"
+    meridian config set etcd.flags=--bcrypt-cost=4 gateway.consul.http=:8500 gateway.consul.tokens=consul-token
+    systemctl
+    join eu-1 site eu && on us-1 && join ap-1 witness ap && on us-1 && join sa-1 gateway sa
+    on eu-1 && eventually is_protected && client
+    local early=$(revision greeting early)
+    # The archive has the users of a revision only to within a second.
+    on us-1 && eventually is_archived "$early" && eventually is_archived "$(revision other later)"
+    on eu-1
+    etcdctl --command-timeout 30s user add root:secret
+    etcdctl --command-timeout 30s auth enable
+    export ETCDCTL_USER=root:secret
+
+    echo "$SECONDS s: a gateway's password opens only Consul's keys, and ends with its removal"
+    eventually prints '200 OK' put_in_consul sa-1
+    cp sa-1/settings/secret.frontend us-1/settings/secret.hub us-1/archive.key .
+    refuses 'permission denied' as_builtin frontend secret.frontend put greeting stolen
+    refuses 'permission denied' as_builtin frontend secret.frontend user add thief:x
+    meridian remove sa/sa-1
+    eventually refuses 'authentication failed' as_builtin frontend secret.frontend get greeting
+    eventually prints '200 OK' put_in_consul eu-1
+
+    echo "$SECONDS s: a stolen home that refuses to hand over is removed, and none of its secrets work"
+    on us-1 && meridian move pause && on eu-1
+    prints early as_builtin hub secret.hub get greeting
+    prints 'meridian recover' meridian remove us/us-1 --stolen
+    meridian recover --yes
+    meridian move resume
+    prints 'Copy ' meridian remove us/us-1 --stolen
+    grep -q gateway.consul.tokens out
+    eventually refuses 'authentication failed' as_builtin hub secret.hub get greeting
+    eventually prints '200 OK' put_in_consul eu-1
+    eventually is_archived "$(revision greeting late)"
+    refuses 'another key' meridian restore --from "file://$PWD/archive" --key-file archive.key --dry-run
+
+    echo "$SECONDS s: old backups stay restorable, with the newest users"
+    prints 'authentication stays on' meridian restore --to-revision "$early" --dry-run
+    prints ' 0 users' meridian restore --to-revision "$early" --old-users --dry-run
+
+    echo "$SECONDS s: the hub still logs in after a restart, and so does a new one"
+    lose eu-1 && systemctl
+    join af-1 site af
+    eventually prints 'without losing a write' meridian status
+    eventually prints OK etcdctl put greeting last
+
+    echo "$SECONDS s: a home that hands over loses no write"
+    prints 'Moved the home to af' meridian remove eu/eu-1 --stolen
+    client && eventually prints last etcdctl get greeting
+}
+
 # settings [MACHINE...]: the arguments are further machines of the sites.
 settings() {
     on us-1 && sudo meridian init --region us
@@ -550,7 +610,7 @@ settings() {
     cmp {us,eu}-1/archive.key
     lacks change-this-token ap-1 {us,eu}-1/etcd ./*.log <(meridian config show --json)
 
-    echo "$SECONDS s: wrong values change nothing, and a witness can change only quotas"
+    echo "$SECONDS s: wrong values change nothing, and a witness can change none"
     refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
     refuses 'no-such' meridian config set etcd.flags=--no-such=1
     refuses 'at least' meridian config set etcd.flags=--max-request-bytes=100
@@ -558,8 +618,9 @@ settings() {
     refuses 'not an audit log' meridian config set audit.file=ca.key
     refuses 'not an audit log' meridian config set audit.file=settings/log
     refuses 'has no machine' meridian config unset --region typo log
-    on ap-1 && refuses 'role site' meridian config unset audit
-    meridian config set quotas.team.keys=0
+    on ap-1 && refuses 'role site' meridian config set quotas.team.keys=0
+    prints 'Applied on' meridian config show
+    on eu-1 && meridian config set quotas.team.keys=0
     eventually refuses 'at most 0 keys' etcdctl put team/a 1
     meridian config unset quotas.team
     eventually prints OK etcdctl put team/a 1

@@ -200,6 +200,9 @@ fn with_contents(key: &str, value: Value, base: &Path) -> Result<Value> {
 }
 
 fn request(edit: &Edit, is_dry_run: bool) -> Request {
+    if is_dry_run && edit.set.is_empty() && edit.unset.is_empty() {
+        return Request::Settings(SettingsRequest::Show);
+    }
     let plain = Request::Settings(SettingsRequest::Edit(edit.clone()));
     if is_dry_run {
         Request::DryRun(Box::new(plain))

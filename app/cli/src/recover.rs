@@ -24,7 +24,7 @@ continues, and the command can be repeated.
 
 Without a working home, it makes this site the home, unless another machine has newer data. Machines \
 that were left out rejoin by themselves. If another site is the home and this one cannot follow it, it \
-rebuilds this site and keeps the old data. At a home whose arbiter has no quorum, it replaces the arbiter.
+rebuilds this site and keeps the old data. At a home that cannot use its arbiter, it replaces that.
 
 Examples:
   meridian recover --dry-run

@@ -4,6 +4,7 @@
 mod archive;
 mod credentials;
 mod machine;
+mod remove;
 mod token;
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
-use meridian_installation::{Directory, Machine, Record, Refusal, Request, Role};
+use meridian_installation::{Directory, Record, Refusal, Request, Role};
 use meridian_runtime::os;
 use serde_json::json;
 
@@ -78,15 +79,8 @@ pub(crate) enum Command {
     Remove {
         #[command(flatten)]
         dir: Dir,
-        /// The machine
-        #[arg(value_name = "REGION/NAME")]
-        id: String,
-        /// Also revoke all client certificates that the machine has issued, and all reusable tokens
-        #[arg(long)]
-        revoke_clients: bool,
-        /// Act only on the earlier machines with this name, and keep the one that has replaced them
-        #[arg(long)]
-        former: bool,
+        #[command(flatten)]
+        options: remove::Options,
     },
 }
 
@@ -113,12 +107,9 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
             become_owner(&dir.dir)?;
             block_on(async |_| leave(&open(&dir)?).await)?;
         }
-        Command::Remove {
-            dir,
-            id,
-            revoke_clients,
-            former,
-        } => block_on(async |_| remove(&open(&dir)?, &id, revoke_clients, former).await)?,
+        Command::Remove { dir, options } => {
+            block_on(async |_| remove::run(&open(&dir)?, &options).await)?
+        }
     }
     Ok(Exit::Success)
 }
@@ -140,87 +131,6 @@ pub(crate) fn become_owner(dir: &Path) -> Result<()> {
 /// Parses the name of a region, a machine or a client.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     meridian_conf::check_name(text).map(|()| text.to_owned())
-}
-
-async fn remove(dir: &Directory, id: &str, revokes_clients: bool, is_former: bool) -> Result<()> {
-    let suspect = (!is_former).then_some(id);
-    let request = match is_former {
-        true => Request::RemoveFormer {
-            id: id.to_owned(),
-            revokes_clients,
-        },
-        false => Request::Remove {
-            id: id.to_owned(),
-            revokes_clients,
-            locks_out: true,
-        },
-    };
-    let call = async |request| {
-        let reply = dir.call_except(suspect, request, HUB_TIMEOUT).await?;
-        reply.record.context("the hub sent no record")
-    };
-    let (before, me) = dir.record()?;
-    let mut record = call(&request).await?;
-    // A machine that has removed itself gets no further response.
-    if record.machine(&me.key).is_some() {
-        if record.format < Record::FORMAT {
-            let raised = call(&Request::RaiseFormat).await;
-            raised.with_context(|| {
-                format!("{id} is removed, but can reach etcd until you repeat this command")
-            })?;
-            record = call(&request).await?;
-        }
-        wait_for_machines(dir, &record, suspect).await?;
-    }
-    if before.is_rotating() && !record.is_rotating() {
-        show_warning(
-            "the machine had the key of the new root, so the rotation is cancelled. Run `meridian credentials --rotate-root` again",
-        );
-    }
-    if let Some(old) = record
-        .removed
-        .iter()
-        .rfind(|old| old.id().to_string() == id)
-    {
-        warn_of_remaining_access(old, &record);
-    }
-    match is_former {
-        true => report(
-            &format!("The keys of the earlier machines named {id} are revoked."),
-            json!({ "removed": id }),
-        ),
-        false => show_removed(id, Some(record)),
-    }
-    Ok(())
-}
-
-fn warn_of_remaining_access(old: &Machine, record: &Record) {
-    let mut steps = Vec::new();
-    if old.role != Role::Witness {
-        steps.push("run `meridian credentials --rotate-root`, because clients accept its certificates until they have a new root".to_owned());
-    }
-    if record
-        .client_cas
-        .iter()
-        .any(|ca| ca.hub.as_ref() == Some(&old.key))
-    {
-        steps.push(format!("run `meridian remove {} --former --revoke-clients`, because the clients that it has certified stay valid", old.id()));
-    }
-    if record.invitations.iter().any(|token| token.is_reusable) {
-        steps
-            .push("revoke the reusable tokens that it had: see `meridian token --list`".to_owned());
-    }
-    if old.role != Role::Witness {
-        steps.push(
-            "replace the passwords that it had: see docs/security.md#take-access-back".to_owned(),
-        );
-    }
-    if !steps.is_empty() {
-        show_warning(&format!(
-            "if the machine was stolen:\n- {}",
-            steps.join("\n- ")
-        ));
-    }
 }
 
 /// Waits until all running machines enforce the revocations and roots in `record`. The hub `suspect` is not asked.
@@ -259,14 +169,9 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
 async fn leave(dir: &Directory) -> Result<()> {
     let machine = dir.record()?.1;
     let id = machine.id().to_string();
-    let request = Request::Remove {
-        id: id.clone(),
-        revokes_clients: false,
-        locks_out: false,
-    };
     let remove = async {
         ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
-        Ok(dir.call(&request, HUB_TIMEOUT).await?.record)
+        Ok(dir.call(&Request::Leave, HUB_TIMEOUT).await?.record)
     };
     let record = match remove.await {
         Err(error) if matches!(error.downcast_ref(), Some(Refusal::Removed)) => None,

@@ -70,6 +70,12 @@ pub(crate) fn attach(
     if driver.record().is_none() {
         return Ok(());
     }
+    // The driver has the site.
+    let source = Arc::downgrade(driver);
+    site.grant_frontends(Box::new(move || {
+        let prefixes = source.upgrade().map(|driver| driver.frontend_prefixes());
+        prefixes.unwrap_or_default()
+    }));
     site.protect_logins(own_logins(conf)?);
     let password_file = operators_login(conf).map(|login| login.password_file.clone());
     // The TCP port has the number of the hub's UDP port.

@@ -28,6 +28,7 @@ use crate::{
 };
 
 pub use auth::*;
+pub use builtin::BuiltinUser;
 pub use credentials::{Credentials, FRONTEND_USER, HUB_USER};
 pub use lease::*;
 pub use limits::{MIRROR_MARGIN_BYTES, RequestLimits};

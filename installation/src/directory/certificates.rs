@@ -118,9 +118,9 @@ impl Directory {
         machine: &Machine,
         now_ms: i64,
     ) -> Result<String> {
-        let mut names = vec![machine.host.as_str(), "node.meridian.internal"];
+        let mut names: Vec<_> = machine.certified_hosts().map(String::as_str).collect();
+        names.push("node.meridian.internal");
         names.extend((machine.role == Role::Site).then_some(HUB_NAME));
-        names.extend(machine.grant.hosts.iter().map(String::as_str));
         names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
 
         let mut issuer = self.issuer(record)?;

@@ -120,7 +120,8 @@ impl Directory {
             client_cas: record.client_cas,
             allows_password_clients: record.allows_password_clients,
             machines: all.filter(|one| one.role != Role::Gateway).collect(),
-            settings: self.settings()?,
+            // A restored installation creates its own, so a backup has none that a rotation has to catch up with.
+            settings: self.settings()?.without_secrets(),
         };
         Ok(serde_json::to_string(&backup)?.into())
     }
@@ -177,13 +178,12 @@ pub async fn prepare_image(
     }
     // The nodes have the current list of machines.
     image.records.retain(|old| old.key() != record::KEY);
-    let password = password_file.trim_end_matches(['\r', '\n']);
-    let login = Credentials::new(user, password);
+    let login = Credentials::new(user, password_file.trim_end_matches(['\r', '\n']));
     let users = &mut image.users;
     if !users.inventory.enabled || users.has_root_login(&login).await {
         return Ok(None);
     }
-    let hashed = bcrypt::hash(password, BCRYPT_COST).expect("the cost is valid");
+    let hashed = bcrypt::hash(&**login.password(), BCRYPT_COST).expect("the cost is valid");
     users
         .passwords
         .insert(user.to_owned(), BASE64_STANDARD.encode(hashed));

@@ -21,12 +21,16 @@ use crate::{
     protocol::{Request, SettingsRequest, hash},
     record::{Machine, Record, Role},
     settings::{
-        ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings, Values, applied::Applied,
+        ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS, SharedSettings, Values,
+        applied::Applied,
     },
 };
 
 const SETTINGS: &str = "settings.json";
 const APPLIED: &str = "settings-applied.json";
+
+/// Precedes each former key in the archive's key file.
+const FORMER_KEY: &str = "\nformer ";
 
 /// The directories for the files that settings name: those in use, and those that are being checked.
 const FILES: &str = "settings";
@@ -106,7 +110,10 @@ impl Directory {
             return Ok(());
         };
         let mut settings = self.settings()?;
-        settings.merge(&fetched, unix_ms());
+        settings.merge(
+            &fetched.without_secrets_after(self.stored_record()?.version),
+            unix_ms(),
+        );
         self.store_settings(&settings)
     }
 
@@ -168,11 +175,10 @@ impl Directory {
             Some(applied) => applied.values,
             None => self.settings_of_init(record).values_for(me),
         };
-        if let Some(key) = values.get(ARCHIVE_KEY).and_then(Value::as_str)
+        if let Some(keys) = values.get(ARCHIVE_KEY).and_then(Value::as_str)
             && needs_archive_key(&values)
-            && !self.disk.exists(&self.path(Self::ARCHIVE_KEY))?
         {
-            self.write(Self::ARCHIVE_KEY, key)?;
+            self.store_archive_keys(keys)?;
         }
         // The archive needs an operator's key also after the setting has changed.
         if let Some(encoded) = values.get("archive.key_file").and_then(Value::as_str) {
@@ -181,6 +187,27 @@ impl Directory {
             self.write(&format!("archive-{id}.key"), key)?;
         }
         self.generate(record, me, &values, FILES)
+    }
+
+    /// Puts the newest of `keys`, which has one in each line, at the start of the archive's key file. The file never loses
+    /// a key, because old backups need it.
+    fn store_archive_keys(&self, keys: &str) -> Result<()> {
+        let mut all: Vec<_> = keys.lines().collect();
+        let stored = self
+            .disk
+            .exists(&self.path(Self::ARCHIVE_KEY))?
+            .then(|| self.read(Self::ARCHIVE_KEY));
+        let stored = stored.transpose()?;
+        if let Some(stored) = &stored {
+            // The file has the first key, which may be the one that `meridian init` was given instead.
+            all.pop();
+            let former: Vec<_> = stored
+                .split(FORMER_KEY)
+                .filter(|key| !all.contains(key))
+                .collect();
+            all.extend(former);
+        }
+        self.write_and_reload(Self::ARCHIVE_KEY, &all.join(FORMER_KEY))
     }
 
     /// Returns the configuration that `values` would give this machine. It is valid until the next call.
@@ -205,7 +232,11 @@ impl Directory {
         let mut write = |name: &str, contents: &[u8]| {
             let file = format!("{files}/{name}");
             self.disk.create_dir(&self.path(files))?;
-            self.write(&file, contents)?;
+            match str::from_utf8(contents) {
+                // A password may have been stolen.
+                Ok(text) if name.starts_with(SECRETS) => self.write_and_reload(&file, text)?,
+                Ok(_) | Err(_) => self.write(&file, contents)?,
+            }
             unused.remove(&self.path(&file));
             anyhow::Ok(path_value(self.path(&file)))
         };

@@ -205,19 +205,24 @@ impl HubMachine {
     async fn facts(&self) -> Result<Facts> {
         let Self { driver, local, hub } = self;
         let record = local.get();
-        let hubs = Vec::from_iter(record.hubs().into_iter().cloned());
-        let answers = hubs.into_iter().map(|machine| async move {
-            let outlook = match machine.key == local.me.key {
-                true => Some(self.outlook().await),
-                false => local.outlook_of(&machine).await,
-            };
-            (machine, outlook)
-        });
-        let (answers, silent, is_paused) = tokio::join!(
-            join_all(answers),
-            self.silent_seats(&record),
-            hub.is_paused()
-        );
+        let missed = local.missed_removals();
+        let hubs = record
+            .hubs()
+            .into_iter()
+            .filter(|hub| !hub.is_among(&missed));
+        let answers =
+            hubs.map(|machine| async move { (machine.clone(), self.outlook_of(machine).await) });
+        let (mut answers, is_paused) = tokio::join!(join_all(answers), hub.is_paused());
+        // A hub that is locked out can still renew the home's lease, which other sites take for a working home.
+        let is_suspect = |region: &str| record.site(region).any(|hub| hub.is_among(&missed));
+        for (machine, outlook) in &mut answers {
+            planted!(TakesALockedOutHomeForWorking, break);
+            if let Some(outlook) = outlook {
+                outlook
+                    .working_home
+                    .take_if(|home| *home != machine.region && is_suspect(home));
+            }
+        }
         let has_quorum = answers.iter().any(|(one, outlook)| {
             one.key == local.me.key && outlook.as_ref().is_some_and(|own| own.has_quorum)
         });
@@ -231,7 +236,6 @@ impl HubMachine {
             me: local.me.clone(),
             answers,
             epoch: self.epoch(),
-            lacks_arbiter: record.has_arbiter && silent?.len() == record.arbiter().count(),
             is_paused,
             permit: permit.filter(|_| !driver.site_member.borrow().has_failed_to_found),
             record,
@@ -253,7 +257,11 @@ impl HubMachine {
         let mut record = known.next_version(self.local.now());
         let home = me.region.clone();
         let running = Vec::from_iter(facts.responding().map(|(one, _)| one.key.clone()));
-        record.recover(me, Recovery { home, epoch }, &running);
+        // A stolen machine may have prevented its removal by stopping the home.
+        let missed = self.local.missed_removals();
+        record.remove(&missed, Some((epoch, &home)), &running)?;
+        record.suspend(epoch, |key| self.local.has_refused(key));
+        record.recover(&self.local.key, Recovery { home, epoch }, &running)?;
         if let Some(origin) = origin {
             record.replace_cluster(me, self.epoch());
             // A permit has no effect until the record names its generation.
@@ -370,7 +378,7 @@ impl HubMachine {
         )
     }
 
-    fn epoch(&self) -> Epoch {
+    pub(super) fn epoch(&self) -> Epoch {
         self.hub
             .newest_home()
             .map_or(Epoch::ZERO, |(epoch, _)| epoch)

@@ -1,25 +1,245 @@
-//! What a hub does before it removes a machine from the record.
+//! How a hub removes a machine, and what it checks first.
 
-use anyhow::{Context, Result};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 
 use super::HubMachine;
 use crate::{
-    etcd::{Kind, MemberConfig, api::client_address},
+    etcd::{Kind, MemberConfig, api::client_address, split_name},
+    keys::PublicKey,
+    local::Commit,
     planner::member::needs_vote_to_remove,
-    record::{Machine, Record},
+    protocol::Refusal,
+    record::{Machine, Record, Role, removal::Removal},
 };
 
 impl HubMachine {
+    /// Handles `meridian leave` on the machine `leaving`.
+    pub(crate) async fn let_leave(
+        &self,
+        leaving: &Machine,
+        commit: Commit,
+    ) -> Result<Record, Refusal> {
+        let known = self.local.get();
+        let leave = |record: &mut Record| record.leave(&leaving.key, self.home().as_deref());
+        tokio::try_join!(
+            self.check_majority_without(leaving, &known),
+            self.check_arbiter_without(leaving, &known, true)
+        )?;
+        let planned = self.local.change(&*self.hub, Commit::DryRun, leave).await?;
+        if commit == Commit::DryRun {
+            return Ok(planned);
+        }
+        let removed = self.remove_deciding_members(leaving, &known).await;
+        removed.map_err(Refusal::unavailable)?;
+        self.local.change(&*self.hub, commit, leave).await
+    }
+
+    /// Handles `meridian remove` on `caller`. Nothing that the machines in `removals` do can prevent it, unless they stop the home.
+    pub(crate) async fn remove(
+        &self,
+        caller: &Machine,
+        removals: &[Removal],
+        commit: Commit,
+    ) -> Result<Record, Refusal> {
+        if self.local.me.is_among(removals) {
+            return Err(Refusal::Unavailable(format!(
+                "{} cannot remove itself, because it would know what replaces its secrets",
+                self.local.me.id()
+            )));
+        }
+        let known = self.local.get();
+        let is_stolen = removals.iter().any(|removal| removal.is_stolen);
+        let leaving = known.machines.iter().find(|one| one.is_among(removals));
+        if let Some(leaving) = leaving {
+            tokio::try_join!(self.check_majority_without(leaving, &known), async {
+                if is_stolen {
+                    return Ok(());
+                }
+                self.check_arbiter_without(leaving, &known, false).await
+            })?;
+        }
+        let planned = self
+            .store_removals(caller, removals, Commit::DryRun)
+            .await?;
+        if commit == Commit::DryRun {
+            return Ok(planned);
+        }
+        if let Some(leaving) = leaving {
+            match self.remove_deciding_members(leaving, &known).await {
+                // A thief can make that fail. A recovery replaces the cluster then.
+                Err(error) if is_stolen || leaving.role == Role::Witness => {
+                    tracing::warn!("{error:#}")
+                }
+                result => result.map_err(Refusal::unavailable)?,
+            }
+        }
+        self.store_removals(caller, removals, commit).await
+    }
+
+    /// Changes the record for `removals`, whatever that does to a quorum.
+    pub(super) async fn store_removals(
+        &self,
+        caller: &Machine,
+        removals: &[Removal],
+        commit: Commit,
+    ) -> Result<Record, Refusal> {
+        let known = self.local.get();
+        let mut hubs = known
+            .machines
+            .iter()
+            .chain(&known.removed)
+            .filter(|one| one.role == Role::Site);
+        let running = if commit != Commit::DryRun && hubs.any(|hub| hub.is_among(removals)) {
+            self.running_hubs(&known, removals).await
+        } else {
+            Vec::new()
+        };
+        let remove = |record: &mut Record| {
+            ensure!(record.machine(&caller.key).is_some(), Refusal::Removed);
+            let home = self.hub.newest_home();
+            let home = home
+                .as_ref()
+                .map(|(epoch, region)| (*epoch, region.as_str()));
+            record.remove(removals, home, &running)
+        };
+        self.local.change(&*self.hub, commit, remove).await
+    }
+
+    /// Returns this hub, and the trusted ones that respond and are not among `removals`.
+    async fn running_hubs(&self, record: &Record, removals: &[Removal]) -> Vec<PublicKey> {
+        let local = &self.local;
+        let mut probes = Vec::new();
+        for hub in local.trusted_hubs(record) {
+            if !hub.is_among(removals) {
+                probes.push(async move {
+                    let runs = hub.key == local.me.key || local.responds(hub).await;
+                    runs.then(|| hub.key.clone())
+                });
+            }
+        }
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Refuses a removal after which the home would get its lease neither from the arbiter nor from all other sites.
+    /// With `can_wait`, also delays that of the arbiter's only voter until the next holder of a seat has joined it.
+    async fn check_arbiter_without(
+        &self,
+        leaving: &Machine,
+        record: &Arc<Record>,
+        can_wait: bool,
+    ) -> Result<(), Refusal> {
+        let others: Vec<_> = record
+            .arbiter()
+            .filter(|one| one.key != leaving.key)
+            .collect();
+        if !record.has_arbiter || !leaving.state.in_arbiter || others.is_empty() {
+            return Ok(());
+        }
+        let silent = self
+            .silent_seats(record)
+            .await
+            .map_err(Refusal::unavailable)?;
+        if silent.contains(&leaving.key) || silent.len() * 2 < others.len() {
+            return Ok(());
+        }
+        let id = leaving.id();
+        if let Some(down) = self.hub_of_a_failed_site(leaving, record).await {
+            return Err(Refusal::Rejected(format!(
+                "without {id} all writes would stop, because the arbiter would have no quorum and the site {0} does not work. \
+                 Start {1}, or run `meridian remove {1}` first. If {id} was stolen, run `meridian remove {id} --stolen`",
+                down.region,
+                down.id()
+            )));
+        }
+        if can_wait && silent.len() == others.len() {
+            return Err(Refusal::Unavailable(format!(
+                "{id} has the arbiter's only working member. Wait until {0} has joined it, or run `meridian remove {0}` first",
+                others[0].id()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns a machine of a standby site in which no hub but `leaving` has a quorum. It does not respond, if there is such a one.
+    async fn hub_of_a_failed_site<'a>(
+        &self,
+        leaving: &Machine,
+        record: &'a Record,
+    ) -> Option<&'a Machine> {
+        let home = self.home().unwrap_or_default();
+        let mut probes = Vec::new();
+        for hub in record.hubs() {
+            if hub.key != leaving.key && hub.region != home {
+                probes.push(async move { (hub, self.outlook_of(hub).await) });
+            }
+        }
+        let answers = join_all(probes).await;
+        let works = |region: &str| {
+            let mut site = answers.iter().filter(|(hub, _)| hub.region == region);
+            site.any(|(_, outlook)| outlook.as_ref().is_some_and(|it| it.has_quorum))
+        };
+        let failed = answers.iter().filter(|(hub, _)| !works(&hub.region));
+        failed
+            .min_by_key(|(_, outlook)| outlook.is_some())
+            .map(|(hub, _)| *hub)
+    }
+
+    /// Refuses a removal after which the home's cluster would have no quorum.
+    async fn check_majority_without(
+        &self,
+        leaving: &Machine,
+        record: &Record,
+    ) -> Result<(), Refusal> {
+        let Self { local, hub, .. } = self;
+        let id = leaving.id();
+        let home = self.home().unwrap_or_default();
+        let mut others: Vec<_> = record
+            .site(&home)
+            .filter(|one| one.key != leaving.key)
+            .collect();
+        if !leaving.state.has_started || !leaving.is_member(Kind::Site, &home) || others.is_empty()
+        {
+            return Ok(());
+        }
+        let members = hub
+            .home_members()
+            .await
+            .context("the home does not list its members");
+        let members = members.map_err(Refusal::unavailable)?;
+        // A machine that has started may not have the data yet.
+        others.retain(|other| {
+            let mut voters = members.iter().filter(|member| !member.is_learner);
+            voters.any(|voter| split_name(&voter.name).0 == other.member_name())
+        });
+        if others.is_empty() {
+            return Err(Refusal::Rejected(format!(
+                "{id} has the home's only copy of the data. Wait until the etcd of another machine there has caught up"
+            )));
+        }
+        let mut probes = Vec::new();
+        for other in &others {
+            probes.push(
+                async move { (!local.responds(other).await).then(|| other.id().to_string()) },
+            );
+        }
+        let silent: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        if silent.len() * 2 < others.len() {
+            return Ok(());
+        }
+        Err(Refusal::Rejected(format!(
+            "without {id} the home would have no majority, because {0} does not respond. Start it, or run `meridian remove {0}` first",
+            silent[0]
+        )))
+    }
+
     /// Removes the members of `leaving` from those clusters that have no quorum without them.
     ///
     /// A removed machine never starts again, so its crash would stop such a cluster for good. A machine that stays in the
     /// record after all joins its clusters again.
-    pub(crate) async fn remove_deciding_members(
-        &self,
-        leaving: &Machine,
-        record: &Record,
-    ) -> Result<()> {
+    async fn remove_deciding_members(&self, leaving: &Machine, record: &Record) -> Result<()> {
         planted!(RevokesADecidingMember, return Ok(()));
         tokio::try_join!(
             self.remove_if_deciding(Kind::Site, leaving, record),

@@ -21,6 +21,7 @@ use super::{Driver, Duty};
 use crate::{
     disk::blocking,
     etcd::Kind,
+    local::LocalRecord,
     planner::{
         Next,
         rollout::{Facts, Health, OUTAGE_AFTER, Planner, Step, turn::IN_ORDER},
@@ -28,7 +29,7 @@ use crate::{
     protocol::{Refusal, SettingsRequest},
     record::Role,
     settings::{
-        Digest, SharedSettings,
+        ARCHIVE_KEY, Digest, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings,
         applied::{Applied, Restart},
         progress::{Progress, Report},
     },
@@ -53,9 +54,7 @@ impl Driver {
             return pending().await;
         };
         let applied = local.dir.applied()?;
-        let editor = Editor::new(local.dir.clone(), node.clone());
-        let exchange = Arc::new(Exchange::new(local, self.hub.get().cloned(), editor)?);
-        let _ = self.exchange.set(exchange.clone());
+        let exchange = self.open_exchange(local, node.clone())?;
         let must_restart = Arc::new(Notify::new());
         let rollout = Rollout {
             driver: self.clone(),
@@ -77,6 +76,17 @@ impl Driver {
         own.spawn_until_stopped("exchange", exchange.follow());
         must_restart.notified().await;
         Ok(())
+    }
+
+    pub(crate) fn open_exchange(
+        &self,
+        local: Arc<LocalRecord>,
+        node: Arc<dyn LocalNode>,
+    ) -> Result<Arc<Exchange>> {
+        let editor = Editor::new(local.dir.clone(), node);
+        let exchange = Arc::new(Exchange::new(local, self.hub.get().cloned(), editor)?);
+        let _ = self.exchange.set(exchange.clone());
+        Ok(exchange)
     }
 }
 
@@ -137,7 +147,13 @@ impl Duty for Rollout {
             self.is_password_unconfirmed = checked.await != Ok(Some(true));
         }
         let record = self.exchange.local.get();
-        if self.enforced != record.access_version && self.driver.enforces(&record) {
+        let is_in_use = |secret| wanted.get(secret) == self.applied.values.get(secret);
+        let has_secrets = me.role != Role::Site
+            || !settings.lacks_secrets(record.rotations)
+                && [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY]
+                    .into_iter()
+                    .all(is_in_use);
+        if self.enforced != record.access_version && has_secrets && self.driver.enforces(&record) {
             self.enforced = record.access_version;
         }
         Ok(Facts {

@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use meridian_home::Durability;
+use meridian_revlog::Epoch;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -14,7 +15,7 @@ use super::{Driver, Duty, HubMachine, MemberState, Settings};
 use crate::{
     disk::blocking,
     etcd::Kind,
-    local::{CHANGE_TIMEOUT, Commit, LocalRecord},
+    local::{CHANGE_TIMEOUT, Commit, KEEP_ONE_HOME, LocalRecord},
     planner::{
         Next,
         upkeep::{
@@ -22,7 +23,8 @@ use crate::{
             maintain_record,
         },
     },
-    record::{Machine, Record},
+    protocol::Request,
+    record::Record,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -157,7 +159,68 @@ impl Duty for Certificate {
     }
 }
 
-pub(super) struct RecordUpkeep(pub(super) HubMachine);
+pub(super) struct RecordUpkeep {
+    machine: HubMachine,
+    records: watch::Receiver<Arc<Record>>,
+    /// The hub's newest epoch when it has learned that it is suspended. No removed hub can have begun a later one.
+    epoch_when_suspended: Option<Epoch>,
+}
+
+impl RecordUpkeep {
+    pub(super) fn new(machine: HubMachine) -> Self {
+        Self {
+            records: machine.local.subscribe(),
+            epoch_when_suspended: None,
+            machine,
+        }
+    }
+
+    /// Drops what a removed hub may have sent this suspended one, and ends the suspension.
+    async fn catch_up(&self, record: &Record) -> Result<()> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        let suspended_in = record
+            .machine(&local.me.key)
+            .and_then(|me| me.state.suspended_in);
+        let mut epoch_max = record
+            .recovery_epoch()
+            .max(suspended_in.unwrap_or(Epoch::ZERO));
+        let mut others = local.trusted_hubs(record);
+        others.retain(|other| other.key != local.me.key);
+        let mut answer = None;
+        for other in &others {
+            if let Ok(reply) = local.call(other, &Request::CatchUp).await {
+                answer = reply.settings.zip(reply.outlook);
+                break;
+            }
+        }
+        if !others.is_empty() {
+            let (settings, outlook) = answer.context(
+                "this machine has missed the removal of a hub, and none of those that know of it responds. Start one, or run `meridian recover` here",
+            )?;
+            self.machine.exchange()?.replace(&settings)?;
+            epoch_max = epoch_max.max(outlook.epoch);
+        }
+        ensure!(
+            self.epoch_when_suspended <= Some(epoch_max) || others.is_empty(),
+            "there may be two homes: this machine has missed the removal of a hub, and has followed a move that the others have not. {KEEP_ONE_HOME}"
+        );
+        if hub.is_home() {
+            let resume = |record: &mut Record| {
+                record.resume(&local.me.key);
+                Ok(())
+            };
+            local.change(&**hub, Commit::Normal, resume).await?;
+            return Ok(());
+        }
+        // It has no link to the home yet.
+        for other in others {
+            if let Ok(reply) = local.call(other, &Request::Resume).await {
+                return local.adopt(reply.record.context("the hub sent no record")?);
+            }
+        }
+        bail!("this machine has missed the removal of a hub, and catches up when the home works")
+    }
+}
 
 #[async_trait]
 impl Duty for RecordUpkeep {
@@ -172,7 +235,8 @@ impl Duty for RecordUpkeep {
     }
 
     async fn observe(&mut self) -> Result<RecordFacts> {
-        let HubMachine { driver, local, hub } = &self.0;
+        let HubMachine { driver, local, hub } = &self.machine;
+        self.records.mark_unchanged();
         // A hub may have failed between its write to etcd and its response.
         if hub.is_home()
             && let Ok(Err(error)) =
@@ -181,16 +245,28 @@ impl Duty for RecordUpkeep {
             tracing::warn!("cannot read the installation record: {error:#}");
         }
         let record = local.get();
+        let is_suspended = record
+            .machine(&local.me.key)
+            .is_some_and(|me| me.state.suspended_in.is_some());
+        self.epoch_when_suspended =
+            is_suspended.then(|| self.epoch_when_suspended.unwrap_or(self.machine.epoch()));
         let member = *driver.site_member.borrow();
         let is_current = member.generation == Some(record.generation(Kind::Site, &local.me.region));
         Ok(RecordFacts {
             is_paused: member.lacks_peers_since.is_some() && hub.is_paused().await,
             gateway_contacts: local.gateway_contacts(&**hub),
-            missed_removals: blocking(|| local.dir.missed_removals(&record)),
+            missed_removals: local.missed_removals(),
+            missed_revocations: local.missed_revocations(),
+            is_suspended,
+            lacks_secrets: hub.is_home()
+                && driver
+                    .exchange
+                    .get()
+                    .is_some_and(|it| it.current().lacks_secrets(record.rotations)),
             unlisted: blocking(|| local.dir.unlisted_files()),
             record,
             me: local.me.clone(),
-            home: self.0.home(),
+            home: self.machine.home(),
             lacks_peers_since: member.lacks_peers_since.filter(|_| is_current),
         })
     }
@@ -200,25 +276,27 @@ impl Duty for RecordUpkeep {
     }
 
     async fn perform(&mut self, step: RecordStep, facts: &RecordFacts) -> Result<()> {
+        let HubMachine { local, hub, .. } = &self.machine;
         match step {
-            RecordStep::Remove(removal) => {
-                let remove =
-                    |record: &mut Record| match record.machine(&removal.key).map(Machine::id) {
-                        Some(id) => {
-                            let id = id.to_string();
-                            record.remove(&id, facts.home.as_deref(), removal.revokes_clients)?;
-                            record.lock_out(&id)
-                        }
-                        None => Ok(()),
-                    };
-                self.0
-                    .local
-                    .change(&*self.0.hub, Commit::Normal, remove)
-                    .await?;
+            RecordStep::CatchUp => self.catch_up(&facts.record).await,
+            RecordStep::CreateSecrets => self.machine.exchange()?.rotate(facts.record.rotations),
+            RecordStep::Remove(removals) => {
+                let stored = self
+                    .machine
+                    .store_removals(&local.me, &removals, Commit::Normal)
+                    .await;
+                stored.context("this hub refuses a machine that is still listed. If that has stopped the home, run `meridian recover`")?;
+                Ok(())
+            }
+            RecordStep::RevokeTokens(ids) => {
+                let revoke = |record: &mut Record| {
+                    record.revoke_tokens(&ids);
+                    Ok(())
+                };
+                local.change(&**hub, Commit::Normal, revoke).await?;
                 Ok(())
             }
             RecordStep::DropGateways(keys) => {
-                let HubMachine { local, hub, .. } = &self.0;
                 let change = |record: &mut Record| {
                     record.drop_gateways(&keys);
                     Ok(())
@@ -228,14 +306,17 @@ impl Duty for RecordUpkeep {
                 Ok(())
             }
             RecordStep::AddClients => {
-                let HubMachine { local, hub, .. } = &self.0;
                 let add = |record: &mut Record| {
                     blocking(|| local.dir.add_unlisted(&facts.unlisted, record, local.now()))
                 };
                 local.change(&**hub, Commit::Normal, add).await?;
                 blocking(|| local.dir.remove_unlisted(&facts.unlisted))
             }
-            RecordStep::Rebuild => self.0.rebuild(&facts.record).await,
+            RecordStep::Rebuild => self.machine.rebuild(&facts.record).await,
         }
+    }
+
+    async fn changed(&mut self) {
+        let _ = self.records.changed().await;
     }
 }

@@ -148,6 +148,8 @@ pub(crate) enum Step {
 pub(crate) struct Planner {
     /// The cluster in which this member last had a quorum, and when.
     last_seen: Option<(u64, Instant)>,
+    /// When it has last asked to become a voter.
+    last_promotion: Option<Instant>,
     damaged_exits: u32,
     /// A learner, and since when it is one.
     learner: Option<(u64, Instant)>,
@@ -318,7 +320,7 @@ impl Planner {
     }
 
     /// Decides for a running member that is not a voter in a quorum.
-    fn catch_up(&self, config: &MemberConfig, facts: &Facts, now: Instant) -> Next<Step> {
+    fn catch_up(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> Next<Step> {
         let Some((_, view)) = facts.quorum.first() else {
             return self.without_quorum(
                 "its cluster has no leader, or rejects this node's login",
@@ -328,10 +330,13 @@ impl Planner {
         };
         match view.find(&config.launch) {
             None => Next::Do(Step::Stop(RESTART_TIMEOUT)),
-            Some(entry) if entry.is_learner => Next::Do(Step::Promote {
-                id: entry.id,
-                via: facts.quorum.iter().map(|(via, _)| via.clone()).collect(),
-            }),
+            Some(entry) if entry.is_learner => {
+                self.last_promotion = Some(now);
+                Next::Do(Step::Promote {
+                    id: entry.id,
+                    via: facts.quorum.iter().map(|(via, _)| via.clone()).collect(),
+                })
+            }
             Some(_) => Next::wait("it is catching up"),
         }
     }
@@ -381,9 +386,9 @@ impl Planner {
 
     /// Removes a member that is no longer configured from its cluster, and stops it. Its files stay.
     fn leave(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
-        let has_time = self
-            .last_seen
-            .is_some_and(|(_, at)| now - at < REMOVAL_TIMEOUT);
+        // A member may have become a voter just as its machine was removed.
+        let last_vote = self.last_seen.map(|(_, at)| at).max(self.last_promotion);
+        let has_time = last_vote.is_some_and(|at| now - at < REMOVAL_TIMEOUT);
         match &facts.process {
             ProcessState::Stopped | ProcessState::Ended(_) => {
                 *self = Self::default();

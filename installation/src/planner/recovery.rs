@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
-use meridian_revlog::{Epoch, topology::CLOCK_EPOCH_MAX};
+use meridian_revlog::{Epoch, topology::clock_epoch};
 use meridian_site::Outlook;
 
 use crate::{
@@ -16,10 +16,6 @@ use crate::{
 
 /// A recovery skips the epochs of about nine failovers that the machines which it cannot reach may have made.
 const UNSEEN_EPOCHS: u64 = 90_000;
-
-/// The start of 2026 in Unix milliseconds. A recovery's epoch is at least the milliseconds since then, so that the
-/// later of two recoveries wins although it knows nothing of the earlier one.
-const CLOCK_START_MS: i64 = 1_767_225_600_000;
 
 /// What an operator asks a node to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,8 +37,6 @@ pub(crate) struct Facts {
     pub(crate) answers: Vec<(Machine, Option<Outlook>)>,
     /// The newest epoch that has started, as far as this hub knows.
     pub(crate) epoch: Epoch,
-    /// Whether the arbiter is in use, and this machine reaches no member that is part of a quorum.
-    pub(crate) lacks_arbiter: bool,
     /// Whether this site's cluster was restored from a backup, and has not started an epoch since.
     pub(crate) is_restored: bool,
     pub(crate) is_paused: bool,
@@ -87,10 +81,7 @@ impl Facts {
     pub(crate) fn unused_epoch(&self, now_ms: i64) -> Epoch {
         let known = self.responding().map(|(_, outlook)| outlook.epoch);
         let highest = known.fold(self.epoch.max(self.record.recovery_epoch()), Ord::max);
-        let by_clock = u64::try_from(now_ms - CLOCK_START_MS)
-            .unwrap_or(0)
-            .min(CLOCK_EPOCH_MAX);
-        Epoch::new(highest.get().max(by_clock) + UNSEEN_EPOCHS)
+        Epoch::new(highest.max(clock_epoch(now_ms)).get() + UNSEEN_EPOCHS)
     }
 
     /// Keeps machines of one site that recover at the same time from choosing the same epoch.
@@ -226,10 +217,11 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
     let Some((observer, home)) = home else {
         return replace_home(facts);
     };
-    let is_arbiter_lost = facts.lacks_arbiter
-        && facts
-            .responding()
-            .all(|(_, outlook)| !outlook.reaches_arbiter);
+    // An arbiter with a quorum is lost too if a thief has left it unable to renew the lease.
+    let at_home = || facts.responding().filter(|(one, _)| one.region == home);
+    let is_arbiter_lost = facts.record.has_arbiter
+        && at_home().next().is_some()
+        && at_home().all(|(_, outlook)| !outlook.reaches_arbiter);
     let is_connected = facts
         .responding()
         .any(|(_, outlook)| outlook.standbys.contains(&me.region));
@@ -239,10 +231,10 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
     match is_standby {
         true if is_stuck => rebuild(facts, home),
         true if is_arbiter_lost => bail!(
-            "refused: {home} is the home and works, but the arbiter has no quorum. To replace that, run `meridian recover` in {home}"
+            "refused: {home} is the home and works, but it cannot use the arbiter. To replace that, run `meridian recover` in {home}"
         ),
         false if is_arbiter_lost => {
-            let note = "the home works, but the arbiter has no quorum. It is replaced, and no write is lost";
+            let note = "the home works, but cannot use the arbiter. That is replaced, and no write is lost";
             Ok(Plan {
                 action: Action::ReplaceArbiter,
                 ..take_over(facts, None, note)
@@ -412,7 +404,6 @@ mod tests {
                 me: me.clone(),
                 answers: vec![(me.clone(), own), (second.clone(), answer)],
                 epoch: Epoch::new(1),
-                lacks_arbiter: false,
                 is_restored: false,
                 is_paused: false,
                 has_only_set_aside_data: false,

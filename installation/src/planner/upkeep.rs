@@ -8,7 +8,7 @@ use super::Next;
 use crate::{
     etcd::Kind,
     keys::PublicKey,
-    record::{Machine, Record, Removal},
+    record::{Machine, Record, removal::Removal},
 };
 
 /// How long the only machine of a site waits for members that were removed. Longer than they take to leave.
@@ -38,7 +38,7 @@ pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
     let Some(me) = facts.newest.machine(&facts.me) else {
         return Next::Idle;
     };
-    if facts.newest.supersedes(&facts.of_members) {
+    if !Arc::ptr_eq(&facts.newest, &facts.of_members) {
         return Next::Do(ConfigurationStep::ConfigureMembers);
     }
     // The hub must not start the epoch of a recovery in the cluster that this recovery replaces.
@@ -46,7 +46,7 @@ pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
     let is_current = facts
         .active_generation
         .is_none_or(|active| active == generation);
-    match is_current && facts.of_members.supersedes(&facts.of_node) {
+    match is_current && !Arc::ptr_eq(&facts.of_members, &facts.of_node) {
         true => Next::Do(ConfigurationStep::ConfigureNode),
         false => Next::Idle,
     }
@@ -55,8 +55,13 @@ pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
 pub(crate) struct RecordFacts {
     pub(crate) record: Arc<Record>,
     pub(crate) me: Machine,
-    /// The removals that a recovery from an outdated record has undone.
+    /// The removals that the record lacks.
     pub(crate) missed_removals: Vec<Removal>,
+    /// The ids of the revoked tokens that a recovery from an outdated record has brought back.
+    pub(crate) missed_revocations: Vec<String>,
+    pub(crate) is_suspended: bool,
+    /// Whether this hub serves the home, and the record calls for a secret that the settings lack.
+    pub(crate) lacks_secrets: bool,
     /// The files with clients that the record may lack.
     pub(crate) unlisted: Vec<PathBuf>,
     pub(crate) home: Option<String>,
@@ -70,7 +75,11 @@ pub(crate) struct RecordFacts {
 
 #[derive(Debug)]
 pub(crate) enum RecordStep {
-    Remove(Removal),
+    /// Replaces this suspended hub's settings with another one's, and ends the suspension.
+    CatchUp,
+    CreateSecrets,
+    Remove(Vec<Removal>),
+    RevokeTokens(Vec<String>),
     DropGateways(Vec<PublicKey>),
     AddClients,
     /// Founds the site's cluster again, from the home's data.
@@ -90,13 +99,22 @@ pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordS
         .iter()
         .filter(|(_, last)| now - **last > GONE_AFTER);
     let gone = Vec::from_iter(gone.map(|(key, _)| key.clone()));
-    match facts.missed_removals.first() {
-        _ if is_standby && is_abandoned && !facts.is_paused => Next::Do(RecordStep::Rebuild),
-        Some(removal) => Next::Do(RecordStep::Remove(removal.clone())),
-        None if !gone.is_empty() => Next::Do(RecordStep::DropGateways(gone)),
-        None if !facts.unlisted.is_empty() && record.format > 0 && facts.home.is_some() => {
-            Next::Do(RecordStep::AddClients)
-        }
-        None => Next::Idle,
-    }
+    let step = if facts.is_suspended {
+        RecordStep::CatchUp
+    } else if facts.lacks_secrets {
+        RecordStep::CreateSecrets
+    } else if is_standby && is_abandoned && !facts.is_paused {
+        RecordStep::Rebuild
+    } else if !facts.missed_removals.is_empty() {
+        RecordStep::Remove(facts.missed_removals.clone())
+    } else if !facts.missed_revocations.is_empty() {
+        RecordStep::RevokeTokens(facts.missed_revocations.clone())
+    } else if !gone.is_empty() {
+        RecordStep::DropGateways(gone)
+    } else if !facts.unlisted.is_empty() && record.format > 0 && facts.home.is_some() {
+        RecordStep::AddClients
+    } else {
+        return Next::Idle;
+    };
+    Next::Do(step)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use meridian_runtime::tls::Revocations;
 
-use super::{Record, Role};
+use super::{Record, Role, Rotations};
 use crate::{
     authorities::SharedCa,
     clients::{Clients, DAY_MS, Revocation},
@@ -42,32 +42,6 @@ impl Record {
         hubs.map(|hub| hub.key.clone()).collect()
     }
 
-    /// Ends the connections to etcd of the removed machines named `id`, and the validity of what their CAs issue from now on.
-    pub(crate) fn lock_out(&mut self, id: &str) -> Result<()> {
-        let mut has_hub = false;
-        for old in &mut self.removed {
-            if old.id().to_string() != id || old.state.is_locked_out || self.format == 0 {
-                continue;
-            }
-            old.state.is_locked_out = true;
-            has_hub |= old.role == Role::Site;
-            self.access_version = self.version;
-            if old.role == Role::Witness {
-                self.arbiter_restart = self.version;
-            }
-            for ca in &mut self.client_cas {
-                ca.is_closed |= ca.is_listed && ca.hub.as_ref() == Some(&old.key);
-            }
-        }
-        if has_hub {
-            // It has that key too.
-            self.authorities.next = None;
-            self.authorities.next_endorsement.clear();
-            self.replace_etcd_root()?;
-        }
-        Ok(())
-    }
-
     pub(crate) fn replace_etcd_root(&mut self) -> Result<()> {
         let new = SharedCa::new_root(&self.hub_keys())?;
         self.authorities.former_etcd = self.authorities.etcd.replace(new);
@@ -77,12 +51,18 @@ impl Record {
         Ok(())
     }
 
-    /// Creates the next root, unless there is one.
+    /// Creates the next root and calls for new secrets, unless there is a next root.
     pub(crate) fn rotate_root(&mut self) -> Result<()> {
         if self.is_rotating() {
             return Ok(());
         }
         self.authorities.next = Some(SharedCa::new_root(&self.hub_keys())?);
+        // The archive gets the key of the new root.
+        self.rotations = Rotations {
+            hub_password: self.version,
+            frontend_password: self.version,
+            archive_key: self.version,
+        };
         self.replace_etcd_root()
     }
 
@@ -160,7 +140,7 @@ impl Record {
         );
         let last = self.clients.revoked.get(name).map_or(0, |last| last.time);
         let revocation = Revocation {
-            time: now.max(last + 1),
+            time: now.max(last.saturating_add(1)),
             until: if is_complete {
                 now
             } else {
@@ -171,6 +151,15 @@ impl Record {
             revoked: [(name.to_owned(), revocation)].into(),
             ..Clients::default()
         };
+        // A stolen hub can list a certificate as later than any revocation.
+        for certificate in self
+            .clients
+            .certificates
+            .values_mut()
+            .filter(|it| it.name == name)
+        {
+            certificate.after = certificate.after.min(revocation.time - 1);
+        }
         self.access_version = self.version;
         self.add_clients(&new, now)
     }

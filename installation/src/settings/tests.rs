@@ -17,12 +17,7 @@ fn record() -> Record {
 }
 
 /// Each word is `NAME=VALUE`, or a name to unset.
-fn edit(
-    settings: &mut SharedSettings,
-    caller: usize,
-    words: &str,
-    now: i64,
-) -> Result<Vec<Difference>> {
+fn edit(settings: &mut SharedSettings, words: &str, now: i64) -> Result<Vec<Difference>> {
     let mut edit = Edit::default();
     for word in words.split(' ') {
         match word.split_once('=') {
@@ -31,7 +26,7 @@ fn edit(
         }
     }
     let record = record();
-    settings.edit(&edit, &record.machines[caller], &record, false, now)
+    settings.edit(&edit, &record, false, now)
 }
 
 #[test]
@@ -49,7 +44,7 @@ fn copies_converge_and_a_change_wins_over_all_that_its_hub_has_seen() {
                 .as_ref()
                 .map_or(name.clone(), |value| format!("{name}={value}"));
             let wrong_clock = rng.i64(0..100);
-            edit(copy, 0, &word, wrong_clock).unwrap();
+            edit(copy, &word, wrong_clock).unwrap();
             copy.merge(&other, 0);
             assert_eq!(copy.displayed().get(&name), value.as_ref(), "seed {seed}");
         }
@@ -65,7 +60,7 @@ fn secrets_reach_only_the_machines_that_use_them() {
     let mut all = SharedSettings::default();
     all.create_secrets(&Values::new(), 1).unwrap();
     let words = "eu/gateway.consul.tokens=top-secret home.password_file=top-secret log.level=warn";
-    let differences = edit(&mut all, 0, words, 1).unwrap();
+    let differences = edit(&mut all, words, 1).unwrap();
     assert!(!format!("{differences:?} {:?}", all.displayed()).contains("secret"));
     let expected = [
         "log.level",
@@ -77,7 +72,7 @@ fn secrets_reach_only_the_machines_that_use_them() {
         assert_eq!(visible.digest_for(machine), all.digest_for(machine));
         assert_eq!(Vec::from_iter(visible.0.into_keys()).join(" "), names);
     }
-    edit(&mut all, 0, "eu/gateway.consul.user=own", 2).unwrap();
+    edit(&mut all, "eu/gateway.consul.user=own", 2).unwrap();
     assert!(
         !all.values_for(&record().machines[2])
             .contains_key(FRONTEND_PASSWORD)
@@ -91,7 +86,7 @@ fn region_overrides_the_installation_until_it_is_unset() {
         ("eu/log.level=debug log.level=warn", "debug"),
         ("eu/log", "warn"),
     ] {
-        edit(&mut all, 0, words, 1).unwrap();
+        edit(&mut all, words, 1).unwrap();
         assert_eq!(
             all.values_for(&record().machines[2])["log.level"],
             level.into()
@@ -105,50 +100,90 @@ fn replacing_everything_keeps_secrets_and_the_options_of_init() {
     all.create_secrets(&Values::new(), 1).unwrap();
     let hub = &record().machines[0];
     let before = all.values_for(hub);
-    edit(&mut all, 0, "us/log.level=debug audit.file=audit", 1).unwrap();
-    edit(&mut all, 0, "", 1).unwrap();
+    edit(&mut all, "us/log.level=debug audit.file=audit", 1).unwrap();
+    edit(&mut all, "", 1).unwrap();
     assert_eq!(all.values_for(hub), before);
 }
 
 #[test]
 fn refused_edit_changes_nothing() {
     let mut all = SharedSettings::default();
-    edit(&mut all, 0, "audit.file=audit", 1).unwrap();
+    edit(&mut all, "audit.file=audit", 1).unwrap();
     let before = all.clone();
-    for (caller, words) in [
-        (0, "secret.hub=mine"),
-        (0, "secret"),
-        (0, "move.on_standby_loss=wait"),
-        (0, "eu/move.durability=home"),
-        (0, "mars/log.level=warn"),
-        (1, "archive.url=s3://thief"),
-        (1, "audit.file=audit"),
-        (3, "audit"),
-        (3, ""),
+    for words in [
+        "secret.hub=mine",
+        "secret",
+        "move.on_standby_loss=wait",
+        "eu/move.durability=home",
+        "mars/log.level=warn",
     ] {
         assert!(
-            edit(&mut all, caller, &format!("quotas.a.prefix=a {words}"), 2).is_err(),
+            edit(&mut all, &format!("quotas.a.prefix=a {words}"), 2).is_err(),
             "{words}"
         );
         assert!(all == before, "{words}");
     }
-    edit(&mut all, 3, "quotas.a.prefix=a", 2).unwrap();
 }
 
 #[test]
-fn only_a_hub_can_retry_an_unset() {
+fn unset_can_be_retried() {
     let mut all = SharedSettings::default();
-    edit(&mut all, 0, "audit.file=audit", 1).unwrap();
-    edit(&mut all, 0, "audit", 1).unwrap();
+    edit(&mut all, "audit.file=audit", 1).unwrap();
+    edit(&mut all, "audit", 1).unwrap();
     let record = record();
-    let hub = &record.machines[0];
     let again = Edit {
         unset: vec!["audit".to_owned()],
         ..Edit::default()
     };
-    for caller in &record.machines {
-        let before = all.restart_digest_for(hub);
-        all.edit(&again, caller, &record, true, 1).unwrap();
-        assert_eq!(all.restart_digest_for(hub) != before, caller == hub);
+    let before = all.restart_digest_for(&record.machines[0]);
+    all.edit(&again, &record, true, 1).unwrap();
+    assert_ne!(all.restart_digest_for(&record.machines[0]), before);
+}
+
+#[test]
+fn restricted_gateway_gets_no_secret() {
+    let mut all = SharedSettings::default();
+    all.create_secrets(&Values::new(), 1).unwrap();
+    let is_secret = |setting: &Setting| matches!(setting.kind, Kind::File | Kind::Secret);
+    for (key, setting) in Setting::all().filter(|(_, setting)| is_secret(setting)) {
+        if setting.scope == Scope::Region || setting.scope == Scope::Installation {
+            all.set_option(key, "secret");
+        }
     }
+    let mut tenant = machine("eu", "tenant", Role::Gateway);
+    tenant.grant.prefixes.push("tenant/".to_owned());
+    assert_eq!(
+        all.values_for(&tenant).into_keys().collect::<Vec<_>>(),
+        [
+            "gateway.etcd.tls.client_ca",
+            "gateway.etcd.tls.client_crl",
+            "tracing.tls.ca"
+        ]
+    );
+}
+
+#[test]
+fn secrets_that_two_hubs_have_created_at_once_all_stay() {
+    let mut first = SharedSettings::default();
+    first.create_secrets(&Values::new(), 1).unwrap();
+    let hub = &record().machines[0];
+    let keys = |all: &SharedSettings| {
+        all.values_for(hub)[ARCHIVE_KEY]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
+    let stolen = keys(&first);
+    let wanted = crate::record::Rotations {
+        archive_key: 5,
+        ..Default::default()
+    };
+    let mut second = first.clone();
+    first.rotate(wanted, 6).unwrap();
+    second.rotate(wanted, 6).unwrap();
+    assert_eq!(keys(&second.without_secrets_after(4)), stolen);
+    first.merge(&second, 6);
+    second.merge(&first, 6);
+    assert!(first == second && !first.lacks_secrets(wanted));
+    assert_eq!(keys(&first).lines().position(|key| key == stolen), Some(2));
 }

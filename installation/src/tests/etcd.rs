@@ -17,6 +17,7 @@ use super::{
     state::{Env, State},
 };
 use crate::{
+    Record,
     disk::Disk,
     etcd::{
         Access, Kind, Launch,
@@ -58,6 +59,8 @@ pub(super) struct Member {
     pub(super) started: Instant,
     /// Until a member has had a quorum, it serves no request.
     is_ready: bool,
+    /// The hosts whose certificates were revoked when it started. It keeps earlier connections.
+    revoked: Vec<usize>,
     _running: DropGuard,
 }
 
@@ -120,6 +123,20 @@ impl State {
         Some(())
     }
 
+    /// The hosts that `meridian remove` has locked out, as far as `host` knows.
+    fn locked_out(&self, host: usize) -> Vec<usize> {
+        let record: Record =
+            serde_json::from_str(self.hosts[host].text("installation.json")).unwrap();
+        let is_locked_out = |other: &usize| {
+            let key = &self.hosts[*other].machine.key;
+            record
+                .removed
+                .iter()
+                .any(|old| old.key == *key && old.state.is_locked_out)
+        };
+        (0..self.hosts.len()).filter(is_locked_out).collect()
+    }
+
     fn voters(&self, cluster: usize) -> impl Iterator<Item = u64> {
         let all = self.clusters[cluster].members.iter();
         all.filter(|one| !one.is_learner).map(|one| one.id)
@@ -129,7 +146,11 @@ impl State {
         let up = self.reachable(from).filter_map(|host| {
             let member = self
                 .member(host, self.clusters[cluster].kind)
-                .filter(|it| it.cluster == cluster)?;
+                .filter(|it| it.cluster == cluster && !it.revoked.contains(&from))?;
+            let own = self.member(from, self.clusters[cluster].kind);
+            if own.is_some_and(|own| own.revoked.contains(&host)) {
+                return None;
+            }
             (time.is_zero() || host == from || member.started.elapsed() >= time)
                 .then_some(member.id)
         });
@@ -229,6 +250,7 @@ impl Etcd for Env {
             launch: launch.clone(),
             started: Instant::now(),
             is_ready: false,
+            revoked: self.lock()?.locked_out(self.host),
             _running: ended.clone().drop_guard(),
         };
         let is_damaged = self.head_of(&data.join(DATABASE)).is_none();
@@ -330,6 +352,9 @@ impl Connection {
                 let host = state.resolve(self.env.host, &self.address)?;
                 match state.member(host, self.kind) {
                     None => Some(Err(anyhow!("connection refused"))),
+                    Some(member) if member.revoked.contains(&self.env.host) => {
+                        Some(Err(anyhow!("the certificate is revoked")))
+                    }
                     Some(member) if member.is_ready => handle(&mut state, host),
                     Some(_) => None,
                 }

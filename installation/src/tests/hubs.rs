@@ -36,7 +36,7 @@ pub(super) const RESTORE_GAP: i64 = 1_000_000_000;
 /// What the arbiter stores.
 #[derive(Clone, Copy)]
 pub(super) struct Lease {
-    epoch: Epoch,
+    pub(super) epoch: Epoch,
     /// The standby in sync, and a revision that it has reached.
     pub(super) in_sync: Option<(&'static str, i64)>,
     renewed: Instant,
@@ -89,10 +89,23 @@ impl State {
         })
     }
 
+    /// The home of the newest epoch that the hub on `host` knows, if it sees that renew its lease at the arbiter.
+    fn renewing_home(&self, host: usize) -> Option<Elected> {
+        self.elected(host)?;
+        let arbiter = self.arbiter(host)?;
+        let mut sites = self.reachable(host).filter_map(|other| self.elected(other));
+        sites.find(|site| {
+            self.leads(*site)
+                && self.writes[site.head].epoch >= self.epoch(host)
+                && self.arbiter(site.host) == Some(arbiter)
+                && self.has_lease(*site)
+        })
+    }
+
     pub(super) fn update_hubs(&mut self) -> Result<()> {
         for host in 0..self.hosts.len() {
             if self.config(host).is_some() {
-                let known = self.reachable(host).map(|other| self.hosts[other].topology);
+                let known = self.linked(host).map(|other| self.hosts[other].topology);
                 self.hosts[host].topology = known.max().flatten();
             }
             match self.elected(host) {
@@ -139,7 +152,7 @@ impl State {
     }
 
     fn sites(&self, from: usize) -> impl Iterator<Item = Elected> {
-        self.reachable(from).filter_map(|host| self.elected(host))
+        self.linked(from).filter_map(|host| self.elected(host))
     }
 
     /// The highest epoch that a running hub has seen.
@@ -171,7 +184,7 @@ impl State {
         }
     }
 
-    fn write(&mut self, site: Elected, change: impl FnOnce(&mut Write)) -> Elected {
+    pub(super) fn write(&mut self, site: Elected, change: impl FnOnce(&mut Write)) -> Elected {
         let head = self.append(Some(site.head), change);
         self.commit(site.cluster, head);
         Elected { head, ..site }
@@ -348,7 +361,9 @@ impl Hub for Env {
             .filter(|home| home.host == self.host)
             .map(|home| state.standbys(home));
         Outlook {
-            working_home: home.map(|home| home.region.to_owned()),
+            working_home: home
+                .or(state.renewing_home(self.host))
+                .map(|home| home.region.to_owned()),
             reaches_arbiter: last.is_some() && state.arbiter(self.host).is_some(),
             has_quorum: last.is_some(),
             requires_standby: false,

@@ -1,8 +1,8 @@
 //! A machine's `init` or `join` and its node, connected as the binary connects them.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use meridian_conf::GENERATED_FILE;
 use meridian_runtime::TaskGroup;
@@ -17,12 +17,13 @@ use super::{
     state::{Env, Run, State},
 };
 use crate::{
-    ClientCa, Directory, Driver, Key, LocalRecord, Machine, Record, Refusal, Reply, Request, Role,
-    Settings,
+    ClientCa, Directory, Driver, Health, Key, LocalNode, LocalRecord, Machine, PublicKey, Record,
+    Refusal, Reply, Request, Role, Settings,
     etcd::{Kind, Launch, MemberConfig, Members},
     hub::Hub,
     protocol::{CONNECT_TIMEOUT, Caller, HubAddress, Network},
     server::Server,
+    settings::progress::Report,
 };
 
 impl Run {
@@ -55,6 +56,9 @@ impl Env {
                 + machine.state.lock().hosts[machine.host].clock_error_ms
         };
         let local = LocalRecord::open_with(dir, env.clone(), Box::new(clock)).await?;
+        local
+            .dir
+            .store_settings(&local.dir.settings_with_secrets(&local.me)?)?;
         let record = local.get();
         let mut settings = Box::new(self.clone());
         let members = settings.load(&record)?;
@@ -70,6 +74,9 @@ impl Env {
             driver.attach_hub(env);
             self.lock()?.run(self.host).hub = Some(record);
         }
+        let exchange = driver.open_exchange(local, Arc::new(AnySettings))?;
+        exchange.publish(Report::default());
+        tasks.spawn_until_stopped("exchange", exchange.follow());
         self.lock()?.run(self.host).driver = Some(driver.clone());
         driver.run(settings, &tasks).await?;
         self.lock()?.run(self.host).hub = None;
@@ -122,6 +129,28 @@ impl Env {
 }
 
 impl State {
+    /// Lets `hub` handle a request that has come from `from`. Returns `None` if it does not arrive.
+    pub(super) fn serve(
+        &self,
+        from: usize,
+        key: PublicKey,
+        hub: usize,
+        request: Request,
+    ) -> Option<oneshot::Receiver<Result<Reply, Refusal>>> {
+        let run = self.hosts[hub]
+            .run
+            .as_ref()
+            .filter(|run| run.hub.is_some())?;
+        let server = Server {
+            machine: run.driver.as_ref()?.as_hub().ok()?,
+            password_file: None,
+        };
+        let is_reachable = self.hosts[from].side == self.hosts[hub].side;
+        is_reachable.then(|| {
+            run.spawn(async move { server.respond(&key, ip_address(from), request).await })
+        })
+    }
+
     fn hub_addresses(&self) -> Vec<HubAddress> {
         let hubs = self
             .hosts
@@ -140,22 +169,17 @@ impl Network for Env {
         (address, _): &HubAddress,
         request: &Request,
     ) -> Result<Reply, Refusal> {
+        let lie = self
+            .lock()
+            .ok()
+            .and_then(|state| state.lie(self.host, address, request));
+        if let Some(lie) = lie {
+            sleep(secs(1)).await;
+            return lie;
+        }
         let response = self.lock().ok().and_then(|state| {
-            let run = state.hosts[state.resolve(self.host, address)?]
-                .run
-                .as_ref()?;
-            let server = Server {
-                machine: run
-                    .driver
-                    .as_ref()
-                    .filter(|_| run.hub.is_some())?
-                    .as_hub()
-                    .ok()?,
-                password_file: None,
-            };
-            let key = caller.key.public();
-            let request = request.clone();
-            Some(run.spawn(async move { server.respond(&key, request).await }))
+            let hub = state.resolve(self.host, address)?;
+            state.serve(self.host, caller.key.public(), hub, request.clone())
         });
         if let Some(response) = response
             && let Ok(reply) = response.await
@@ -167,6 +191,49 @@ impl Network for Env {
         }
         sleep(CONNECT_TIMEOUT).await;
         Err(Refusal::Unavailable(format!("{address} does not respond")))
+    }
+
+    async fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        let state = self.state.lock();
+        let host = state
+            .hosts
+            .iter()
+            .position(|host| host.machine.host == name);
+        host.map(ip_address).into_iter().collect()
+    }
+}
+
+fn ip_address(host: usize) -> IpAddr {
+    [192, 0, 2, u8::try_from(host).unwrap()].into()
+}
+
+/// A node that exchanges settings, but does not run with them. `planner::rollout` has the simulation of that.
+struct AnySettings;
+
+#[async_trait]
+impl LocalNode for AnySettings {
+    async fn check(&self, _: &str, _: bool) -> Result<()> {
+        Ok(())
+    }
+
+    fn reload(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn overrides(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    fn health(&self) -> Health {
+        Health::Good
+    }
+
+    async fn has_valid_password(&self) -> Option<bool> {
+        None
+    }
+
+    async fn switch_over(&self, _: &str) -> Result<()> {
+        bail!("only a rollout asks for that")
     }
 }
 

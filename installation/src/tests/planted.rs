@@ -9,8 +9,9 @@ use super::{
     Shape, access,
     crashes::{self, Crash, Operation},
     losses::lose,
-    secs, simulate,
+    secs, simulate, theft,
 };
+use crate::Role;
 
 thread_local! {
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
@@ -36,6 +37,22 @@ pub(crate) enum Bug {
     DiscardsDataThatWasLeftOut,
     /// A long copy that a recovery has left out counts as newer than the writes after that recovery.
     OverratesDataThatWasLeftOut,
+    /// A machine adopts the record of a listed hub, whoever has made it.
+    AdoptsAnyNewerRecord,
+    /// A hub that has missed a removal passes on the settings and epochs of the removed one.
+    TrustsAHubThatWasOff,
+    /// Such a hub can tell the others that they are removed.
+    BelievesAnyHub,
+    /// A gateway keeps a record that only a stolen hub has given it.
+    GatewayKeepsAForgedRecord,
+    /// A stolen home prevents a recovery by renewing its lease.
+    TakesALockedOutHomeForWorking,
+    AcceptsAnyVersion,
+    AdoptsAnySecret,
+    /// An unsigned value in etcd stops all changes of the record.
+    StopsAtAForgedRecord,
+    CertifiesAnyAddress,
+    GatewayChangesSettings,
 }
 
 impl Bug {
@@ -91,8 +108,11 @@ fn dead_ends_are_found() {
 
 #[test]
 fn dependence_on_a_removed_machine_is_found() {
-    for operation in [Operation::LeaveSiteOfTwo, Operation::LeaveArbiterOfTwo] {
-        assert_found(Bug::RevokesADecidingMember, "no write succeeds", || {
+    for (operation, symptom) in [
+        (Operation::LeaveSiteOfTwo, "no write succeeds"),
+        (Operation::LeaveArbiterOfTwo, "the arbiter has no quorum"),
+    ] {
+        assert_found(Bug::RevokesADecidingMember, symptom, || {
             let steps = crashes::run(operation, Crash(usize::MAX, false))?;
             (0..steps).try_for_each(|step| crashes::run(operation, Crash(step, false)).map(drop))
         });
@@ -153,4 +173,64 @@ fn missing_and_hasty_restarts_are_found() {
     ] {
         assert_found(bug, symptom, access::remove_and_watch_the_restarts);
     }
+}
+
+/// Finds the first seed that shows `bug`, and checks that it passes without that.
+#[track_caller]
+fn assert_thief_finds(bug: Bug, role: Role, symptom: &str) {
+    PLANTED.set(Some(bug));
+    let shows_it = |seed: &u64| {
+        theft::run(role, *seed).is_err_and(|error| format!("{error:#}").contains(symptom))
+    };
+    let found = (1..=40).find(shows_it);
+    PLANTED.set(None);
+    let seed = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
+    println!("{bug:?} is found with seed {seed}");
+    theft::run(role, seed).unwrap();
+}
+
+#[test]
+fn thief_finds_the_ways_through_a_hub_that_was_off() {
+    assert_thief_finds(
+        Bug::AdoptsAnyNewerRecord,
+        Role::Site,
+        "has the thief's record",
+    );
+    assert_thief_finds(
+        Bug::TrustsAHubThatWasOff,
+        Role::Site,
+        "has the thief's settings",
+    );
+    assert_thief_finds(Bug::BelievesAnyHub, Role::Site, "the thief has stopped");
+}
+
+#[test]
+fn thief_finds_the_ways_to_outlast_its_removal() {
+    assert_thief_finds(
+        Bug::GatewayKeepsAForgedRecord,
+        Role::Site,
+        "lacks the removal",
+    );
+    assert_thief_finds(Bug::AcceptsAnyVersion, Role::Site, "");
+    assert_thief_finds(Bug::AdoptsAnySecret, Role::Site, "the thief has secret");
+    assert_thief_finds(Bug::StopsAtAForgedRecord, Role::Gateway, "removal");
+}
+
+#[test]
+fn thief_finds_what_a_gateway_must_not_get() {
+    assert_thief_finds(Bug::CertifiesAnyAddress, Role::Gateway, "has a certificate");
+    assert_thief_finds(
+        Bug::GatewayChangesSettings,
+        Role::Gateway,
+        "has the thief's settings",
+    );
+}
+
+#[test]
+fn stolen_home_that_prevents_a_recovery_is_found() {
+    assert_found(
+        Bug::TakesALockedOutHomeForWorking,
+        "is the home, and works",
+        theft::remove_the_running_home,
+    );
 }

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 use super::{
     etcd::{Cluster, Member},
     secs,
+    thief::Lies,
 };
-use crate::{Driver, Machine, Record};
+use crate::{Driver, Machine, Record, Role};
 
 #[derive(Default)]
 pub(super) struct State {
@@ -37,6 +38,7 @@ pub(super) struct State {
     pub(super) is_fuse_fatal: bool,
     /// The gateways that reach the hubs through a neighbour.
     pub(super) tunnels: Vec<String>,
+    pub(super) lies: Option<Lies>,
     pub(super) last_id: u64,
 }
 
@@ -126,6 +128,22 @@ impl Host {
         self.run.is_none() && self.starts_at.is_none()
     }
 
+    pub(super) fn text(&self, file: &str) -> &str {
+        let contents = self.files.get(&format!("/node/{file}"));
+        contents.map_or("", |bytes| str::from_utf8(bytes).unwrap())
+    }
+
+    /// Whether this machine knows the hub `other`, and leaves it out of the members of its links.
+    fn refuses(&self, other: &Self) -> bool {
+        other.machine.role == Role::Site
+            && !self
+                .text("members")
+                .contains(&format!("{} ", other.machine.id()))
+            && self
+                .text("installation.json")
+                .contains(&String::from(other.machine.key.clone()))
+    }
+
     /// Reads a file that contains a number.
     pub(super) fn number(&self, path: &str) -> Option<usize> {
         str::from_utf8(self.files.get(path)?).ok()?.parse().ok()
@@ -175,6 +193,15 @@ impl State {
         let side = self.hosts[from].side;
         (0..self.hosts.len())
             .filter(move |to| self.hosts[*to].run.is_some() && self.hosts[*to].side == side)
+    }
+
+    /// The running hubs with which `from` can have a link, including itself.
+    pub(super) fn linked(&self, from: usize) -> impl Iterator<Item = usize> {
+        let hubs = self.reachable(from).filter(|to| self.config(*to).is_some());
+        hubs.filter(move |to| {
+            !self.hosts[from].refuses(&self.hosts[*to])
+                && !self.hosts[*to].refuses(&self.hosts[from])
+        })
     }
 
     pub(super) fn resolve(&self, from: usize, address: &str) -> Option<usize> {
@@ -235,13 +262,14 @@ impl State {
         Ok(())
     }
 
-    /// No site and no arbiter has two clusters of the same generation with a quorum.
+    /// No site and no arbiter has two clusters of the same generation with a quorum. A thief can found any for itself.
     pub(super) fn check_one_cluster(&self) -> Result<()> {
+        let stolen = self.lies.as_ref().map(|lies| lies.host);
         let mut seen = BTreeSet::new();
         for cluster in self
             .clusters
             .iter()
-            .filter(|cluster| !cluster.quorum.is_empty())
+            .filter(|cluster| cluster.quorum.iter().any(|host| Some(*host) != stolen))
         {
             ensure!(
                 seen.insert(&cluster.purpose),

@@ -20,8 +20,8 @@ use super::{
     state::{Env, Host, Run, State},
 };
 use crate::{
-    Driver, Key, Machine, Order, Record, Refusal, Request, Role, Token, directory::CERTIFICATE,
-    etcd::Kind, keys::check_fresh, record::tests::machine,
+    Driver, Key, Machine, Order, PublicKey, Record, Refusal, Reply, Request, Role, Token,
+    directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
 };
 
 /// The last one is the witness's.
@@ -229,16 +229,16 @@ impl World {
     pub(super) async fn remove(&self, via: usize, host: usize) -> Result<()> {
         let id = self.lock().hosts[host].machine.id().to_string();
         tracing::info!("removing {id}");
-        let result = self
-            .request(
-                via,
-                Request::Remove {
-                    id,
-                    revokes_clients: false,
-                    locks_out: via != host,
-                },
-            )
-            .await;
+        let request = if via == host {
+            Request::Leave
+        } else {
+            Request::Remove {
+                id,
+                is_stolen: false,
+                is_former: false,
+            }
+        };
+        let result = self.request(via, request).await;
         let has_left = self.lock().hosts[host].files.contains_key("/node/removed");
         result.or_else(|error| if has_left { Ok(()) } else { Err(error) })
     }
@@ -258,6 +258,22 @@ impl World {
             .unwrap();
         }
         text
+    }
+
+    /// Sends a request to one hub, from the address of `from` and signed with `key`.
+    pub(super) async fn request_as(
+        &self,
+        from: usize,
+        key: &PublicKey,
+        hub: usize,
+        request: Request,
+    ) -> Result<Reply, Refusal> {
+        let response = self.lock().serve(from, key.clone(), hub, request);
+        let unavailable = || Refusal::Unavailable("the hub does not respond".to_owned());
+        response
+            .ok_or_else(unavailable)?
+            .await
+            .map_err(|_| unavailable())?
     }
 
     pub(super) async fn request(&self, host: usize, request: Request) -> Result<()> {
@@ -422,7 +438,7 @@ impl State {
         self.config(home.host).unwrap().has_arbiter && self.arbiter(home.host).is_none()
     }
 
-    fn check_settled(&self) -> Result<()> {
+    pub(super) fn check_settled(&self) -> Result<()> {
         let home = self.writing_home()?;
         let record = self.config(home.host).unwrap();
         let standbys = self.standbys(home);
@@ -437,7 +453,10 @@ impl State {
                 own.is_some_and(|own| own.version == record.version),
                 "{name} lacks the record"
             );
-            ensure!(record.machine(&machine.key).is_some(), "{name} still runs");
+            let listed = record
+                .machine(&machine.key)
+                .with_context(|| format!("{name} still runs"))?;
+            ensure!(listed.state.suspended_in.is_none(), "{name} is suspended");
             if machine.role == Role::Site {
                 let site = standbys
                     .iter()

@@ -15,6 +15,7 @@ use crate::{
     Comparison, LostTail, LostTailError, LostWrites,
     moves::{comparison, lost, recovery},
     role::record,
+    users::own::FrontendPrefixes,
 };
 
 impl Site {
@@ -26,6 +27,11 @@ impl Site {
     /// Sets the logins that clients must not end. The hub creates the built-in ones when authentication is enabled.
     pub fn protect_logins(&self, logins: Vec<Credentials>) {
         *self.parts.users.own.logins.lock() = logins;
+    }
+
+    /// Sets the source of the keys that the frontends' built-in user gets. Later calls are ignored.
+    pub fn grant_frontends(&self, prefixes: FrontendPrefixes) {
+        let _ = self.parts.users.own.frontend_prefixes.set(prefixes);
     }
 
     /// Returns a new client of [`Site::home`], with the hub's login.

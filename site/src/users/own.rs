@@ -1,8 +1,10 @@
 //! Keeps the etcd users of an installation's own nodes working, whatever clients do (decision 0037).
 
+use std::{collections::BTreeSet, sync::OnceLock};
+
 use meridian_home::{
     Call, CallError, Home, Method, Outcome,
-    cluster::{Cluster, Credentials, Users},
+    cluster::{BuiltinUser, Cluster, Credentials, Users},
 };
 use meridian_standby::users::{UserStore, UsersError};
 use parking_lot::Mutex;
@@ -11,10 +13,14 @@ use tonic::Code;
 /// The name of etcd's administrator, and of its role.
 const ROOT: &str = "root";
 
+/// Returns the key prefixes of the protocols that any gateway of the installation serves.
+pub type FrontendPrefixes = Box<dyn Fn() -> BTreeSet<String> + Send + Sync>;
+
 pub(crate) struct OwnUsers {
     cluster: Cluster,
     /// That of the hubs, and perhaps the built-in one of the frontends. Empty outside an installation.
     pub(crate) logins: Mutex<Vec<Credentials>>,
+    pub(crate) frontend_prefixes: OnceLock<FrontendPrefixes>,
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -23,17 +29,31 @@ impl OwnUsers {
         Self {
             cluster,
             logins: Mutex::default(),
+            frontend_prefixes: OnceLock::new(),
             changing: Default::default(),
         }
+    }
+
+    /// Returns the built-in users as they are to be now.
+    pub(crate) fn builtin(&self) -> Vec<BuiltinUser> {
+        let prefixes = self
+            .frontend_prefixes
+            .get()
+            .map(|read| read())
+            .unwrap_or_default();
+        let logins = self.logins.lock();
+        let builtin = logins.iter().filter(|login| login.is_builtin());
+        builtin
+            .map(|login| BuiltinUser::new(login, &prefixes))
+            .collect()
     }
 
     /// Creates or corrects the built-in users.
     pub(crate) async fn ensure(&self, store: &UserStore) -> Result<(), UsersError> {
         let _changing = self.changing.lock().await;
-        let logins = self.logins.lock().clone();
-        for login in logins.iter().filter(|login| login.is_builtin()) {
+        for user in self.builtin() {
             let (_, users) = store.read().await?;
-            self.cluster.ensure_builtin_user(login, &users).await?;
+            self.cluster.ensure_builtin_user(&user, &users).await?;
         }
         Ok(())
     }

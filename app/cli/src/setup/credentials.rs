@@ -46,7 +46,7 @@ pub(crate) struct Options {
     /// List the clients, and when their certificates expire
     #[arg(long, group = "action", conflicts_with = "name")]
     list: bool,
-    /// Create a new root CA, for clients to trust besides the old one. The etcd members restart
+    /// Create a new root CA, for clients to trust besides the old one, and a new key for the archive. The etcd members restart
     #[arg(long, group = "action", conflicts_with = "name")]
     rotate_root: bool,
     /// Stop using the old root. Clients that lack the new one can no longer connect
@@ -271,19 +271,32 @@ async fn revoke(dir: &Directory, name: &str) -> Result<()> {
 
 async fn rotate_root(dir: &Directory) -> Result<()> {
     let record = change(dir, Request::RotateRoot).await?;
-    let mut steps =
-        "Give that file to all clients as their ca.crt, and replace any reusable tokens."
-            .to_owned();
-    if !record.endorsement.is_empty() {
-        steps += "\nLet your own CA certify the new root: repeat your init command with --issuer-cert and --issuer-key.";
-    }
+    let steps = rotation_steps(dir, &record).join("\n");
     show_roots(
         dir,
         &record,
-        &format!(
-            "has the old and the new root.\n{steps}\nThen run `meridian credentials --retire-root`."
-        ),
+        &format!("has the old and the new root.\n{steps}"),
     )
+}
+
+/// Returns what the operator does after a rotation has begun.
+pub(super) fn rotation_steps(dir: &Directory, record: &Record) -> Vec<String> {
+    let mut steps = Vec::new();
+    let key = dir.path(Directory::ARCHIVE_KEY);
+    if key.exists() {
+        steps.push(format!(
+            "Copy {} to its safe place again: it has a new key, without which later backups cannot be restored.",
+            key.display()
+        ));
+    }
+    if !record.endorsement.is_empty() {
+        steps.push("Let your own CA certify the new root: repeat your init command with --issuer-cert and --issuer-key.".to_owned());
+    }
+    steps.push(format!(
+        "Give {} to all clients, and replace any reusable tokens. Then run `meridian credentials --retire-root`.",
+        dir.path(Directory::ROOT).display()
+    ));
+    steps
 }
 
 async fn retire_root(dir: &Directory) -> Result<()> {

@@ -39,6 +39,9 @@ const REPORT_TIME: Duration = Duration::from_secs(30);
 /// Clones share what the cluster has accepted and rejected, so that all clients together retry a wrong password
 /// at a low rate. While the cluster rejects a new password, the last one that it accepted stays in use. An operator
 /// can therefore change the file first and etcd later.
+///
+/// The file of a built-in user has one password per line, the current one first. The former ones let a node log in at a
+/// cluster that has not got the current one yet.
 #[derive(Clone)]
 pub struct Credentials {
     pub(super) user: String,
@@ -109,6 +112,10 @@ impl Credentials {
     /// Whether the cluster rejects the current password.
     pub fn is_rejected(&self) -> bool {
         let (current, state) = (self.password(), self.state.lock());
+        // The home's hub is about to change it.
+        if self.is_builtin() && state.accepted.is_some() {
+            return false;
+        }
         state.rejected.as_ref().is_some_and(|rejected| {
             let is_recent = Instant::now() < rejected.retry_at + REPORT_TIME;
             rejected.password == current && (is_recent || state.accepted.is_some())
@@ -123,7 +130,12 @@ impl Credentials {
     where
         F: Future<Output = Result<Reply, CallError>>,
     {
-        while let Some(password) = self.next_attempt() {
+        // Only together with the current password, so that they are retried as rarely.
+        let mut former = Vec::new();
+        while let Some(password) = self.next_attempt().or_else(|| former.pop()) {
+            if password == self.password() {
+                former = self.former_passwords();
+            }
             let request = pb::AuthenticateRequest {
                 name: self.user.clone(),
                 password: password.to_string(),
@@ -157,7 +169,25 @@ impl Credentials {
         ))
     }
 
-    pub(super) fn password(&self) -> Arc<String> {
+    /// The current password.
+    pub fn password(&self) -> Arc<String> {
+        let contents = self.contents();
+        match contents.split_once('\n') {
+            Some((current, _)) if self.is_builtin() => Arc::new(current.to_owned()),
+            Some(_) | None => contents,
+        }
+    }
+
+    /// Returns the former passwords of a built-in user, oldest first.
+    pub(super) fn former_passwords(&self) -> Vec<Arc<String>> {
+        let contents = self.contents();
+        let former = contents.lines().skip(1).filter(|_| self.is_builtin());
+        let mut former: Vec<_> = former.map(|line| Arc::new(line.to_owned())).collect();
+        former.reverse();
+        former
+    }
+
+    fn contents(&self) -> Arc<String> {
         match &*self.source {
             Source::Fixed(password) => password.clone(),
             Source::File(file) => file.current(),
@@ -186,10 +216,13 @@ impl Credentials {
         }
         state.rejected.take_if(|old| old.password != password);
         let rejection = state.rejected.get_or_insert_with(|| {
-            tracing::warn!(
-                user = self.user,
-                "etcd rejected the node's password; correct its password_file"
-            );
+            // The hubs change the password of a built-in user by themselves.
+            if !self.is_builtin() {
+                tracing::warn!(
+                    user = self.user,
+                    "etcd rejected the node's password; correct its password_file"
+                );
+            }
             let now = Instant::now();
             Rejection {
                 password,
@@ -278,6 +311,27 @@ mod tests {
         tokio::time::advance(RETRY_DELAY_MAX).await;
         assert!(log_in(&credentials, "wrong", &rejections).await);
         assert!(!credentials.is_rejected());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_builtin_user_falls_back_on_former_passwords() {
+        for (user, password, is_accepted) in [
+            (HUB_USER, "new", true),
+            (HUB_USER, "old", true),
+            (HUB_USER, "first", true),
+            (HUB_USER, "other", false),
+            ("node", "old", false),
+        ] {
+            let credentials = Credentials::new(user, "new\nold\nfirst");
+            let rejections = Cell::new(0);
+            for _ in 0..10 {
+                assert_eq!(
+                    log_in(&credentials, password, &rejections).await,
+                    is_accepted
+                );
+            }
+            assert!(rejections.get() <= 3, "{rejections:?} for {password}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -234,19 +234,20 @@ impl Users {
 
     /// Whether these credentials are those of a user with the role `root`.
     pub async fn has_root_login(&self, credentials: &Credentials) -> bool {
-        let check = || {
-            self.inventory
-                .users
-                .get(&credentials.user)?
-                .get(ROOT_ROLE)?;
-            let (hash, cost) = parse_hash(self.passwords.get(&credentials.user)?)?;
-            let password = credentials.password();
-            (cost <= BCRYPT_COST_MAX).then_some(move || bcrypt::verify(&**password, &hash))
+        let roles = self.inventory.users.get(&credentials.user);
+        roles.is_some_and(|roles| roles.contains(ROOT_ROLE))
+            && self
+                .has_password(&credentials.user, credentials.password())
+                .await
+    }
+
+    pub(super) async fn has_password(&self, user: &str, password: Arc<String>) -> bool {
+        let stored = self.passwords.get(user).and_then(|hash| parse_hash(hash));
+        let Some((hash, _)) = stored.filter(|(_, cost)| *cost <= BCRYPT_COST_MAX) else {
+            return false;
         };
-        match check() {
-            Some(verify) => matches!(spawn_blocking(verify).await, Ok(Ok(true))),
-            None => false,
-        }
+        let verified = spawn_blocking(move || bcrypt::verify(&**password, &hash)).await;
+        matches!(verified, Ok(Ok(true)))
     }
 
     /// Hashes a password as etcd would. No API reports `--bcrypt-cost`, so this uses the highest cost of any user.
@@ -582,10 +583,17 @@ impl Cluster {
 
     /// Whether this client could log in, with the role `root`, at a cluster that has these users.
     pub async fn is_root_among(&self, users: &Users) -> bool {
-        match &self.login {
-            Some(login) => users.has_root_login(&login.credentials).await,
-            None => false,
+        let Some(credentials) = self.login.as_ref().map(|login| &login.credentials) else {
+            return false;
+        };
+        let mut former = credentials.former_passwords();
+        let mut is_root = users.has_root_login(credentials).await;
+        while !is_root && let Some(password) = former.pop() {
+            is_root = users
+                .has_root_login(&Credentials::new(&credentials.user, &password))
+                .await;
         }
+        is_root
     }
 
     /// Creates a role without permissions, unless it exists.

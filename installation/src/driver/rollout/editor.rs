@@ -82,7 +82,7 @@ impl Editor {
         );
         let old = self.dir.settings_with_secrets(&me)?;
         let mut new = old.clone();
-        let changes = new.edit(edit, &me, &record, true, unix_ms())?;
+        let changes = new.edit(edit, &record, true, unix_ms())?;
         self.check_change(&old, &new, &me).await?;
         if !is_dry_run {
             self.dir.store_settings(&new)?;

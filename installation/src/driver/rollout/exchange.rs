@@ -18,9 +18,9 @@ use crate::{
     local::LocalRecord,
     planner::rollout::turn::{Reports, Situation},
     protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, SettingsRequest},
-    record::{Machine, Role},
+    record::{Machine, Record, Role, Rotations},
     settings::{
-        Digest, Edit, SharedSettings, is_restricted,
+        Difference, Digest, Edit, SharedSettings,
         progress::{Progress, Report, Summary},
     },
 };
@@ -74,24 +74,28 @@ impl Exchange {
     }
 
     /// Replaces this machine's report.
-    pub(super) fn publish(&self, report: Report) {
+    pub(crate) fn publish(&self, report: Report) {
         let new = shortened(report);
         self.report.send_if_modified(|old| old.replace(new) != *old);
     }
 
     /// Sends the reports to all hubs, and adopts their settings. Never returns.
-    pub(super) async fn follow(self: Arc<Self>) {
+    pub(crate) async fn follow(self: Arc<Self>) {
         let mut records = self.local.subscribe();
         loop {
             let record = records.borrow_and_update().clone();
-            let hubs = record.hubs();
+            let hubs = self.local.trusted_hubs(&record);
+            // A new record may call for secrets that this machine has left out so far.
+            let has_changed = |new: &Arc<Record>| {
+                self.local.trusted_hubs(new) != hubs || new.rotations != record.rotations
+            };
             let received = Mutex::new(vec![None; hubs.len()]);
             let mut followers = Vec::new();
             for (index, hub) in hubs.iter().enumerate() {
                 followers.push(self.follow_hub(hub, index, &received));
             }
             tokio::select! {
-                _ = async { records.wait_for(|new| new.hubs() != hubs).await.map(drop) } => {}
+                _ = async { records.wait_for(has_changed).await.map(drop) } => {}
                 _ = join_all(followers) => pending().await,
             }
         }
@@ -115,10 +119,16 @@ impl Exchange {
                 reply = self.call(hub, SettingsRequest::Sync { known, report }) => reply,
                 _ = reports.changed() => continue,
             };
-            if let Some(theirs) = reply.ok().and_then(|reply| reply.settings) {
+            let record = self.local.get();
+            let is_trusted = self.local.trusted_hubs(&record).contains(&hub);
+            if let Some(theirs) = reply
+                .ok()
+                .and_then(|reply| reply.settings)
+                .filter(|_| is_trusted)
+            {
                 let digest = theirs.digest();
                 let mut all = received.lock();
-                all[index] = Some(theirs);
+                all[index] = Some(theirs.without_secrets_after(record.version));
                 // Other machines cannot pass a change on. They drop one that no hub has any more.
                 let is_complete =
                     self.local.me.role != Role::Site && all.iter().all(Option::is_some);
@@ -130,6 +140,23 @@ impl Exchange {
             }
             let _ = timeout(RETRY_DELAY, reports.changed()).await;
         }
+    }
+
+    /// Replaces the settings with those of another hub.
+    pub(crate) fn replace(&self, theirs: &SharedSettings) -> Result<()> {
+        self.adopt(
+            [&theirs.without_secrets_after(self.local.get().version)],
+            true,
+        )
+    }
+
+    /// Creates the secrets that `wanted` calls for.
+    pub(crate) fn rotate(&self, wanted: Rotations) -> Result<()> {
+        let mut new = (*self.current()).clone();
+        new.rotate(wanted, self.local.now())?;
+        self.adopt([&new], false)?;
+        tracing::info!("secrets replaced");
+        Ok(())
     }
 
     /// Merges `copies`, together with this machine's own unless they replace it.
@@ -165,7 +192,7 @@ impl Exchange {
     pub(super) async fn call_all(&self, request: SettingsRequest) -> Vec<Result<(), Refusal>> {
         let record = self.local.get();
         let mut calls = Vec::new();
-        for hub in record.hubs() {
+        for hub in self.local.trusted_hubs(&record) {
             calls.push(self.call(hub, request.clone()));
         }
         join_all(calls)
@@ -222,6 +249,9 @@ impl Exchange {
             SettingsRequest::Edit(edit) => {
                 reply.summary = Some(self.edit(caller, &edit, is_dry_run).await?)
             }
+            SettingsRequest::Show => {
+                reply.summary = Some(self.summary(&self.current().visible_to(caller), Vec::new()));
+            }
             _ if is_dry_run => {}
             SettingsRequest::Fetch => reply.settings = Some(self.current().visible_to(caller)),
             SettingsRequest::Sync { known, report } => {
@@ -229,20 +259,14 @@ impl Exchange {
                     timeout(RESPONSE_TIMEOUT, self.wait_for_news(caller, known, report))
                         .await
                         .ok();
-                // The caller may have been removed meanwhile.
-                self.local
-                    .get()
-                    .machine(&caller.key)
-                    .ok_or(Refusal::Removed)?;
             }
             SettingsRequest::Turn => self
                 .with_reports(|reports, at| reports.grant(caller, at))
                 .map_err(Refusal::Rejected)?,
             SettingsRequest::Switchover(to) => {
-                if caller.role != Role::Site || !self.hub.as_ref().is_some_and(|hub| hub.is_home())
-                {
+                if !self.hub.as_ref().is_some_and(|hub| hub.is_home()) {
                     return Err(Refusal::Unavailable(
-                        "only the home's hub moves the home, for another hub".to_owned(),
+                        "only the home's hub moves the home".to_owned(),
                     ));
                 }
                 if to != self.local.me.region {
@@ -288,14 +312,14 @@ impl Exchange {
         is_dry_run: bool,
     ) -> Result<Summary, Refusal> {
         let _editing = self.editing.lock().await;
-        let machines = || self.with_reports(|reports, at| reports.summary(at, self.started));
-        let is_retry = machines()
+        let machines = self.with_reports(|reports, at| reports.summary(at, self.started));
+        let is_retry = machines
             .iter()
             .any(|one| matches!(one.progress, Progress::Failed(_)));
         let old = self.current();
         let mut new = (*old).clone();
         let changes = new
-            .edit(edit, caller, &self.local.get(), is_retry, self.local.now())
+            .edit(edit, &self.local.get(), is_retry, self.local.now())
             .map_err(Refusal::rejected)?;
         self.editor
             .check_change(&old, &new, &self.local.me)
@@ -315,16 +339,16 @@ impl Exchange {
                 .record();
             }
         }
-        Ok(Summary {
-            version: new.version(),
-            values: if is_restricted(caller) {
-                new.visible_to(caller).displayed()
-            } else {
-                new.displayed()
-            },
+        Ok(self.summary(&new, changes))
+    }
+
+    fn summary(&self, settings: &SharedSettings, changes: Vec<Difference>) -> Summary {
+        Summary {
+            version: settings.version(),
+            values: settings.displayed(),
             changes,
-            machines: machines(),
-        })
+            machines: self.with_reports(|reports, at| reports.summary(at, self.started)),
+        }
     }
 }
 

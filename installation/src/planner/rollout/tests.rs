@@ -77,9 +77,7 @@ impl World {
         if self.needs_standby {
             edit.set.insert(format!("ap/{KEY}"), "info".into());
         }
-        self.settings
-            .edit(&edit, &self.record.machines[0], &self.record, false, 1)
-            .unwrap();
+        self.settings.edit(&edit, &self.record, false, 1).unwrap();
     }
 
     fn count(&self, value: &str) -> usize {

@@ -128,7 +128,9 @@ impl Reports {
         let mut lagging = Lagging::default();
         for machine in at.record.started() {
             match self.of(machine, at.now) {
-                Some(report) if report.enforced >= access_version => {}
+                // A later one than this hub's is from a record that only a removed hub has.
+                Some(report)
+                    if (access_version..=at.record.access_version).contains(&report.enforced) => {}
                 Some(_) => lagging.running.push(machine.id().to_string()),
                 None => lagging.unreachable.push(machine.id().to_string()),
             }

@@ -1,0 +1,192 @@
+//! `meridian remove`: takes another machine out of the installation.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use futures_util::future::join_all;
+use meridian_conf::HIDDEN;
+use meridian_installation::{Directory, Machine, Record, Request, Role, SettingsRequest};
+use serde_json::json;
+
+use super::{HUB_TIMEOUT, credentials::rotation_steps, show_removed, wait_for_machines};
+use crate::command::{report, show_note, show_warning};
+
+#[derive(Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    /// The machine
+    #[arg(value_name = "REGION/NAME")]
+    id: String,
+    /// Also end everything that it has issued or known: tokens, client certificates, the root and the archive's key.
+    /// It needs no home
+    #[arg(long, visible_alias = "revoke-clients")]
+    stolen: bool,
+    /// Act only on the earlier machines with this name, and keep the one that has replaced them
+    #[arg(long)]
+    former: bool,
+}
+
+pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
+    let id = options.id.as_str();
+    let suspect = (!options.former).then_some(id);
+    let request = Request::Remove {
+        id: id.to_owned(),
+        is_stolen: options.stolen,
+        is_former: options.former,
+    };
+    let call = async |limit| {
+        let reply = dir.call_except(suspect, &request, limit).await?;
+        reply.record.context("the hub sent no record")
+    };
+    let (before, me) = dir.record()?;
+    let may_force = options.stolen && !options.former;
+    let mut result = call(HUB_TIMEOUT).await;
+    if may_force && result.is_err() && take_home_from(dir, id, &before, &me).await {
+        result = call(HUB_TIMEOUT).await;
+    }
+    let record = match result {
+        Ok(record) => record,
+        // The thief may be the cause.
+        Err(error) if may_force => {
+            let hubs = lock_out(dir, id, &before).await;
+            if hubs.is_empty() {
+                return Err(error);
+            }
+            let Ok(record) = call(Duration::ZERO).await else {
+                show_locked_out(id, &hubs);
+                return Ok(());
+            };
+            record
+        }
+        Err(error) if options.former || me.role != Role::Site => return Err(error),
+        Err(error) => {
+            show_note("if the machine was stolen, add --stolen: that needs neither it nor a home");
+            return Err(error);
+        }
+    };
+    // A machine that has removed itself gets no further response.
+    if record.machine(&me.key).is_some() {
+        wait_for_machines(dir, &record, suspect).await?;
+    }
+    if before.is_rotating() && !record.is_rotating() {
+        show_warning(
+            "the machine had the key of the new root, so the rotation is cancelled. Run `meridian credentials --rotate-root` again",
+        );
+    }
+    let old = record
+        .removed
+        .iter()
+        .rfind(|old| old.id().to_string() == id);
+    match old {
+        Some(old) if options.stolen => show_remaining_steps(dir, old, &record).await,
+        Some(old) if old.role != Role::Witness && !old.state.is_stolen => show_warning(&format!(
+            "clients still accept its certificate. If it was stolen, run `meridian remove {id} --former --stolen`"
+        )),
+        Some(_) | None => {}
+    }
+    if options.former {
+        report(
+            &format!("The keys of the earlier machines named {id} are revoked."),
+            json!({ "removed": id }),
+        );
+    } else {
+        show_removed(id, Some(record));
+    }
+    Ok(())
+}
+
+/// Asks the machine named `id` to hand the home over to the site of `me`, which loses no write. Returns whether it has.
+async fn take_home_from(dir: &Directory, id: &str, record: &Record, me: &Machine) -> bool {
+    let hubs = record.hubs();
+    let target = hubs
+        .iter()
+        .find(|hub| hub.id().to_string() == id && hub.region != me.region);
+    let Some(target) = target else {
+        return false;
+    };
+    let request = Request::Settings(SettingsRequest::Switchover(me.region.clone()));
+    let has_moved = dir.call_hub(target, &request).await.is_ok();
+    if has_moved {
+        show_note(&format!("Moved the home to {}", me.region));
+    }
+    has_moved
+}
+
+/// Lets all other hubs refuse the machine named `id`. Returns those that have confirmed it.
+async fn lock_out(dir: &Directory, id: &str, record: &Record) -> Vec<String> {
+    let request = &Request::LockOut(id.to_owned());
+    let mut calls = Vec::new();
+    for hub in record
+        .hubs()
+        .into_iter()
+        .filter(|hub| hub.id().to_string() != id)
+    {
+        calls.push(async move {
+            dir.call_hub(hub, request)
+                .await
+                .ok()
+                .map(|_| hub.id().to_string())
+        });
+    }
+    join_all(calls).await.into_iter().flatten().collect()
+}
+
+fn show_locked_out(id: &str, hubs: &[String]) {
+    report(
+        &format!(
+            "{} locked {id} out, but no home works without it. Any writes that it still accepts will be lost.\n\
+             Run `meridian recover` now, which completes the removal. Then repeat this command to see what is left to do.",
+            hubs.join(", ")
+        ),
+        json!({ "locked_out": id, "hubs": hubs }),
+    );
+}
+
+/// Prints what only the operator can do after the theft of `old`.
+async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
+    let mut steps = Vec::new();
+    if record.is_rotating() {
+        steps.extend(rotation_steps(dir, record));
+    }
+    if old.role == Role::Site {
+        steps.push("Give the clients that it has certified new `meridian credentials NAME`, and replace the reusable tokens.".to_owned());
+        steps.push("Look for what the thief has added, in `meridian status`, `meridian config show` and etcd's users.".to_owned());
+    }
+    if old.role != Role::Witness {
+        let secrets = operators_secrets(dir).await;
+        if !secrets.is_empty() {
+            steps.push(format!(
+                "Replace those of your own secrets that it had: {}.",
+                secrets.join(", ")
+            ));
+        }
+        steps.push(format!(
+            "Change the passwords of the clients that have used it, and restart the gateways in {}.",
+            old.region
+        ));
+    }
+    if old.role != Role::Gateway {
+        steps.push(
+            "Run `meridian status`. If the thief has damaged the arbiter, it advises a recovery."
+                .to_owned(),
+        );
+    }
+    show_warning(&format!("this is left to you:\n- {}", steps.join("\n- ")));
+}
+
+/// Returns the names of the settings that are files or secrets.
+async fn operators_secrets(dir: &Directory) -> Vec<String> {
+    let reply = dir
+        .call(&Request::Settings(SettingsRequest::Show), Duration::ZERO)
+        .await;
+    let summary = reply
+        .ok()
+        .and_then(|reply| reply.summary)
+        .unwrap_or_default();
+    let hidden = summary
+        .values
+        .into_iter()
+        .filter(|(_, value)| value.contains(HIDDEN));
+    hidden.map(|(name, _)| name).collect()
+}

@@ -1,0 +1,96 @@
+//! Which machine may make which request to a hub. Every other pair is refused.
+
+use meridian_revlog::Epoch;
+
+use crate::{
+    keys::PublicKey,
+    protocol::{Refusal, Request, SettingsRequest},
+    record::{Record, Role, removal::Removal},
+};
+
+/// What a hub knows about the key that has signed a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Stranger,
+    Removed,
+    Gateway,
+    Witness,
+    /// A site's machine that has missed the removal of another one, and may pass on to it whatever it gets.
+    Suspended,
+    Site,
+}
+
+impl Standing {
+    /// `missed` has the removals that `record` lacks.
+    pub(crate) fn of(key: &PublicKey, record: &Record, missed: &[Removal]) -> Self {
+        let Some(machine) = record.machine(key) else {
+            let was_removed = record.removed.iter().any(|old| old.key == *key);
+            return if was_removed {
+                Self::Removed
+            } else {
+                Self::Stranger
+            };
+        };
+        match machine.role {
+            _ if machine.is_among(missed) => Self::Removed,
+            Role::Gateway => Self::Gateway,
+            Role::Witness => Self::Witness,
+            Role::Site if machine.state.suspended_in.is_some() => Self::Suspended,
+            Role::Site => Self::Site,
+        }
+    }
+
+    /// Fails unless this caller may make `request`. `recovery` is the epoch of the hub's last recovery.
+    pub(crate) fn check(self, request: &Request, recovery: Epoch) -> Result<(), Refusal> {
+        if callers(request).contains(&self) {
+            return Ok(());
+        }
+        Err(match self {
+            Self::Stranger => Refusal::NotListed(recovery),
+            Self::Removed => Refusal::Removed,
+            Self::Suspended => Refusal::Unavailable(
+                "this machine has missed the removal of a hub, and has to catch up first. See `meridian status`".into(),
+            ),
+            Self::Gateway | Self::Witness => Refusal::Rejected(
+                "only a machine with the role site may do that. Run the command there".into(),
+            ),
+            Self::Site => Refusal::Rejected("the request is not meant for this machine".into()),
+        })
+    }
+}
+
+fn callers(request: &Request) -> &'static [Standing] {
+    use SettingsRequest as Settings;
+    use Standing::{Gateway, Removed, Site, Stranger, Suspended, Witness};
+    match request {
+        Request::LastRecovery => &[Stranger, Removed, Gateway, Witness, Suspended, Site],
+        Request::MissedRecovery => &[Removed],
+        Request::Join { .. } => &[Stranger, Gateway, Witness, Suspended, Site],
+        Request::Start | Request::Fetch(_) | Request::Leave => &[Gateway, Witness, Suspended, Site],
+        Request::Renew
+        | Request::Settings(
+            Settings::Show | Settings::Fetch | Settings::Sync { .. } | Settings::Turn,
+        ) => &[Gateway, Witness, Site],
+        Request::Outlook | Request::Move(_) | Request::CatchUp | Request::Resume => {
+            &[Suspended, Site]
+        }
+        Request::Settings(Settings::Edit(_)) => {
+            planted!(GatewayChangesSettings, return &[Gateway, Site]);
+            &[Site]
+        }
+        Request::Invite(_)
+        | Request::RevokeToken(_)
+        | Request::Endorse(_)
+        | Request::RaiseFormat
+        | Request::Remove { .. }
+        | Request::LockOut(_)
+        | Request::AddClients(_)
+        | Request::RevokeClient(_)
+        | Request::RotateRoot
+        | Request::RetireRoot(_)
+        | Request::Lagging(_)
+        | Request::Settings(Settings::Switchover(_)) => &[Site],
+        // The server has unwrapped one.
+        Request::DryRun(_) => &[],
+    }
+}

@@ -1,0 +1,343 @@
+//! Removes machines, and keeps a removal in force against later records (decision 0042). It does no I/O.
+
+use anyhow::{Context, Result, bail, ensure};
+use meridian_revlog::{Epoch, topology::epoch_max};
+use serde::{Deserialize, Serialize};
+
+use super::{Grant, Machine, Record, Role, Rotations};
+use crate::keys::{Key, PublicKey};
+
+/// With about 400 bytes for each machine, this limit keeps the record below etcd's request limit.
+pub(super) const REMOVED_MAX: usize = 1_000;
+
+/// A machine that has missed more removals of hubs than this accepts no later record.
+const REMOVAL_IDS_MAX: usize = 200;
+const REVOKED_TOKENS_MAX: usize = 200;
+
+/// How far a version may be ahead of the clock: a thousand years. The limit moves with the clock, so a later version
+/// always exists.
+pub(crate) const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
+
+/// The removal of a machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Removal {
+    pub(crate) key: PublicKey,
+    pub(crate) is_stolen: bool,
+}
+
+/// Proves on which machine an operator has run `meridian recover`, however often the record has changed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryAuthor {
+    key: PublicKey,
+    signature: String,
+}
+
+impl RecoveryAuthor {
+    pub(crate) fn sign(key: &Key, epoch: Epoch) -> Result<Self> {
+        Ok(Self {
+            key: key.public(),
+            signature: key.sign(&recovery_message(epoch))?,
+        })
+    }
+}
+
+fn recovery_message(epoch: Epoch) -> Vec<u8> {
+    format!("recovery 1\0{epoch}").into_bytes()
+}
+
+impl Machine {
+    /// Whether other machines follow this one, if they know of the removals `missed` that the record lacks.
+    pub(crate) fn is_trusted(&self, missed: &[Removal]) -> bool {
+        self.state.suspended_in.is_none() && !self.is_among(missed)
+    }
+
+    pub(crate) fn is_among(&self, removals: &[Removal]) -> bool {
+        removals.iter().any(|removal| removal.key == self.key)
+    }
+}
+
+impl Record {
+    pub(crate) fn removals(&self) -> impl Iterator<Item = Removal> {
+        self.removed.iter().map(|old| Removal {
+            key: old.key.clone(),
+            is_stolen: old.state.is_stolen,
+        })
+    }
+
+    /// Whether `removal` has to be repeated. A recovery from an outdated record brings machines back.
+    pub(crate) fn has_missed(&self, removal: &Removal) -> bool {
+        self.machine(&removal.key).is_some()
+    }
+
+    /// Returns the removals for the name `id`: of the machine that has it, or else of the last ones that had it.
+    /// With `is_former`, of all that had it.
+    pub(crate) fn removals_of(
+        &self,
+        id: &str,
+        is_former: bool,
+        is_stolen: bool,
+    ) -> Result<Vec<Removal>> {
+        let has_id = |machine: &&Machine| machine.id().to_string() == id;
+        let mut named: Vec<_> = self.removed.iter().filter(has_id).collect();
+        if is_former {
+            ensure!(
+                !named.is_empty(),
+                "no machine named {id} has left or was removed. Omit --former"
+            );
+        } else if let Some(current) = self.machines.iter().find(has_id) {
+            named = vec![current];
+        } else {
+            let last = named.last().with_context(|| {
+                format!("there is no machine {id}. `meridian status` lists them as REGION/NAME")
+            })?;
+            // Whoever has a gateway's token can choose the name of a former hub.
+            let role = last.role;
+            named.retain(|old| old.role == role);
+        }
+        let removal = |machine: &Machine| Removal {
+            key: machine.key.clone(),
+            is_stolen,
+        };
+        Ok(named.into_iter().map(removal).collect())
+    }
+
+    /// Takes the machine that has `key` out of the list, if it is there. `home` is the home's region.
+    pub(crate) fn leave(&mut self, key: &PublicKey, home: Option<&str>) -> Result<()> {
+        let Some(index) = self.machines.iter().position(|one| one.key == *key) else {
+            return Ok(());
+        };
+        let old = self.machines.remove(index);
+        let id = old.id();
+        let sites: Vec<_> = self.hubs().iter().map(|hub| hub.region.clone()).collect();
+        if old.role == Role::Site && old.state.has_started && !sites.contains(&old.region) {
+            ensure!(
+                !sites.is_empty(),
+                "{id} is the last hub. To end the installation, stop it and delete its directory"
+            );
+            ensure!(
+                home.is_some_and(|home| home != old.region),
+                "{id} is the last hub of the home. Run `meridian move switchover --to REGION` first"
+            );
+            if self.first == old.region {
+                self.first.clone_from(&sites[0]);
+            }
+        }
+        // It may have created tokens with which it could return. Reusable ones end only if it was stolen.
+        if old.role == Role::Site {
+            self.invitations.retain(|token| token.is_reusable);
+        }
+        // An arbiter ends with its last member. One that is not in use may never have been founded.
+        let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
+        if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
+            self.replace_arbiter(key, &[]);
+        } else {
+            self.fill_arbiter(key, &[]);
+        }
+        if self.removed.len() >= REMOVED_MAX {
+            // Whoever has a reusable token must not be able to push a hub out of etcd's revocation list.
+            let gateway = self
+                .removed
+                .iter()
+                .position(|one| one.role == Role::Gateway);
+            self.removed.remove(gateway.unwrap_or(0));
+        }
+        self.removed.push(Machine {
+            grant: Grant::default(),
+            ..old
+        });
+        Ok(())
+    }
+
+    /// Like [`Self::leave`], and takes back what a machine keeps when it only leaves. The record's version must be new.
+    ///
+    /// `home` is the newest epoch and its home, and `running` has the hubs that are about to get this record.
+    pub(crate) fn remove(
+        &mut self,
+        removals: &[Removal],
+        home: Option<(Epoch, &str)>,
+        running: &[PublicKey],
+    ) -> Result<()> {
+        for removal in removals {
+            self.leave(&removal.key, home.map(|(_, region)| region))?;
+        }
+        let mut ended = Vec::new();
+        for old in &mut self.removed {
+            let Some(removal) = removals.iter().find(|removal| removal.key == old.key) else {
+                continue;
+            };
+            if !old.state.is_locked_out || removal.is_stolen && !old.state.is_stolen {
+                old.state.is_locked_out = true;
+                old.state.is_stolen |= removal.is_stolen;
+                ended.push(old.clone());
+            }
+        }
+        for old in &ended {
+            self.end_access(old);
+        }
+        let has_hub = ended.iter().any(|old| old.role == Role::Site);
+        if has_hub {
+            self.shut_out_hub(home.map_or(Epoch::ZERO, |(epoch, _)| epoch), running)?;
+        }
+        // Clients accept a thief's certificates until they have a new root.
+        let needs_root = ended
+            .iter()
+            .any(|old| old.state.is_stolen && old.role != Role::Witness);
+        if needs_root || has_hub {
+            // It has the key of the next root, or a certificate under that.
+            self.authorities.next = None;
+            self.authorities.next_endorsement.clear();
+        }
+        if needs_root {
+            self.rotate_root()
+        } else if has_hub {
+            self.replace_etcd_root()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Ends what belongs to one removed machine.
+    fn end_access(&mut self, old: &Machine) {
+        self.access_version = self.version;
+        let is_own = |hub: &Option<PublicKey>| hub.as_ref() == Some(&old.key);
+        match old.role {
+            Role::Witness => self.arbiter_restart = self.version,
+            Role::Gateway => self.rotations.frontend_password = self.version,
+            Role::Site if old.state.is_stolen => {
+                self.client_cas.retain(|ca| !is_own(&ca.hub));
+                self.drop_orphaned_clients();
+            }
+            Role::Site => {
+                for ca in &mut self.client_cas {
+                    ca.is_closed |= ca.is_listed && is_own(&ca.hub);
+                }
+            }
+        }
+        if old.state.is_stolen {
+            // A hub may have created any token. Another machine may have kept the one with which it has joined.
+            let known = self.invitations.iter().filter(|token| {
+                old.role == Role::Site
+                    || token.is_reusable && token.role == old.role && token.region == old.region
+            });
+            let ids: Vec<_> = known.map(|token| token.id()).collect();
+            self.revoke_tokens(&ids);
+        }
+    }
+
+    /// Calls for new passwords, marks the record as knowing of a hub's removal, and suspends the hubs that are not `running`.
+    fn shut_out_hub(&mut self, epoch: Epoch, running: &[PublicKey]) -> Result<()> {
+        self.rotations.hub_password = self.version;
+        self.rotations.frontend_password = self.version;
+        let mut id = [0; 8];
+        aws_lc_rs::rand::fill(&mut id).context("the system has no random numbers")?;
+        self.removal_ids.push(u64::from_be_bytes(id));
+        let excess = self.removal_ids.len().saturating_sub(REMOVAL_IDS_MAX);
+        self.removal_ids.drain(..excess);
+        planted!(TrustsAHubThatWasOff, return Ok(()));
+        self.suspend(epoch, |key| !running.contains(key));
+        Ok(())
+    }
+
+    /// Suspends the selected hubs. See [`MachineState::suspended_in`](super::MachineState::suspended_in).
+    pub(crate) fn suspend(&mut self, epoch: Epoch, selects: impl Fn(&PublicKey) -> bool) {
+        for one in &mut self.machines {
+            if one.role == Role::Site && selects(&one.key) {
+                one.state.suspended_in.get_or_insert(epoch);
+            }
+        }
+    }
+
+    /// Ends the suspension of the hub that has `key`.
+    pub(crate) fn resume(&mut self, key: &PublicKey) {
+        if let Some(hub) = self.machines.iter_mut().find(|one| one.key == *key) {
+            hub.state.suspended_in = None;
+        }
+    }
+
+    /// Revokes those of the tokens with these `ids` that are valid.
+    pub(crate) fn revoke_tokens(&mut self, ids: &[String]) {
+        let revoked = self
+            .invitations
+            .extract_if(.., |token| ids.contains(&token.id()));
+        self.revoked_tokens.extend(revoked.map(|token| token.id()));
+        let excess = self.revoked_tokens.len().saturating_sub(REVOKED_TOKENS_MAX);
+        self.revoked_tokens.drain(..excess);
+    }
+
+    /// Fails if a machine that has this record, and knows of the `missed` removals, must not replace it with `new`.
+    ///
+    /// A hub that has missed a removal accepts anything from the removed one, and passes it on. So a record must know of the
+    /// last removal, unless an operator has since run a recovery on one of the remaining hubs.
+    pub(crate) fn check_successor(&self, new: &Self, missed: &[Removal], now: i64) -> Result<()> {
+        ensure!(
+            new.has_usable_counters(now) && new.format >= self.format,
+            "its versions or epochs are implausible"
+        );
+        planted!(AdoptsAnyNewerRecord, return Ok(()));
+        let knows_removal = self
+            .removal_ids
+            .last()
+            .is_none_or(|id| new.removal_ids.contains(id));
+        if new.recovery_epoch() == self.recovery_epoch() {
+            ensure!(
+                knows_removal,
+                "it lacks the removal of a hub, which may have made it"
+            );
+            return Ok(());
+        }
+        let author = new.recovered_by.as_ref();
+        let mut former = self
+            .removed
+            .iter()
+            .chain(self.machines.iter().filter(|one| one.is_among(missed)));
+        if let Some(old) = former.find(|old| author.is_some_and(|author| author.key == old.key)) {
+            bail!("it follows a recovery on {}, which was removed", old.id());
+        }
+        let lacks_hub = self.hubs().iter().any(|hub| hub.is_among(missed));
+        ensure!(
+            knows_removal && !lacks_hub
+                || self.accepts_recovery(new.recovery_epoch(), author, missed),
+            "it lacks the removal of a hub, and none of the remaining ones has made its recovery"
+        );
+        Ok(())
+    }
+
+    /// Whether a recovery is later than this record's, and was made by one of its hubs that is not among `missed`.
+    pub(crate) fn accepts_recovery(
+        &self,
+        epoch: Epoch,
+        author: Option<&RecoveryAuthor>,
+        missed: &[Removal],
+    ) -> bool {
+        author.is_some_and(|RecoveryAuthor { key, signature }| {
+            let hub = self.machine(key).filter(|one| one.role == Role::Site);
+            epoch > self.recovery_epoch()
+                && hub.is_some_and(|hub| !hub.is_among(missed))
+                && key.has_signed(&recovery_message(epoch), signature)
+        })
+    }
+
+    /// Whether a change at `now` or soon afterwards can exceed every counter.
+    pub(crate) fn has_usable_counters(&self, now: i64) -> bool {
+        planted!(AcceptsAnyVersion, return true);
+        let Rotations {
+            hub_password,
+            frontend_password,
+            archive_key,
+        } = self.rotations;
+        let versions = [
+            self.access_version,
+            self.site_restart,
+            self.arbiter_restart,
+            self.arbiter_generation,
+            hub_password,
+            frontend_password,
+            archive_key,
+        ];
+        let generations = self.site_generations.values().flat_map(|all| all.keys());
+        let mut earlier = versions.iter().chain(generations);
+        self.version < now + FUTURE_MS_MAX
+            && earlier.all(|version| *version <= self.version)
+            && self.recovery_epoch() <= epoch_max(now)
+    }
+}

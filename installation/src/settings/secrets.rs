@@ -1,0 +1,136 @@
+//! The secrets that the hubs create, and replace when the record calls for that. No command shows or changes them.
+//!
+//! A replacement is a further entry, `SECRET.VERSION.NONCE`, for the record's version. No merge can lose one, so a node
+//! always has the former password that its etcd may still expect, and the key of every backup.
+
+use anyhow::Result;
+use meridian_conf::is_within;
+use toml::Value;
+
+use super::{Entry, SharedSettings, Values};
+use crate::record::Rotations;
+
+pub(crate) const SECRETS: &str = "secret";
+pub(crate) const HUB_PASSWORD: &str = "secret.hub";
+pub(crate) const FRONTEND_PASSWORD: &str = "secret.frontend";
+pub(crate) const ARCHIVE_KEY: &str = "secret.archive";
+const ALL: [&str; 3] = [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY];
+
+/// A site that is down during more replacements than this cannot log in at its own etcd.
+const PASSWORDS_MAX: usize = 32;
+
+/// Adds the entry `name` to `values`, where a secret has one line for each entry, newest first. Call it oldest first.
+pub(super) fn insert(values: &mut Values, name: &str, value: &Value) {
+    let Some(((secret, _), new)) = parse(name).zip(value.as_str()) else {
+        return;
+    };
+    let lines = match values.get(secret).and_then(Value::as_str) {
+        Some(former) => format!("{new}\n{former}"),
+        None => new.to_owned(),
+    };
+    values.insert(secret.to_owned(), lines.into());
+}
+
+/// Returns the secret of an entry, and the record's version that has called for it.
+fn parse(name: &str) -> Option<(&'static str, i64)> {
+    let secret = ALL.into_iter().find(|secret| is_within(name, secret))?;
+    if name == secret {
+        return Some((secret, 0));
+    }
+    let version = name.split('.').nth(2)?.parse().ok()?;
+    // Only names of one form sort by their version.
+    name.starts_with(&prefix(secret, version))
+        .then_some((secret, version))
+}
+
+fn prefix(secret: &str, version: i64) -> String {
+    format!("{secret}.{version:020}.")
+}
+
+fn random_secret() -> Result<Value> {
+    let mut bytes = [0; 32];
+    aws_lc_rs::rand::fill(&mut bytes)?;
+    let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(digits.into())
+}
+
+impl SharedSettings {
+    /// Creates the first secrets if they are missing, unless they are `in_use`. Of two with one name, the older one wins a merge.
+    pub(crate) fn create_secrets(&mut self, in_use: &Values, now: i64) -> Result<()> {
+        for name in ALL {
+            if !self.0.contains_key(name) {
+                let value = in_use.get(name).cloned().map_or_else(random_secret, Ok)?;
+                self.insert_secret(name.to_owned(), value, now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `wanted` calls for a secret that has not been created yet.
+    pub(crate) fn lacks_secrets(&self, wanted: Rotations) -> bool {
+        !self.missing_prefixes(wanted).is_empty()
+    }
+
+    /// Creates the secrets that `wanted` calls for.
+    pub(crate) fn rotate(&mut self, wanted: Rotations, now: i64) -> Result<()> {
+        for prefix in self.missing_prefixes(wanted) {
+            let name = format!("{prefix}{:016x}", fastrand::u64(..));
+            self.insert_secret(name, random_secret()?, now);
+        }
+        Ok(())
+    }
+
+    fn missing_prefixes(&self, wanted: Rotations) -> Vec<String> {
+        let versions = [
+            (HUB_PASSWORD, wanted.hub_password),
+            (FRONTEND_PASSWORD, wanted.frontend_password),
+            (ARCHIVE_KEY, wanted.archive_key),
+        ];
+        let is_missing = |(secret, version): &(&str, i64)| {
+            let mut created = self.0.keys().filter_map(|name| parse(name));
+            *version > 0 && !created.any(|(of, at)| of == *secret && at >= *version)
+        };
+        let missing = versions.into_iter().filter(is_missing);
+        missing
+            .map(|(secret, version)| prefix(secret, version))
+            .collect()
+    }
+
+    fn insert_secret(&mut self, name: String, value: Value, now: i64) {
+        let entry = Entry {
+            version: -now,
+            nonce: fastrand::u64(..),
+            value: Some(value),
+        };
+        self.0.insert(name, entry);
+    }
+
+    /// Leaves out the secrets for records after `version`, which is that of the machine that receives these settings.
+    ///
+    /// So a hub has a secret only once it refuses the machine that must not get it. And a thief cannot prepare the secret
+    /// that follows its own removal.
+    pub(crate) fn without_secrets_after(&self, version: i64) -> Self {
+        let is_due = |name: &str| parse(name).is_some_and(|(_, wanted_by)| wanted_by <= version);
+        let mut due = self.clone();
+        planted!(AdoptsAnySecret, return due);
+        due.0
+            .retain(|name, _| !is_within(name, SECRETS) || is_due(name));
+        due
+    }
+
+    pub(crate) fn without_secrets(mut self) -> Self {
+        self.0.retain(|name, _| !is_within(name, SECRETS));
+        self
+    }
+
+    pub(super) fn drop_old_passwords(&mut self) {
+        for secret in [HUB_PASSWORD, FRONTEND_PASSWORD] {
+            let replacements = self
+                .0
+                .keys()
+                .filter(|name| is_within(name, secret) && *name != secret);
+            let old: Vec<_> = replacements.rev().skip(PASSWORDS_MAX).cloned().collect();
+            self.0.retain(|name, _| !old.contains(name));
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Sends every request with every kind of key.
+
+use anyhow::{Result, ensure};
+use tokio::time::timeout;
+
+use super::{Shape, secs, simulate};
+use crate::{
+    Clients, Edit, Grant, Invitation, Machine, Record, Refusal, Request, Role, SettingsRequest,
+    permissions::Standing, protocol::hash, record::Address, settings::progress::Report,
+};
+
+/// The secret of the token that [`every_request`] asks for.
+pub(super) const FORGED_TOKEN: [u8; 1] = [66];
+
+/// The value that it gives `log.level`.
+pub(super) const FORGED_LEVEL: &str = "trace";
+
+/// Returns one request of each kind from `caller`. Those that harm a machine are aimed at `victim`.
+pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<Request> {
+    let id = victim.id().to_string();
+    let token = Invitation {
+        hash: hash(&FORGED_TOKEN),
+        region: caller.region.clone(),
+        role: Role::Site,
+        expires: Invitation::NEVER,
+        is_reusable: true,
+        grant: Grant::default(),
+    };
+    let edit = Edit {
+        set: [("log.level".to_owned(), FORGED_LEVEL.into())].into(),
+        unset: Vec::new(),
+    };
+    vec![
+        Request::LastRecovery,
+        Request::MissedRecovery,
+        Request::Join {
+            secret: Vec::new(),
+            machine: caller.clone(),
+            client_ca: String::new(),
+            format: Record::FORMAT,
+        },
+        Request::Start,
+        Request::Fetch(-1),
+        Request::Leave,
+        Request::Renew,
+        Request::Outlook,
+        Request::Move(Address {
+            host: caller.host.clone(),
+            listen: caller.listen,
+        }),
+        Request::CatchUp,
+        Request::Resume,
+        Request::Invite(vec![token]),
+        Request::RevokeToken(String::new()),
+        Request::Endorse(String::new()),
+        Request::RaiseFormat,
+        Request::Remove {
+            id: id.clone(),
+            is_stolen: true,
+            is_former: false,
+        },
+        Request::LockOut(id),
+        Request::AddClients(Clients::default()),
+        Request::RevokeClient("app".to_owned()),
+        Request::RotateRoot,
+        Request::RetireRoot(caller.key.clone()),
+        Request::Lagging(0),
+        Request::DryRun(Box::new(Request::DryRun(Box::new(Request::Start)))),
+        Request::Settings(SettingsRequest::Edit(edit)),
+        Request::Settings(SettingsRequest::Show),
+        Request::Settings(SettingsRequest::Fetch),
+        Request::Settings(SettingsRequest::Sync {
+            known: None,
+            report: Report::default(),
+        }),
+        Request::Settings(SettingsRequest::Turn),
+        Request::Settings(SettingsRequest::Switchover(victim.region.clone())),
+    ]
+}
+
+/// Returns the variant's name, with that of a [`SettingsRequest`].
+fn name_of(request: &Request) -> String {
+    let mut value = serde_json::to_value(request).unwrap();
+    let mut name = String::new();
+    if let Some(inner) = value.get("settings") {
+        name += "settings.";
+        value = inner.clone();
+    }
+    name + value
+        .as_str()
+        .or(value
+            .as_object()
+            .and_then(|it| Some(it.keys().next()?.as_str())))
+        .unwrap()
+}
+
+#[test]
+fn list_has_every_request() {
+    let machine = crate::record::tests::machine("us", "a", Role::Site);
+    let listed: Vec<_> = every_request(&machine, &machine)
+        .iter()
+        .map(name_of)
+        .collect();
+    // The parser's error names all variants.
+    for (json, prefix) in [(r#""""#, ""), (r#"{"settings":""}"#, "settings.")] {
+        let error = serde_json::from_str::<Request>(json)
+            .err()
+            .unwrap()
+            .to_string();
+        let variants: Vec<_> = error.split('`').skip(3).step_by(2).collect();
+        assert!(variants.len() > 3, "{error}");
+        for variant in variants
+            .into_iter()
+            .filter(|variant| *variant != "settings")
+        {
+            assert!(
+                listed.contains(&format!("{prefix}{variant}")),
+                "{variant} is missing"
+            );
+        }
+    }
+}
+
+#[test]
+fn each_role_may_make_only_its_requests() -> Result<()> {
+    const OF_OTHER_ROLES: &str = "last_recovery join start fetch leave renew settings.show settings.fetch settings.sync settings.turn";
+    simulate(Shape(&[1, 3], true), 1, async |world| {
+        let gateway = world.add("eu", Role::Gateway).await?;
+        world.settle().await?;
+        world.lose(&[2, 3]);
+        world.remove(0, 3).await?;
+        let stranger = world.add_with(Some(Vec::new()), "eu", Role::Site)?;
+        world.lose(&[stranger]);
+        let victim = world.lock().hosts[4].machine.clone();
+        for (host, standing, expected) in [
+            (stranger, Standing::Stranger, Some("last_recovery join")),
+            (3, Standing::Removed, Some("last_recovery missed_recovery")),
+            (gateway, Standing::Gateway, Some(OF_OTHER_ROLES)),
+            (4, Standing::Witness, Some(OF_OTHER_ROLES)),
+            (
+                2,
+                Standing::Suspended,
+                Some("last_recovery join start fetch leave outlook move catch_up resume"),
+            ),
+            (1, Standing::Site, None),
+        ] {
+            let caller = world.lock().hosts[host].machine.clone();
+            let record = world.lock().driver(0).unwrap().record().unwrap();
+            ensure!(
+                Standing::of(&caller.key, &record, &[]) == standing,
+                "{host} is not {standing:?}"
+            );
+            for request in every_request(&caller, &victim) {
+                let name = name_of(&request);
+                let is_allowed = match expected {
+                    Some(names) => names.split(' ').any(|allowed| allowed == name),
+                    None => !["missed_recovery", "dry_run"].contains(&name.as_str()),
+                };
+                // The table's refusal for this standing.
+                let closed = standing.check(
+                    &Request::DryRun(Box::new(Request::Start)),
+                    record.recovery_epoch(),
+                );
+                let closed = closed.map_err(|refusal| refusal.to_string()).err();
+                let dry_run = Request::DryRun(Box::new(request.clone()));
+                let requests = if is_allowed {
+                    vec![dry_run]
+                } else {
+                    vec![dry_run, request]
+                };
+                for request in requests {
+                    let reply =
+                        timeout(secs(60), world.request_as(host, &caller.key, 0, request)).await?;
+                    let refusal = reply.err().as_ref().map(Refusal::to_string);
+                    ensure!(
+                        (refusal != closed) == is_allowed,
+                        "{standing:?} gets {refusal:?} for {name}"
+                    );
+                }
+            }
+        }
+        Ok(())
+    })
+}

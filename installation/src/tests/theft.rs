@@ -1,0 +1,316 @@
+//! A thief uses the keys of one machine before and after its removal, also through a hub that was off meanwhile.
+//!
+//! The checks are the table in `docs/security.md`.
+
+use anyhow::{Context, Result, bail, ensure};
+use fastrand::Rng;
+use meridian_runtime::simulation::setting;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Shape, check_all,
+    requests::{FORGED_LEVEL, FORGED_TOKEN},
+    secs, simulate,
+    state::State,
+    thief::{ACCOMPLICE, Thief},
+    world::World,
+};
+use crate::{
+    Edit, Grant, Invitation, Order, Record, Request, Role, SettingsRequest,
+    protocol::{RESPONSE_TIMEOUT, hash},
+    settings::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings},
+};
+
+/// The operator's machine. It is the first home, and no thief has it.
+const OPERATOR: usize = 0;
+
+/// The secret of the gateways' reusable token.
+const TOKEN: [u8; 1] = [1];
+
+/// A shape, the hub that a thief may have, and one that may be off.
+const INSTALLATIONS: [(Shape, usize, usize); 3] = [
+    (Shape(&[1, 2], true), 1, 2),
+    (Shape(&[1, 1, 1], true), 1, 2),
+    (Shape(&[3, 2], true), 4, 3),
+];
+
+pub(super) fn run(role: Role, seed: u64) -> Result<()> {
+    let (shape, hub, sleeper) = INSTALLATIONS[seed as usize % INSTALLATIONS.len()];
+    let script = async |world: &World| {
+        let mut random = Rng::with_seed(seed);
+        let gateway = add_gateway(world).await?;
+        let host = match role {
+            Role::Site => hub,
+            Role::Witness => shape.machines() - 1,
+            Role::Gateway => gateway,
+        };
+        let mut thief = Thief::new(world, host, random.u64(..))?;
+        let mut informed: Vec<_> = (0..=gateway).filter(|one| *one != host).collect();
+        thief.attack(random.usize(..6)).await?;
+        // Until the requests that were open have ended, and the next ones have got the thief's responses.
+        sleep(RESPONSE_TIMEOUT + secs(10)).await;
+        check_unharmed(&world.lock(), &informed, &thief).context("before the removal")?;
+        if role == Role::Gateway {
+            world
+                .settle()
+                .await
+                .context("a gateway has stopped the installation")?;
+        }
+
+        let is_off = random.u8(..4) > 0;
+        if is_off {
+            informed.retain(|one| *one != sleeper);
+            world.lose(&[sleeper]);
+            sleep(secs(5)).await;
+        }
+        remove_stolen(world, host)
+            .await
+            .context("the thief prevents the removal")?;
+        thief.is_removed = true;
+        let has_removal = |state: &State| check_removed(state, &informed, &thief);
+        world.until(secs(60), has_removal).await?;
+
+        // The hub that was off meets the thief first.
+        if is_off {
+            world.lock().hosts[host].side = 1;
+            world.lock().hosts[sleeper].side = 1;
+            world.start(&[sleeper]);
+            thief.attack(random.usize(1..6)).await?;
+            world.lock().hosts.iter_mut().for_each(|host| host.side = 0);
+        }
+        for _ in 0..random.usize(2..6) {
+            thief.attack(1).await?;
+            check_unharmed(&world.lock(), &informed, &thief)?;
+            check_removed(&world.lock(), &informed, &thief)?;
+        }
+
+        world.lose(&[host]);
+        if world.until(secs(40), State::check_settled).await.is_err() {
+            // A hub that has followed the thief is replaced, and a damaged arbiter too.
+            if is_off && role == Role::Site {
+                world.lose(&[sleeper]);
+                world.remove(OPERATOR, sleeper).await?;
+            }
+            world.settle_with_operator().await?;
+        }
+        let present = world.lock().present();
+        check_unharmed(&world.lock(), &present, &thief).context("in the end")?;
+        check_removed(&world.lock(), &present, &thief).context("in the end")
+    };
+    simulate(shape, seed, script).with_context(|| format!("a stolen {role}, seed {seed}"))
+}
+
+/// Turns Consul on, so that gateways get a password, and adds one with a reusable token.
+async fn add_gateway(world: &World) -> Result<usize> {
+    let edit = Edit {
+        set: [("gateway.consul.http".to_owned(), ":8500".into())].into(),
+        unset: Vec::new(),
+    };
+    world
+        .request(OPERATOR, Request::Settings(SettingsRequest::Edit(edit)))
+        .await?;
+    let token = Invitation {
+        hash: hash(&TOKEN),
+        region: "us".into(),
+        role: Role::Gateway,
+        expires: Invitation::NEVER,
+        is_reusable: true,
+        grant: Grant::default(),
+    };
+    world
+        .request(OPERATOR, Request::Invite(vec![token]))
+        .await?;
+    let gateway = world.add_with(Some(TOKEN.into()), "us", Role::Gateway)?;
+    world.settle().await?;
+    Ok(gateway)
+}
+
+/// Does what `meridian remove --stolen` does, followed by at most one recovery.
+async fn remove_stolen(world: &World, host: usize) -> Result<()> {
+    let id = world.lock().hosts[host].machine.id().to_string();
+    let key = world.lock().hosts[OPERATOR].machine.key.clone();
+    let request = Request::Remove {
+        id: id.clone(),
+        is_stolen: true,
+        is_former: false,
+    };
+    if world
+        .request_as(OPERATOR, &key, OPERATOR, request)
+        .await
+        .is_err()
+    {
+        let hubs = world.lock().present();
+        for hub in hubs.into_iter().filter(|hub| *hub != host) {
+            let _ = world
+                .request_as(OPERATOR, &key, hub, Request::LockOut(id.clone()))
+                .await;
+        }
+    }
+    // The worst that it can do now is to take its votes away.
+    world.lose(&[host]);
+    if world.until(secs(30), State::writing_home).await.is_err() {
+        timeout(secs(120), world.recover(OPERATOR)).await??;
+    }
+    Ok(())
+}
+
+fn record_of(state: &State, host: usize) -> Result<Record> {
+    Ok(serde_json::from_str(
+        state.hosts[host].text("installation.json"),
+    )?)
+}
+
+/// Checks that these `hosts` run, and have nothing that the thief has made.
+fn check_unharmed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<()> {
+    ensure!(
+        thief.poses_as.is_empty(),
+        "the thief has a certificate for {:?}",
+        thief.poses_as
+    );
+    for index in hosts.iter().copied() {
+        let host = &state.hosts[index];
+        let name = &host.machine.name;
+        let record = record_of(state, index)?;
+        ensure!(!host.is_gone(), "the thief has stopped {name}");
+        ensure!(
+            record.machines.iter().all(|one| one.name != ACCOMPLICE),
+            "{name} has the thief's record"
+        );
+        ensure!(
+            record
+                .invitations
+                .iter()
+                .all(|token| token.hash != hash(&FORGED_TOKEN)),
+            "{name} has the thief's token"
+        );
+        ensure!(
+            !host.text("settings.json").contains(FORGED_LEVEL),
+            "{name} has the thief's settings"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that these `hosts` refuse the thief, that the home is one of them, and that it has secrets which the thief lacks.
+fn check_removed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<()> {
+    for index in hosts.iter().copied() {
+        let name = &state.hosts[index].machine.name;
+        let record = record_of(state, index)?;
+        ensure!(
+            record.machine(&thief.machine.key).is_none(),
+            "{name} has the thief's record, or lacks the removal"
+        );
+        let has_token = record
+            .invitations
+            .iter()
+            .any(|token| token.hash == hash(&TOKEN));
+        ensure!(
+            !has_token || thief.machine.role == Role::Witness,
+            "{name} accepts the stolen token"
+        );
+    }
+    let home = state
+        .home(OPERATOR)
+        .context("the thief has stopped the home")?;
+    if thief.machine.role == Role::Site && !hosts.contains(&home.host) {
+        bail!("the thief has moved the home");
+    }
+    let settings: SharedSettings =
+        serde_json::from_str(state.hosts[OPERATOR].text("settings.json"))?;
+    let values = settings.values_for(&state.hosts[OPERATOR].machine);
+    for secret in [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY] {
+        let current = values[secret].as_str().and_then(|all| all.lines().next());
+        ensure!(
+            !thief.seen.contains(current.context("it is empty")?),
+            "the thief has {secret}"
+        );
+    }
+    Ok(())
+}
+
+fn run_seeds(role: Role) {
+    let first = setting("SEED").unwrap_or(1);
+    let seeds = first..first + setting("SEEDS").unwrap_or(3);
+    check_all(seeds.map(|seed| run(role, seed)));
+}
+
+#[test]
+fn seeded_theft_of_a_gateway_stays_small() {
+    run_seeds(Role::Gateway);
+}
+
+#[test]
+fn seeded_theft_of_a_witness_stays_small() {
+    run_seeds(Role::Witness);
+}
+
+#[test]
+fn seeded_theft_of_a_hub_ends_with_its_removal() {
+    run_seeds(Role::Site);
+}
+
+/// The home's only machine is stolen, and goes on renewing its lease with the witness.
+pub(super) fn remove_the_running_home() -> Result<()> {
+    simulate(Shape(&[1, 1], true), 1, async |world| {
+        let key = world.lock().hosts[1].machine.key.clone();
+        world
+            .request_as(1, &key, 1, Request::LockOut("us/us-0".to_owned()))
+            .await?;
+        world.order(1, Order::Recover).await?;
+        world
+            .until(secs(30), |state| {
+                state.hosts[0]
+                    .is_gone()
+                    .then_some(())
+                    .context("it is not removed")
+            })
+            .await?;
+        world.settle().await
+    })
+}
+
+#[test]
+fn witness_stays_while_the_home_depends_on_it() -> Result<()> {
+    simulate(Shape(&[1, 1], true), 1, async |world| {
+        world.lose(&[1]);
+        sleep(secs(10)).await;
+        for via in [OPERATOR, 2] {
+            let refusal = world.remove(via, 2).await.err().context("it is removed")?;
+            ensure!(
+                refusal
+                    .to_string()
+                    .contains("`meridian remove eu/eu-1` first"),
+                refusal
+            );
+        }
+        world.remove(OPERATOR, 1).await?;
+        world.remove(OPERATOR, 2).await?;
+        world.settle().await
+    })
+}
+
+#[test]
+fn removals_and_revoked_tokens_outlast_a_recovery_on_a_hub_that_has_missed_them() -> Result<()> {
+    simulate(Shape(&[1, 1, 1], false), 1, async |world| {
+        add_gateway(world).await?;
+        let token = record_of(&world.lock(), OPERATOR)?.invitations[0].id();
+        world.lose(&[1]);
+        world.request(OPERATOR, Request::RevokeToken(token)).await?;
+        remove_stolen(world, 2).await?;
+        world.lose(&[0, 2]);
+        world.start(&[1]);
+        sleep(secs(5)).await;
+        world.order(1, Order::Recover).await?;
+        world.start(&[0]);
+        let is_repeated = |state: &State| {
+            let record = record_of(state, 1)?;
+            ensure!(
+                record.hubs().len() == 2 && record.invitations.is_empty(),
+                "{record:?}"
+            );
+            Ok(())
+        };
+        world.until(secs(60), is_repeated).await?;
+        world.settle().await
+    })
+}
