@@ -258,6 +258,14 @@ impl Key {
         Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
+    /// Signs a hub's certificate with which etcd takes the holder of `key` for its user `root`.
+    pub(crate) fn certify_etcd_root(&self, key: &PublicKey) -> Result<String> {
+        let mut params = params(DnType::CommonName, "root", NODE_DAYS);
+        params.subject_alt_names = vec![SanType::DnsName(HUB_NAME.try_into()?)];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
+    }
+
     /// Returns the self-signed CA for clients. It is separate, so that no node is a client and no client a node.
     pub fn client_ca(&self) -> Result<String> {
         Ok(self

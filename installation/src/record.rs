@@ -1,6 +1,6 @@
 //! The list of machines, and the rules for changing it. It does no I/O.
 
-mod access;
+pub(crate) mod access;
 pub(crate) mod removal;
 
 use std::{
@@ -317,6 +317,9 @@ pub struct Record {
     /// The last versions that have called for new secrets.
     #[serde(default)]
     pub rotations: Rotations,
+    /// Whether a rotation has begun without a command that has told the operator what to copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rotation_unannounced: bool,
     /// The last generations of each site whose cluster was replaced, and the newest epoch before each of them.
     #[serde(default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
@@ -709,10 +712,12 @@ impl Record {
         planted!(CertifiesAnyAddress, return true);
         let is_proven = !new.state.is_address_unproven;
         let has_better_claim = |old: &Machine| match old.role {
-            Role::Site => !is_localhost(&new.host),
-            // Private addresses repeat between regions.
+            _ if is_localhost(&new.host) => false,
+            Role::Site => true,
+            // The private addresses of autoscaled gateways repeat between regions.
             Role::Gateway => {
-                !is_proven && old.region == new.region && old.grant.prefixes != new.grant.prefixes
+                old.grant.prefixes != new.grant.prefixes
+                    || old.region != new.region && !old.state.is_transient
             }
             Role::Witness => false,
         };
@@ -880,6 +885,10 @@ pub(crate) mod tests {
             host: "10.0.0.1".into(),
             ..machine("us", "a", Role::Site)
         };
+        let gateway = Machine {
+            host: "10.0.0.3".into(),
+            ..machine("sa", "a", Role::Gateway)
+        };
         // The address, whether the request has come from it, the token's host, the operator's CA, and the certificate.
         for (host, is_proven, granted, endorsement, expected) in [
             ("own.example.org", true, None, "CA", Some("own.example.org")),
@@ -889,6 +898,7 @@ pub(crate) mod tests {
             ("10.0.0.2", false, None, "CA", None),
             ("10.0.0.2", false, Some("lb"), "CA", Some("lb")),
             ("10.0.0.1", true, None, "", None),
+            ("10.0.0.3", true, None, "", None),
             ("::ffff:10.0.0.1", true, Some("lb"), "", Some("lb")),
             (
                 "nat.example.org",
@@ -899,7 +909,7 @@ pub(crate) mod tests {
             ),
         ] {
             let mut record = with_reusable_tokens();
-            record.machines.push(site.clone());
+            record.machines.extend([site.clone(), gateway.clone()]);
             record.endorsement = endorsement.into();
             record.invitations[0]
                 .grant

@@ -132,7 +132,11 @@ impl Server {
                 reply.recovered_by.clone_from(&known.recovered_by);
             }
             Request::MissedRecovery => {
-                let mut hubs = known.removed.iter().filter(|old| old.role == Role::Site);
+                // A thief's home is no choice to offer.
+                let mut hubs = known
+                    .removed
+                    .iter()
+                    .filter(|old| old.role == Role::Site && !old.state.is_stolen);
                 if let Some(caller) = hubs.find(|old| old.key == *key) {
                     local.report_second_home(caller, &local.me);
                 }
@@ -215,9 +219,7 @@ impl Server {
                 let removals = removals.map_err(Refusal::rejected)?;
                 reply.record = Some(self.machine.remove(caller, &removals, commit).await?);
             }
-            Request::LockOut(id) if commit != Commit::DryRun => {
-                local.lock_out(id).map_err(Refusal::rejected)?;
-            }
+            Request::LockOut(id) if commit != Commit::DryRun => self.machine.lock_out(id).await?,
             Request::LockOut(_) => {}
             _ => {
                 // An older hub would drop what these change.
@@ -269,7 +271,17 @@ impl Server {
                 record.revoke_client(name, local.now())?;
             }
             Request::RotateRoot => record.rotate_root()?,
-            Request::RetireRoot(next) => record.retire_root(local.dir.root_in(record)?, next)?,
+            Request::RetireRoot(next) => {
+                let settings = self.machine.exchange()?.current();
+                ensure!(
+                    !record.is_rotating()
+                        || !settings.lacks_secrets(record.rotations)
+                            && !settings.uses_exposed_archive_key(),
+                    "the archive would store the new root under a key from before the rotation. If you have set archive.key_file, run \
+                     `meridian config set archive.url=URL archive.key_file=FILE` with new values first. Otherwise repeat this command"
+                );
+                record.retire_root(local.dir.root_in(record)?, next)?;
+            }
             _ => bail!("the request is no change of the record"),
         }
         Ok(())

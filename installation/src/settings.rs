@@ -63,6 +63,9 @@ struct Entry {
     nonce: u64,
     /// `None` once the key has been unset.
     value: Option<Value>,
+    /// For a new key of the archive: a hash of the operator's own key at that time, which the hubs cannot replace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exposed_key: Option<Vec<u8>>,
 }
 
 /// An operator's change. Repeating it has no further effect.
@@ -185,6 +188,7 @@ impl SharedSettings {
             version: 0,
             nonce: 0,
             value: Some(text.into()),
+            exposed_key: None,
         };
         self.0.insert(key.to_owned(), entry);
     }
@@ -264,6 +268,7 @@ impl SharedSettings {
                     version,
                     nonce: fastrand::u64(..),
                     value: new.cloned(),
+                    exposed_key: None,
                 };
                 later.0.insert(name.clone(), entry);
             }

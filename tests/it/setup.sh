@@ -579,9 +579,22 @@ theft() {
     eventually prints 'without losing a write' meridian status
     eventually prints OK etcdctl put greeting last
 
+    echo "$SECONDS s: a thief that has changed the hubs' password at all sites is removed too"
+    on eu-1 && join as-1 site as && eventually has_voters 1 as-1 7381 2>/dev/null
+    lose as-1
+    for name in af-1 eu-1; do
+        echo evil | anonymous --cacert as-1/etcd-ca.crt --cert as-1/node.crt --key as-1/node.key --command-timeout 30s --dial-timeout 30s \
+            --endpoints "https://${address[$name]}:7381" user passwd meridian:hub --interactive=false
+    done
+    on af-1 && meridian remove as/as-1 --stolen
+    eventually prints OK etcdctl put greeting last
+    eventually prints 'without losing a write' meridian status
+
     echo "$SECONDS s: a home that hands over loses no write"
+    lists 'eu/eu-1 +home' || meridian move switchover --to eu
+    client
     prints 'Moved the home to af' meridian remove eu/eu-1 --stolen
-    client && eventually prints last etcdctl get greeting
+    eventually prints last etcdctl get greeting
 }
 
 # settings [MACHINE...]: the arguments are further machines of the sites.

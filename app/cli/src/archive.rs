@@ -61,6 +61,9 @@ impl Selection {
             image.auth_revision = auth_revision;
             image.users = users;
         }
+        if plan.newest_users.is_some() && !image.users.inventory.enabled {
+            show_warning("--old-users turns authentication off");
+        }
         for warning in &plan.warnings {
             show_warning(warning);
         }

@@ -122,7 +122,20 @@ impl Directory {
         names.push("node.meridian.internal");
         names.extend((machine.role == Role::Site).then_some(HUB_NAME));
         names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
+        self.issue(record, |issuer| {
+            let id = machine.id().to_string();
+            issuer.certify_restricted(&machine.key, &id, &names, &machine.grant.prefixes, now_ms)
+        })
+    }
 
+    /// Returns a key and its certificate chain, with which a managed etcd takes its client for the user `root`.
+    pub(crate) fn certify_etcd_root(&self, record: &Record) -> Result<String> {
+        let key = Key::generate()?;
+        Ok(self.issue(record, |issuer| issuer.certify_etcd_root(&key.public()))? + &key.to_pem())
+    }
+
+    /// Returns the certificate that `sign` makes, followed by its paths to all roots in use.
+    fn issue(&self, record: &Record, sign: impl FnOnce(&Key) -> Result<String>) -> Result<String> {
         let mut issuer = self.issuer(record)?;
         // A certificate has one issuer. That gets a path to each root, so its key must not outlive any of them.
         if !record.authorities.is_empty() && issuer.depth() < DEPTH_MAX {
@@ -130,14 +143,7 @@ impl Directory {
             let chain = issuer.key.certify_last_ca(&key.public())? + &issuer.chain;
             issuer = Issuer { key, chain };
         }
-        let leaf = issuer.key.certify_restricted(
-            &machine.key,
-            &machine.id().to_string(),
-            &names,
-            &machine.grant.prefixes,
-            now_ms,
-        )?;
-        let mut chain = leaf + &issuer.chain + &record.endorsement;
+        let mut chain = sign(&issuer.key)? + &issuer.chain + &record.endorsement;
         for ca in record.authorities.further() {
             chain += &ca
                 .key(&self.key(Self::NODE_KEY)?)?

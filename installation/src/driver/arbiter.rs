@@ -64,6 +64,18 @@ impl HubMachine {
     pub(crate) async fn silent_seats(&self, record: &Arc<Record>) -> Result<Vec<PublicKey>> {
         Ok(Seats::connect(self, record.clone())?.silent().await)
     }
+
+    /// Whether the arbiter has a member at an address of no present or former machine. A thief has added it, and it can keep others out.
+    pub(crate) async fn has_foreign_member(&self, record: &Arc<Record>) -> Result<bool> {
+        let machines = record.machines.iter().chain(&record.removed);
+        let known: Vec<_> = machines
+            .map(|one| format!("https://{}", one.peer_address(Kind::Arbiter)))
+            .collect();
+        let seats = Seats::connect(self, record.clone())?;
+        let views = join_all(seats.members.iter().map(|(_, member)| member.view())).await;
+        let mut members = views.iter().flatten().flat_map(|view| &view.members);
+        Ok(members.any(|member| member.peer_urls.iter().any(|url| !known.contains(url))))
+    }
 }
 
 impl Arbiter {

@@ -68,6 +68,15 @@ impl Duty for Member {
             (Some(running), Some(config)) if running.config.launch != config.launch => {
                 ProcessState::Outdated
             }
+            // A thief that makes etcd reject this node must not keep its connections that way.
+            (Some(running), Some(config))
+                if running.config.restart_version != config.restart_version =>
+            {
+                running
+                    .examine(&*etcd)
+                    .await
+                    .unwrap_or(ProcessState::Waiting)
+            }
             (Some(running), _) => running.examine(&*etcd).await?,
         };
         if matches!(process, ProcessState::Ended(_)) {
@@ -167,7 +176,7 @@ impl Duty for Member {
                 let added = client.add_learner(launch.peer_url()).await;
                 let members = added.context(self.planner.describe(
                     "it waits to join",
-                    "If a machine of its cluster is lost for good, run `meridian remove` for that",
+                    "If a machine of its cluster is lost for good, run `meridian remove` for that. After a theft, run `meridian recover` at the home",
                     Instant::now(),
                 ))?;
                 self.spawn(config, Start::Join(members)).await

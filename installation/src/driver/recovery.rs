@@ -212,7 +212,11 @@ impl HubMachine {
             .filter(|hub| !hub.is_among(&missed));
         let answers =
             hubs.map(|machine| async move { (machine.clone(), self.outlook_of(machine).await) });
-        let (mut answers, is_paused) = tokio::join!(join_all(answers), hub.is_paused());
+        let (mut answers, is_paused, has_foreign_member) = tokio::join!(
+            join_all(answers),
+            hub.is_paused(),
+            self.has_foreign_member(&record)
+        );
         // A hub that is locked out can still renew the home's lease, which other sites take for a working home.
         let is_suspect = |region: &str| record.site(region).any(|hub| hub.is_among(&missed));
         for (machine, outlook) in &mut answers {
@@ -236,6 +240,7 @@ impl HubMachine {
             me: local.me.clone(),
             answers,
             epoch: self.epoch(),
+            has_foreign_member: has_foreign_member?,
             is_paused,
             permit: permit.filter(|_| !driver.site_member.borrow().has_failed_to_found),
             record,
@@ -260,6 +265,7 @@ impl HubMachine {
         // A stolen machine may have prevented its removal by stopping the home.
         let missed = self.local.missed_removals();
         record.remove(&missed, Some((epoch, &home)), &running)?;
+        record.note_unattended_rotation();
         record.suspend(epoch, |key| self.local.has_refused(key));
         record.recover(&self.local.key, Recovery { home, epoch }, &running)?;
         if let Some(origin) = origin {
@@ -321,6 +327,7 @@ impl HubMachine {
             match last_note {
                 Some((last, at)) if last == activity && Instant::now() - at < NOTE_INTERVAL => {}
                 Some((last, _)) if last == activity => {
+                    let _ = self.restore_login().await;
                     let mut parts = vec![format!("still {activity}")];
                     parts.extend(self.driver.problems.lock().values().cloned());
                     report.note(MoveStep::TakeOver, parts.join("; ")).await;

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
+use meridian_runtime::tls::Identity;
 
-use super::HubMachine;
+use super::{Driver, HubMachine};
 use crate::{
-    etcd::{Kind, MemberConfig, api::client_address, split_name},
+    disk::blocking,
+    etcd::{Access, Kind, MemberConfig, api::client_address, split_name},
     keys::PublicKey,
     local::Commit,
     planner::member::needs_vote_to_remove,
@@ -62,7 +64,7 @@ impl HubMachine {
             })?;
         }
         let planned = self
-            .store_removals(caller, removals, Commit::DryRun)
+            .store_removals(Some(caller), removals, Commit::DryRun)
             .await?;
         if commit == Commit::DryRun {
             return Ok(planned);
@@ -76,13 +78,53 @@ impl HubMachine {
                 result => result.map_err(Refusal::unavailable)?,
             }
         }
-        self.store_removals(caller, removals, commit).await
+        self.store_removals(Some(caller), removals, commit).await
     }
 
-    /// Changes the record for `removals`, whatever that does to a quorum.
+    /// Refuses the stolen machine named `id` from now on, and takes back what it may have done to stop the home.
+    pub(crate) async fn lock_out(&self, id: &str) -> Result<(), Refusal> {
+        self.local.lock_out(id).map_err(Refusal::rejected)?;
+        // A recovery tries again.
+        let _ = self.restore_login().await;
+        Ok(())
+    }
+
+    /// Resets the hubs' built-in user if this machine's etcd rejects it. A thief may have changed all passwords, but etcd
+    /// also takes the common name of a certificate for a user. Fails if etcd does not respond.
+    ///
+    /// Only an operator's command or a new password may cause this: a hub that has missed one would bring the stolen one back.
+    pub(super) async fn restore_login(&self) -> Result<()> {
+        const FILE: &str = "etcd-root.pem";
+        let Some(config) = self.driver.members.borrow().get(Kind::Site).cloned() else {
+            return Ok(());
+        };
+        let Some(login) = config.login.as_ref().filter(|login| login.is_builtin()) else {
+            return Ok(());
+        };
+        let Driver { etcd, disk, .. } = &*self.driver;
+        let dir = &self.local.dir;
+        let connect = |access: &Access| etcd.connect(access, &config.launch.client);
+        if connect(&config.access())?.is_root().await? {
+            return Ok(());
+        }
+        blocking(|| dir.write(FILE, dir.certify_etcd_root(&self.local.get())?))?;
+        let as_root = connect(&Access {
+            identity: Identity {
+                cert: dir.path(FILE),
+                key: dir.path(FILE),
+            },
+            login: None,
+            ..config.access()
+        });
+        let reset = async { as_root?.reset_user(login).await }.await;
+        blocking(|| disk.remove(&dir.path(FILE)))?;
+        reset.inspect_err(|error| tracing::warn!("cannot reset the hubs' etcd user: {error:#}"))
+    }
+
+    /// Changes the record for `removals`, whatever that does to a quorum. `caller` is the machine of the operator, if there is one.
     pub(super) async fn store_removals(
         &self,
-        caller: &Machine,
+        caller: Option<&Machine>,
         removals: &[Removal],
         commit: Commit,
     ) -> Result<Record, Refusal> {
@@ -98,12 +140,23 @@ impl HubMachine {
             Vec::new()
         };
         let remove = |record: &mut Record| {
-            ensure!(record.machine(&caller.key).is_some(), Refusal::Removed);
+            ensure!(
+                caller.is_none_or(|it| record.machine(&it.key).is_some()),
+                Refusal::Removed
+            );
             let home = self.hub.newest_home();
             let home = home
                 .as_ref()
                 .map(|(epoch, region)| (*epoch, region.as_str()));
-            record.remove(removals, home, &running)
+            record.remove(removals, home, &running)?;
+            match caller {
+                Some(_) if removals.iter().any(|it| it.is_stolen) => {
+                    record.is_rotation_unannounced = false
+                }
+                Some(_) => {}
+                None => record.note_unattended_rotation(),
+            }
+            Ok(())
         };
         self.local.change(&*self.hub, commit, remove).await
     }

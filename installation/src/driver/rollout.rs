@@ -66,6 +66,7 @@ impl Driver {
             planner: Planner::new(Instant::now()),
             last_check: None,
             is_password_unconfirmed: false,
+            must_check_login: false,
             digest: 0,
             enforced: 0,
             must_restart: must_restart.clone(),
@@ -105,6 +106,8 @@ struct Rollout {
     last_check: Option<Check>,
     /// Whether the hub may depend on a previous password, which is only in its memory.
     is_password_unconfirmed: bool,
+    /// Whether the built-in password has changed, and etcd has not accepted a login since.
+    must_check_login: bool,
     must_restart: Arc<Notify>,
 }
 
@@ -145,6 +148,11 @@ impl Duty for Rollout {
         if self.is_password_unconfirmed {
             let checked = tokio::time::timeout(RECHECK_INTERVAL, self.node.has_valid_password());
             self.is_password_unconfirmed = checked.await != Ok(Some(true));
+        }
+        if self.must_check_login
+            && let Ok(hub) = self.driver.as_hub()
+        {
+            self.must_check_login = hub.restore_login().await.is_err();
         }
         let record = self.exchange.local.get();
         let is_in_use = |secret| wanted.get(secret) == self.applied.values.get(secret);
@@ -239,6 +247,7 @@ impl Rollout {
             is_healthy: facts.health == Health::Good,
             overrides: self.overrides.clone(),
             enforced: self.enforced,
+            missed_removal: self.exchange.local.missed_removals().pop().map(|it| it.key),
         }
     }
 
@@ -293,6 +302,8 @@ impl Rollout {
         })?;
         self.is_password_unconfirmed |=
             applied.values.get(PASSWORD) != self.applied.values.get(PASSWORD);
+        self.must_check_login |=
+            applied.values.get(HUB_PASSWORD) != self.applied.values.get(HUB_PASSWORD);
         self.applied = applied;
         tracing::info!("settings reloaded");
         Ok(())

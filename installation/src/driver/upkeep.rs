@@ -283,7 +283,7 @@ impl Duty for RecordUpkeep {
             RecordStep::Remove(removals) => {
                 let stored = self
                     .machine
-                    .store_removals(&local.me, &removals, Commit::Normal)
+                    .store_removals(None, &removals, Commit::Normal)
                     .await;
                 stored.context("this hub refuses a machine that is still listed. If that has stopped the home, run `meridian recover`")?;
                 Ok(())

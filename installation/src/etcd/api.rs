@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 use async_trait::async_trait;
-use meridian_home::cluster::MemberInfo;
+use meridian_home::cluster::{Credentials, MemberInfo};
 use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
 
@@ -89,6 +89,12 @@ pub(crate) trait Client: Send + Sync {
     async fn remove(&self, id: u64) -> Result<()>;
 
     async fn set_peer_url(&self, id: u64, url: String) -> Result<()>;
+
+    /// Whether this client may do what `root` may. Fails if the member does not say.
+    async fn is_root(&self) -> Result<bool>;
+
+    /// Gives a built-in user its current password and its role, whatever it has now.
+    async fn reset_user(&self, login: &Credentials) -> Result<()>;
 }
 
 /// What a member reports without asking others.

@@ -1,6 +1,6 @@
 //! Reads and changes the member list of a managed cluster.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
@@ -14,7 +14,7 @@ use meridian_etcd_api::{
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
 use meridian_home::{
     CallError,
-    cluster::{Cluster, MemberInfo},
+    cluster::{BuiltinUser, Cluster, Credentials, MemberInfo, Users},
 };
 use meridian_runtime::{TaskGroup, address::HostPort};
 use tokio::time::timeout;
@@ -126,5 +126,28 @@ impl Client for Connection {
         };
         let call = self.cluster.call(Method::ClusterMemberUpdate, &request);
         within(CALL_TIMEOUT, call).await
+    }
+
+    async fn is_root(&self) -> Result<bool> {
+        let list = async {
+            match self.cluster.auth_inventory().await {
+                Err(error) if error.is_auth_required() => Ok(false),
+                listed => listed.map(|_| true),
+            }
+        };
+        within(CALL_TIMEOUT, list).await
+    }
+
+    async fn reset_user(&self, login: &Credentials) -> Result<()> {
+        let reset = async {
+            // Without its hash, the user is created again.
+            let users = Users {
+                inventory: self.cluster.auth_inventory().await?,
+                ..Users::default()
+            };
+            let user = BuiltinUser::new(login, &BTreeSet::new());
+            self.cluster.ensure_builtin_user(&user, &users).await
+        };
+        within(CALL_TIMEOUT, reset).await
     }
 }

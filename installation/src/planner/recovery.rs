@@ -39,6 +39,8 @@ pub(crate) struct Facts {
     pub(crate) epoch: Epoch,
     /// Whether this site's cluster was restored from a backup, and has not started an epoch since.
     pub(crate) is_restored: bool,
+    /// Whether a thief has added a member to the arbiter.
+    pub(crate) has_foreign_member: bool,
     pub(crate) is_paused: bool,
     pub(crate) has_only_set_aside_data: bool,
     /// The member's permit to found a cluster, unless it has failed to use it.
@@ -219,9 +221,10 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
     };
     // An arbiter with a quorum is lost too if a thief has left it unable to renew the lease.
     let at_home = || facts.responding().filter(|(one, _)| one.region == home);
-    let is_arbiter_lost = facts.record.has_arbiter
-        && at_home().next().is_some()
-        && at_home().all(|(_, outlook)| !outlook.reaches_arbiter);
+    let is_arbiter_lost = facts.has_foreign_member
+        || facts.record.has_arbiter
+            && at_home().next().is_some()
+            && at_home().all(|(_, outlook)| !outlook.reaches_arbiter);
     let is_connected = facts
         .responding()
         .any(|(_, outlook)| outlook.standbys.contains(&me.region));
@@ -405,6 +408,7 @@ mod tests {
                 answers: vec![(me.clone(), own), (second.clone(), answer)],
                 epoch: Epoch::new(1),
                 is_restored: false,
+                has_foreign_member: false,
                 is_paused: false,
                 has_only_set_aside_data: false,
                 permit: None,

@@ -13,6 +13,10 @@ use crate::{
     keys::PublicKey,
 };
 
+/// See [`Record::is_rotation_unannounced`].
+pub(crate) const UNANNOUNCED_ROTATION: &str = "the removal of a stolen machine has created another root and another key for the archive, \
+    which clients and your copy lack. Run `meridian credentials --rotate-root`, and follow its steps";
+
 impl Record {
     /// Returns the version after which a member of this kind must have started. A running etcd keeps its connections
     /// and its root.
@@ -51,19 +55,26 @@ impl Record {
         Ok(())
     }
 
-    /// Creates the next root and calls for new secrets, unless there is a next root.
+    /// Calls for new secrets, and creates the next root unless there is one.
     pub(crate) fn rotate_root(&mut self) -> Result<()> {
-        if self.is_rotating() {
-            return Ok(());
-        }
-        self.authorities.next = Some(SharedCa::new_root(&self.hub_keys())?);
         // The archive gets the key of the new root.
         self.rotations = Rotations {
             hub_password: self.version,
             frontend_password: self.version,
             archive_key: self.version,
         };
+        self.access_version = self.version;
+        self.is_rotation_unannounced = false;
+        if self.is_rotating() {
+            return Ok(());
+        }
+        self.authorities.next = Some(SharedCa::new_root(&self.hub_keys())?);
         self.replace_etcd_root()
+    }
+
+    /// Notes that no operator sees the rotation that this version begins, if it begins one.
+    pub(crate) fn note_unattended_rotation(&mut self) {
+        self.is_rotation_unannounced |= self.rotations.archive_key == self.version;
     }
 
     /// Replaces `root` with the root that has the key `next`. Does nothing if that has been done.
@@ -77,6 +88,7 @@ impl Record {
             all.next.iter().any(is_next),
             "there is no new root. Run `meridian credentials --rotate-root` first"
         );
+        ensure!(!self.is_rotation_unannounced, UNANNOUNCED_ROTATION);
         ensure!(
             self.endorsement.is_empty() || !all.next_endorsement.is_empty(),
             "your own CA has not certified the new root, so its clients would reject all machines. Repeat your init \

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Difference, Digest};
+use crate::keys::PublicKey;
 
 /// How far a machine is with the current settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,9 @@ pub struct Report {
     /// The record's last `access_version` that its ports, its certificate and its etcd members follow.
     #[serde(default)]
     pub(crate) enforced: i64,
+    /// A machine that it knows to be removed, although the record lists it.
+    #[serde(default)]
+    pub(crate) missed_removal: Option<PublicKey>,
 }
 
 /// The machines that have not confirmed a revocation or a new root, as `REGION/NAME`.

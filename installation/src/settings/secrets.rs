@@ -8,7 +8,7 @@ use meridian_conf::is_within;
 use toml::Value;
 
 use super::{Entry, SharedSettings, Values};
-use crate::record::Rotations;
+use crate::{protocol::hash, record::Rotations};
 
 pub(crate) const SECRETS: &str = "secret";
 pub(crate) const HUB_PASSWORD: &str = "secret.hub";
@@ -80,6 +80,22 @@ impl SharedSettings {
         Ok(())
     }
 
+    /// Whether the archive is still written with a key of the operator's from before the last rotation.
+    pub(crate) fn uses_exposed_archive_key(&self) -> bool {
+        let newest = self
+            .0
+            .iter()
+            .rfind(|(name, _)| is_within(name, ARCHIVE_KEY));
+        let exposed = newest.and_then(|(_, entry)| entry.exposed_key.as_ref());
+        exposed.is_some() && exposed == self.own_archive_key().as_ref()
+    }
+
+    fn own_archive_key(&self) -> Option<Vec<u8>> {
+        let text = |key: &str| self.0.get(key)?.value.as_ref()?.as_str();
+        text("archive.url")?;
+        Some(hash(text("archive.key_file")?.as_bytes()))
+    }
+
     fn missing_prefixes(&self, wanted: Rotations) -> Vec<String> {
         let versions = [
             (HUB_PASSWORD, wanted.hub_password),
@@ -101,6 +117,9 @@ impl SharedSettings {
             version: -now,
             nonce: fastrand::u64(..),
             value: Some(value),
+            exposed_key: self
+                .own_archive_key()
+                .filter(|_| is_within(&name, ARCHIVE_KEY)),
         };
         self.0.insert(name, entry);
     }

@@ -187,3 +187,23 @@ fn secrets_that_two_hubs_have_created_at_once_all_stay() {
     assert!(first == second && !first.lacks_secrets(wanted));
     assert_eq!(keys(&first).lines().position(|key| key == stolen), Some(2));
 }
+
+#[test]
+fn operators_archive_key_counts_as_exposed_until_it_is_replaced() {
+    let mut all = SharedSettings::of_init(&record(), None);
+    edit(&mut all, "archive.key_file=known", 1).unwrap();
+    let wanted = crate::record::Rotations {
+        archive_key: 5,
+        ..Default::default()
+    };
+    all.rotate(wanted, 6).unwrap();
+    for (words, is_exposed) in [
+        ("archive.url=file:///other", true),
+        ("archive.key_file=new", false),
+        ("archive.key_file=known", true),
+        ("archive.key_file", false),
+    ] {
+        edit(&mut all, words, 7).unwrap();
+        assert_eq!(all.uses_exposed_archive_key(), is_exposed, "{words}");
+    }
+}

@@ -4,7 +4,7 @@ use std::{future::pending, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_trait::async_trait;
-use meridian_home::cluster::MemberInfo;
+use meridian_home::cluster::{Credentials, MemberInfo};
 use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
 use tokio::time::{Instant, sleep, timeout};
@@ -478,5 +478,13 @@ impl Client for Connection {
             Ok(())
         };
         self.change(update).await
+    }
+
+    async fn is_root(&self) -> Result<bool> {
+        Ok(true)
+    }
+
+    async fn reset_user(&self, _: &Credentials) -> Result<()> {
+        Err(anyhow!("these clusters have no users"))
     }
 }

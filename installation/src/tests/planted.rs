@@ -175,14 +175,14 @@ fn missing_and_hasty_restarts_are_found() {
     }
 }
 
-/// Finds the first seed that shows `bug`, and checks that it passes without that.
+/// Finds a seed that shows `bug`, and checks that it passes without that. `first` is the one that has last shown it.
 #[track_caller]
-fn assert_thief_finds(bug: Bug, role: Role, symptom: &str) {
+fn assert_thief_finds(bug: Bug, role: Role, first: u64, symptom: &str) {
     PLANTED.set(Some(bug));
     let shows_it = |seed: &u64| {
         theft::run(role, *seed).is_err_and(|error| format!("{error:#}").contains(symptom))
     };
-    let found = (1..=40).find(shows_it);
+    let found = (first..first + 40).find(shows_it);
     PLANTED.set(None);
     let seed = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
     println!("{bug:?} is found with seed {seed}");
@@ -194,14 +194,16 @@ fn thief_finds_the_ways_through_a_hub_that_was_off() {
     assert_thief_finds(
         Bug::AdoptsAnyNewerRecord,
         Role::Site,
+        7,
         "has the thief's record",
     );
     assert_thief_finds(
         Bug::TrustsAHubThatWasOff,
         Role::Site,
+        2,
         "has the thief's settings",
     );
-    assert_thief_finds(Bug::BelievesAnyHub, Role::Site, "the thief has stopped");
+    assert_thief_finds(Bug::BelievesAnyHub, Role::Site, 12, "the thief has stopped");
 }
 
 #[test]
@@ -209,19 +211,26 @@ fn thief_finds_the_ways_to_outlast_its_removal() {
     assert_thief_finds(
         Bug::GatewayKeepsAForgedRecord,
         Role::Site,
+        3,
         "lacks the removal",
     );
-    assert_thief_finds(Bug::AcceptsAnyVersion, Role::Site, "");
-    assert_thief_finds(Bug::AdoptsAnySecret, Role::Site, "the thief has secret");
-    assert_thief_finds(Bug::StopsAtAForgedRecord, Role::Gateway, "removal");
+    assert_thief_finds(Bug::AcceptsAnyVersion, Role::Site, 10, "overflow");
+    assert_thief_finds(Bug::AdoptsAnySecret, Role::Site, 2, "the thief has secret");
+    assert_thief_finds(Bug::StopsAtAForgedRecord, Role::Gateway, 2, "removal");
 }
 
 #[test]
 fn thief_finds_what_a_gateway_must_not_get() {
-    assert_thief_finds(Bug::CertifiesAnyAddress, Role::Gateway, "has a certificate");
+    assert_thief_finds(
+        Bug::CertifiesAnyAddress,
+        Role::Gateway,
+        1,
+        "has a certificate",
+    );
     assert_thief_finds(
         Bug::GatewayChangesSettings,
         Role::Gateway,
+        1,
         "has the thief's settings",
     );
 }

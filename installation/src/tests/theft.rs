@@ -270,6 +270,18 @@ pub(super) fn remove_the_running_home() -> Result<()> {
 }
 
 #[test]
+fn recovery_replaces_an_arbiter_in_which_a_thief_has_left_a_voter() -> Result<()> {
+    simulate(Shape(&[1, 1], true), 1, async |world| {
+        Thief::new(world, 2, 1)?.add_arbiter_member(false);
+        remove_stolen(world, 2).await?;
+        world.add("sa", Role::Witness).await?;
+        ensure!(world.settle().await.is_err(), "the voter does no harm");
+        world.order(OPERATOR, Order::Recover).await?;
+        world.settle().await
+    })
+}
+
+#[test]
 fn witness_stays_while_the_home_depends_on_it() -> Result<()> {
     simulate(Shape(&[1, 1], true), 1, async |world| {
         world.lose(&[1]);

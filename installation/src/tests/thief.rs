@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    etcd::Cluster,
     requests::{FORGED_LEVEL, every_request},
     secs,
     state::State,
@@ -19,6 +20,7 @@ use super::{
 };
 use crate::{
     Edit, Key, Machine, Order, Record, Refusal, Reply, Request, Role, SettingsRequest,
+    etcd::Kind,
     record::{
         Rotations,
         removal::{FUTURE_MS_MAX, Removal},
@@ -356,33 +358,42 @@ impl<'a> Thief<'a> {
         self.world.lock().hosts[self.host].side = side;
     }
 
-    /// Changes the members or the record of the arbiter in which its own member runs.
+    /// Changes the members or the record of the arbiter.
     fn damage_arbiter(&mut self) {
-        let state = &mut *self.world.lock();
-        let id = state.new_id();
-        let Some(cluster) = state
-            .voting(self.host, crate::etcd::Kind::Arbiter)
-            .filter(|_| !self.is_removed)
-        else {
-            return;
-        };
-        let arbiter = &mut state.clusters[cluster];
+        let name = self.machine.name.clone();
         match self.random.u8(..3) {
-            0 => arbiter
-                .members
-                .retain(|one| one.name.starts_with(&self.machine.name)),
-            1 => arbiter.members.push(MemberInfo {
-                id,
-                name: String::new(),
-                peer_urls: vec!["https://nobody:1".to_owned()],
-                client_urls: Vec::new(),
-                is_learner: true,
+            0 => self.change_arbiter(|arbiter| {
+                arbiter.members.retain(|one| one.name.starts_with(&name))
             }),
-            _ => {
+            1 => self.add_arbiter_member(true),
+            _ => self.change_arbiter(|arbiter| {
                 if let Some(lease) = &mut arbiter.lease {
                     lease.epoch = Epoch::new(lease.epoch.get() + 1_000_000);
                 }
-            }
+            }),
+        }
+    }
+
+    /// Adds a member that never starts.
+    pub(super) fn add_arbiter_member(&self, is_learner: bool) {
+        let member = MemberInfo {
+            id: self.world.lock().new_id(),
+            name: String::new(),
+            peer_urls: vec!["https://nobody:1".to_owned()],
+            client_urls: Vec::new(),
+            is_learner,
+        };
+        self.change_arbiter(|arbiter| arbiter.members.push(member));
+    }
+
+    /// Does nothing unless the thief's own member is part of a quorum.
+    fn change_arbiter(&self, change: impl FnOnce(&mut Cluster)) {
+        let state = &mut *self.world.lock();
+        if let Some(cluster) = state
+            .voting(self.host, Kind::Arbiter)
+            .filter(|_| !self.is_removed)
+        {
+            change(&mut state.clusters[cluster]);
         }
     }
 }

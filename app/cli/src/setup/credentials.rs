@@ -9,8 +9,9 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use meridian_conf::HIDDEN;
 use meridian_installation::{
-    Clients, Directory, Key, Machine, Record, Refusal, Request, RequestedKey, Role,
+    Clients, Directory, Key, Machine, Record, Refusal, Request, RequestedKey, Role, SettingsRequest,
 };
 use meridian_runtime::unix_ms;
 use serde_json::json;
@@ -271,7 +272,7 @@ async fn revoke(dir: &Directory, name: &str) -> Result<()> {
 
 async fn rotate_root(dir: &Directory) -> Result<()> {
     let record = change(dir, Request::RotateRoot).await?;
-    let steps = rotation_steps(dir, &record).join("\n");
+    let steps = rotation_steps(dir, &record, &operators_secrets(dir).await).join("\n");
     show_roots(
         dir,
         &record,
@@ -279,11 +280,13 @@ async fn rotate_root(dir: &Directory) -> Result<()> {
     )
 }
 
-/// Returns what the operator does after a rotation has begun.
-pub(super) fn rotation_steps(dir: &Directory, record: &Record) -> Vec<String> {
+/// Returns what the operator does after a rotation has begun. `secrets` is the result of [`operators_secrets`].
+pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String]) -> Vec<String> {
     let mut steps = Vec::new();
     let key = dir.path(Directory::ARCHIVE_KEY);
-    if key.exists() {
+    if secrets.iter().any(|name| name == "archive.key_file") {
+        steps.push("Replace your key of the archive first: `meridian config set archive.url=URL archive.key_file=FILE`, with new values.".to_owned());
+    } else if key.exists() {
         steps.push(format!(
             "Copy {} to its safe place again: it has a new key, without which later backups cannot be restored.",
             key.display()
@@ -297,6 +300,22 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record) -> Vec<String> {
         dir.path(Directory::ROOT).display()
     ));
     steps
+}
+
+/// Returns the names of the settings that are files or secrets.
+pub(super) async fn operators_secrets(dir: &Directory) -> Vec<String> {
+    let reply = dir
+        .call(&Request::Settings(SettingsRequest::Show), Duration::ZERO)
+        .await;
+    let summary = reply
+        .ok()
+        .and_then(|reply| reply.summary)
+        .unwrap_or_default();
+    let hidden = summary
+        .values
+        .into_iter()
+        .filter(|(_, value)| value.contains(HIDDEN));
+    hidden.map(|(name, _)| name).collect()
 }
 
 async fn retire_root(dir: &Directory) -> Result<()> {

@@ -5,12 +5,21 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use futures_util::future::join_all;
-use meridian_conf::HIDDEN;
-use meridian_installation::{Directory, Machine, Record, Request, Role, SettingsRequest};
+use meridian_conf::is_within;
+use meridian_installation::{
+    Directory, Machine, Record, Request, Role, SettingsRequest, split_name,
+};
 use serde_json::json;
 
-use super::{HUB_TIMEOUT, credentials::rotation_steps, show_removed, wait_for_machines};
+use super::{
+    HUB_TIMEOUT,
+    credentials::{operators_secrets, rotation_steps},
+    show_removed, wait_for_machines,
+};
 use crate::command::{report, show_note, show_warning};
+
+/// Time for the home to work again, once the hubs refuse a thief that has disturbed it.
+const LOCK_OUT_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 #[group(skip)]
@@ -53,7 +62,7 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             if hubs.is_empty() {
                 return Err(error);
             }
-            let Ok(record) = call(Duration::ZERO).await else {
+            let Ok(record) = call(LOCK_OUT_TIME).await else {
                 show_locked_out(id, &hubs);
                 return Ok(());
             };
@@ -146,15 +155,27 @@ fn show_locked_out(id: &str, hubs: &[String]) {
 /// Prints what only the operator can do after the theft of `old`.
 async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
     let mut steps = Vec::new();
-    if record.is_rotating() {
-        steps.extend(rotation_steps(dir, record));
+    // Reading the newest list of tokens needs the home's lease, as a write does.
+    let probe = Request::DryRun(Box::new(Request::Invite(Vec::new())));
+    if dir.call(&probe, HUB_TIMEOUT).await.is_err() {
+        steps.push(
+            "Run `meridian recover` now: without that machine, all writes have stopped.".to_owned(),
+        );
+    }
+    let mut secrets = operators_secrets(dir).await;
+    if record.is_rotating() && old.role != Role::Witness {
+        steps.extend(rotation_steps(dir, record, &secrets));
     }
     if old.role == Role::Site {
         steps.push("Give the clients that it has certified new `meridian credentials NAME`, and replace the reusable tokens.".to_owned());
         steps.push("Look for what the thief has added, in `meridian status`, `meridian config show` and etcd's users.".to_owned());
     }
     if old.role != Role::Witness {
-        let secrets = operators_secrets(dir).await;
+        secrets.retain(|name| {
+            old.role == Role::Site
+                || is_within(split_name(name).1, "gateway")
+                || is_within(split_name(name).1, "tracing")
+        });
         if !secrets.is_empty() {
             steps.push(format!(
                 "Replace those of your own secrets that it had: {}.",
@@ -173,20 +194,4 @@ async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
         );
     }
     show_warning(&format!("this is left to you:\n- {}", steps.join("\n- ")));
-}
-
-/// Returns the names of the settings that are files or secrets.
-async fn operators_secrets(dir: &Directory) -> Vec<String> {
-    let reply = dir
-        .call(&Request::Settings(SettingsRequest::Show), Duration::ZERO)
-        .await;
-    let summary = reply
-        .ok()
-        .and_then(|reply| reply.summary)
-        .unwrap_or_default();
-    let hidden = summary
-        .values
-        .into_iter()
-        .filter(|(_, value)| value.contains(HIDDEN));
-    hidden.map(|(name, _)| name).collect()
 }

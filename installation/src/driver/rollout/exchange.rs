@@ -217,7 +217,11 @@ impl Exchange {
     /// Returns what only a comparison of all machines shows. The home's hub alone reports it.
     pub(super) fn find_problem(&self) -> Option<String> {
         self.hub.as_ref().filter(|hub| hub.is_home())?;
-        self.with_reports(|reports, at| reports.find_drift(at))
+        self.with_reports(|reports, at| {
+            reports
+                .find_missed_removal(at)
+                .or_else(|| reports.find_drift(at))
+        })
     }
 
     pub(crate) fn current(&self) -> Arc<SharedSettings> {

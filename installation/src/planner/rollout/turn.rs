@@ -249,6 +249,20 @@ impl Reports {
         machine.role == Role::Gateway && delay.is_some_and(|delay| *delay > RESTART_TIMEOUT * 2)
     }
 
+    /// Describes a removal that a recovery has undone. A gateway or witness that remembers it may be lying, so only an
+    /// operator can repeat it.
+    pub(crate) fn find_missed_removal(&self, at: Situation<'_>) -> Option<String> {
+        at.record.started().filter(|one| one.role != Role::Site).find_map(|one| {
+            let key = self.of(one, at.now)?.missed_removal.as_ref()?;
+            Some(format!(
+                "{0} reports that {1} was removed, and that a recovery has brought it back. If so, run `meridian remove {1}` again, \
+                 with --stolen if it was stolen. Otherwise remove {0}",
+                one.id(),
+                at.record.machine(key)?.id()
+            ))
+        })
+    }
+
     /// Describes a setting that differs between hubs, or from the installation's, because a machine overrides it.
     pub(crate) fn find_drift(&self, at: Situation<'_>) -> Option<String> {
         let reports = || {
