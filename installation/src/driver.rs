@@ -47,7 +47,7 @@ use crate::{
         Next,
         member::{REMOVAL_TIMEOUT, Replacement},
     },
-    record::{Machine, Record, Role, access::UNANNOUNCED_ROTATION},
+    record::{Machine, Record, Role},
     settings::Digest,
 };
 
@@ -358,11 +358,6 @@ impl Driver {
             problems.extend(local.rejoin_problem.lock().clone());
             problems.extend(local.second_home_problem());
             problems.extend(local.distrust_problems());
-            if local.get().is_rotation_unannounced
-                && self.hub.get().is_some_and(|hub| hub.is_home())
-            {
-                problems.push(UNANNOUNCED_ROTATION.to_owned());
-            }
         }
         problems.extend(self.unacknowledged().iter().map(|path| {
             let review = match path.extension() {

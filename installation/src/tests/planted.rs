@@ -214,7 +214,12 @@ fn thief_finds_the_ways_to_outlast_its_removal() {
         3,
         "lacks the removal",
     );
-    assert_thief_finds(Bug::AcceptsAnyVersion, Role::Site, 10, "overflow");
+    assert_thief_finds(
+        Bug::AcceptsAnyVersion,
+        Role::Site,
+        10,
+        "prevents the removal",
+    );
     assert_thief_finds(Bug::AdoptsAnySecret, Role::Site, 2, "the thief has secret");
     assert_thief_finds(Bug::StopsAtAForgedRecord, Role::Gateway, 2, "removal");
 }

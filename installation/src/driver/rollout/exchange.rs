@@ -18,7 +18,7 @@ use crate::{
     local::LocalRecord,
     planner::rollout::turn::{Reports, Situation},
     protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, SettingsRequest},
-    record::{Machine, Record, Role, Rotations},
+    record::{Machine, Record, Role, Rotations, access::UNANNOUNCED_ROTATION},
     settings::{
         Difference, Digest, Edit, SharedSettings,
         progress::{Progress, Report, Summary},
@@ -214,9 +214,12 @@ impl Exchange {
         Some(self.hub.as_ref()?.newest_home()?.1)
     }
 
-    /// Returns what only a comparison of all machines shows. The home's hub alone reports it.
+    /// Returns a problem of the whole installation. The home's hub alone reports it.
     pub(super) fn find_problem(&self) -> Option<String> {
         self.hub.as_ref().filter(|hub| hub.is_home())?;
+        if self.local.get().is_rotation_unannounced {
+            return Some(UNANNOUNCED_ROTATION.to_owned());
+        }
         self.with_reports(|reports, at| {
             reports
                 .find_missed_removal(at)
