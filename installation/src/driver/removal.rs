@@ -25,6 +25,7 @@ impl HubMachine {
         commit: Commit,
     ) -> Result<Record, Refusal> {
         let known = self.local.get();
+        self.check_home_without(leaving, &known)?;
         let leave = |record: &mut Record| record.leave(&leaving.key, self.home().as_deref());
         tokio::try_join!(
             self.check_majority_without(leaving, &known),
@@ -56,6 +57,7 @@ impl HubMachine {
         let is_stolen = removals.iter().any(|removal| removal.is_stolen);
         let leaving = known.machines.iter().find(|one| one.is_among(removals));
         if let Some(leaving) = leaving {
+            self.check_home_without(leaving, &known)?;
             tokio::try_join!(self.check_majority_without(leaving, &known), async {
                 if is_stolen {
                     return Ok(());
@@ -174,6 +176,17 @@ impl HubMachine {
             }
         }
         join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Refuses the removal of the home's last hub. That comes first, because no other advice would lead anywhere.
+    fn check_home_without(&self, leaving: &Machine, record: &Record) -> Result<(), Refusal> {
+        let Some(home) = self.home() else {
+            return Ok(());
+        };
+        record
+            .clone()
+            .leave(&leaving.key, Some(&home))
+            .map_err(Refusal::rejected)
     }
 
     /// Refuses a removal after which the home would get its lease neither from the arbiter nor from all other sites.

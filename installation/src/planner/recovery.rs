@@ -237,7 +237,8 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
             "refused: {home} is the home and works, but it cannot use the arbiter. To replace that, run `meridian recover` in {home}"
         ),
         false if is_arbiter_lost => {
-            let note = "the home works, but cannot use the arbiter. That is replaced, and no write is lost";
+            let note =
+                "the home works, but the arbiter does not. It is replaced, and no write is lost";
             Ok(Plan {
                 action: Action::ReplaceArbiter,
                 ..take_over(facts, None, note)
