@@ -4,11 +4,12 @@
 //! always has the former password that its etcd may still expect, and the key of every backup.
 
 use anyhow::Result;
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_conf::is_within;
 use toml::Value;
 
 use super::{Entry, SharedSettings, Values};
-use crate::{protocol::hash, record::Rotations};
+use crate::record::Rotations;
 
 pub(crate) const SECRETS: &str = "secret";
 pub(crate) const HUB_PASSWORD: &str = "secret.hub";
@@ -93,7 +94,8 @@ impl SharedSettings {
     fn own_archive_key(&self) -> Option<Vec<u8>> {
         let text = |key: &str| self.0.get(key)?.value.as_ref()?.as_str();
         text("archive.url")?;
-        Some(hash(text("archive.key_file")?.as_bytes()))
+        let key = text("archive.key_file")?;
+        Some(digest(&SHA256, key.as_bytes()).as_ref().to_vec())
     }
 
     fn missing_prefixes(&self, wanted: Rotations) -> Vec<String> {
