@@ -444,6 +444,13 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     }
     let restored = Restored::start(Release::newest()?, (&url, &key), &["--to", &time]).await?;
     restored.equals(&root, early).await?;
+    ensure!(users::describe(&restored.client).await? == users::describe(&root).await?);
+    let anonymous = Client::connect(&restored.url)?;
+    ensure!(anonymous.range(request::get("old")).await.is_err());
+
+    let with_old_users = ["--to", &time, "--old-users"];
+    let restored = Restored::start(Release::newest()?, (&url, &key), &with_old_users).await?;
+    restored.equals(&root, early).await?;
     // The lease of the next write was granted at the same revision.
     ensure!(&restored.leases().await? - &BTreeSet::from([(1_001, 1_001)]) == early_leases);
     ensure!(users::describe(&restored.client).await?.is_empty());
