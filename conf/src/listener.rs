@@ -10,7 +10,7 @@ use crate::{
     address::is_word,
     cluster::FilePair,
     section::{Section, tables},
-    values::{Parser, file, list, one_of, string, string_if},
+    values::{Parser, address, file, list, one_of, string, string_if},
 };
 
 tables! {
@@ -18,6 +18,8 @@ tables! {
     pub struct Admin checked by check {
         /// Listen address. A non-loopback address requires TLS.
         listen: AdminAddress = or("127.0.0.1:19379", admin_address()),
+        /// A further port that serves only `/metrics`, `/healthz`, `/readyz` and `/serving`, to anyone and without TLS.
+        metrics_listen: Option<SocketAddr> = optional(address()),
         /// File with the operators' bearer tokens, one per line.
         token_file: Option<PathBuf> = optional(file()),
         /// Common names of the operators' client certificates.

@@ -490,9 +490,16 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
         }
     }
     let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));
-    if let Some(Admin { listen, tls, .. }) = &admin {
+    if let Some(Admin {
+        listen,
+        metrics_listen,
+        tls,
+        ..
+    }) = &admin
+    {
         let fix = "add [admin.tls], or listen on 127.0.0.1 or on \"unix:PATH\"";
         listeners.push(("admin.listen", listen.tcp(), tls.is_none().then_some(fix)));
+        listeners.push(("admin.metrics_listen", *metrics_listen, None));
     }
     check_listeners(root, listeners);
 

@@ -2,6 +2,7 @@
 
 mod arbiter;
 mod member;
+mod readiness;
 mod recovery;
 mod removal;
 mod repair;
@@ -98,6 +99,7 @@ struct MemberState {
     generation: Option<i64>,
     /// The [`Record::restart_version`] with which it has started.
     restart_version: i64,
+    is_running: bool,
     is_voting: bool,
     /// Whether its process has ended by itself since it last had a quorum.
     has_ended: bool,
@@ -139,6 +141,9 @@ pub struct Driver {
     arbiter_member: watch::Sender<MemberState>,
     replacement: watch::Sender<Option<ReplacementRequest>>,
     repair_needs_operator: AtomicBool,
+    /// Whether the machine has started during an outage that it cannot end alone.
+    is_outage: AtomicBool,
+    is_stopping: AtomicBool,
     /// Held while an operator's order is being decided.
     ordering: tokio::sync::Mutex<()>,
     /// By the subject of the duty.
@@ -189,6 +194,8 @@ impl Driver {
             members: watch::Sender::new(members),
             replacement: watch::Sender::new(None),
             repair_needs_operator: AtomicBool::new(false),
+            is_outage: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             ordering: tokio::sync::Mutex::default(),
             problems: Mutex::default(),
             unacknowledged: Mutex::default(),
@@ -263,6 +270,7 @@ impl Driver {
 
     /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
+        self.is_stopping.store(true, Relaxed);
         if self
             .local
             .as_ref()
@@ -373,12 +381,6 @@ impl Driver {
         problems
     }
 
-    /// Whether this machine has a seat at the arbiter, but is not part of a quorum there.
-    pub fn lacks_arbiter_quorum(&self) -> bool {
-        let member = self.arbiter_member.borrow();
-        member.generation.is_some() && !member.is_voting
-    }
-
     /// On a hub of an installation, the witnesses that are in contact with it, as `region/name`.
     pub fn witnesses(&self) -> Option<Vec<String>> {
         let local = self.hub.get().and(self.local.as_ref())?;
@@ -462,6 +464,13 @@ impl Driver {
         let before = self.problems.lock().insert(subject, text.clone());
         if before.as_ref() != Some(&text) {
             tracing::warn!("{text}");
+        }
+    }
+
+    fn member_state(&self, kind: Kind) -> &watch::Sender<MemberState> {
+        match kind {
+            Kind::Site => &self.site_member,
+            Kind::Arbiter => &self.arbiter_member,
         }
     }
 

@@ -344,6 +344,13 @@ impl LocalRecord {
         matches!(reply, Ok(Ok(_)))
     }
 
+    /// Whether a hub or witness responds, or is known not to run.
+    pub(crate) async fn is_reachable(&self, machine: &Machine) -> bool {
+        let address = machine.address(machine.port);
+        self.responds(machine).await
+            || machine.role == Role::Site && self.network.refuses(&address).await
+    }
+
     /// Notes contact with the machine that has `key`, if it is a transient gateway.
     pub(crate) fn observe_gateway(&self, key: &PublicKey) {
         if let Some(seen) = self.gateways.lock().get_mut(key) {

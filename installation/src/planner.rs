@@ -12,6 +12,7 @@
 
 pub(crate) mod arbiter;
 pub(crate) mod member;
+pub(crate) mod readiness;
 pub(crate) mod recovery;
 pub(crate) mod repair;
 pub(crate) mod rollout;

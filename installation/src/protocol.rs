@@ -3,7 +3,7 @@
 //! The caller signs keying material of the TLS session with its node key. It needs no certificate, so a node whose
 //! certificate has expired can renew it.
 
-use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, io, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
@@ -360,6 +360,9 @@ pub(crate) trait Network: Send + Sync {
     /// Returns the addresses of a DNS name or an IP address, or none if that fails.
     async fn resolve(&self, host: &str) -> Vec<IpAddr>;
 
+    /// Whether the host at `address` refuses a connection, which shows that it is up and that no node runs there.
+    async fn refuses(&self, address: &str) -> bool;
+
     /// See [`call_any`].
     async fn call_any(
         &self,
@@ -408,6 +411,11 @@ impl Network for Tcp {
         let found = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
         let addresses = found.into_iter().flatten().flatten();
         addresses.map(|address| address.ip()).collect()
+    }
+
+    async fn refuses(&self, address: &str) -> bool {
+        let result = timeout(CONNECT_TIMEOUT, connect::tcp(address)).await;
+        matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
     }
 }
 

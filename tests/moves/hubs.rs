@@ -44,7 +44,8 @@ async fn select_elected(sites: &mut Installation, region: &str) -> Result<()> {
         for hub in hubs(sites, region) {
             let status = hub.status().await?;
             ensure!(
-                status["ready"] == true && status["site"]["election"]["hubs"][1].is_string(),
+                status["not_serving"].is_null()
+                    && status["site"]["election"]["hubs"][1].is_string(),
                 "{status}"
             );
             elections.push(status["site"]["election"].clone());
@@ -230,7 +231,7 @@ async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
     eventually(TIMEOUT, text, || async {
         let status = hub.status().await?;
         ensure!(
-            status["ready"] == true && status.to_string().contains(text),
+            status["not_serving"].is_null() && status.to_string().contains(text),
             "{status}"
         );
         anyhow::Ok(())

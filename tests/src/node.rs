@@ -153,8 +153,14 @@ impl NodeProcess {
         Ok(self.process()?.id())
     }
 
-    /// Waits until `/readyz` succeeds.
+    /// Waits until the node serves clients. Its site may still be catching up.
     pub async fn ready(&mut self) -> Result<()> {
+        let admin = self.admin;
+        self.wait_until(|| plain_http::check_serving(admin)).await
+    }
+
+    /// Waits until `/readyz` succeeds, as an upgrade does before it stops the next machine.
+    pub async fn fully_ready(&mut self) -> Result<()> {
         let admin = self.admin;
         self.wait_until(|| plain_http::check_ready(admin)).await
     }

@@ -37,6 +37,11 @@ pub async fn check_ready(admin: SocketAddr) -> Result<()> {
     admin_get(admin, "/readyz").await.map(drop)
 }
 
+/// Fails unless `/serving` on this admin port succeeds.
+pub async fn check_serving(admin: SocketAddr) -> Result<()> {
+    admin_get(admin, "/serving").await.map(drop)
+}
+
 /// Returns a JSON document from an admin port.
 pub async fn admin_json(admin: SocketAddr, path: &str) -> Result<Value> {
     admin_get(admin, path).await?.json()

@@ -40,7 +40,7 @@ use routes::Session;
 pub use routes::{Action, Documents, KeysAction, Lines, Routes};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, UnixListener},
+    net::{TcpListener, TcpStream, UnixListener},
 };
 use tower_service::Service;
 
@@ -52,7 +52,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The routes that anyone may read, besides the status page's files.
-const PUBLIC_ROUTES: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/session.json"];
+const PUBLIC_ROUTES: [&str; 5] = [
+    "/healthz",
+    "/readyz",
+    "/serving",
+    "/metrics",
+    "/session.json",
+];
 
 struct State {
     router: Router,
@@ -70,6 +76,15 @@ pub enum Listener {
     Unix(local::Socket),
 }
 
+/// The ports of an admin server.
+#[derive(Debug)]
+pub struct Ports {
+    /// Serves all routes.
+    pub admin: Listener,
+    /// Serves only the probes and `/metrics`, without TLS.
+    pub metrics: Option<TcpListener>,
+}
+
 /// A running admin server.
 #[derive(Debug)]
 pub struct AdminServer {
@@ -79,13 +94,13 @@ pub struct AdminServer {
     thread: JoinHandle<()>,
 }
 
-/// Serves `routes` on `listener` in a new thread.
-pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<AdminServer> {
+/// Serves `routes` on `ports` in a new thread.
+pub fn serve(ports: Ports, access: Access, routes: Routes) -> io::Result<AdminServer> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let entered = runtime.enter();
-    let (tcp, socket) = match listener {
+    let (tcp, socket) = match ports.admin {
         Listener::Unix(socket) => (None, Some(socket)),
         Listener::Tcp(tcp) => {
             let socket = local::Socket::for_tcp(tcp.local_addr()?).inspect_err(|error| {
@@ -100,11 +115,16 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
         .as_ref()
         .map(|socket| UnixListener::from_std(socket.listener.try_clone()?));
     let unix = unix.transpose()?;
+    let (router, public) = routes.into_routers();
+    let metrics = match ports.metrics {
+        Some(tcp) => Some((TcpListener::from_std(tcp.into_std()?)?, public)),
+        None => None,
+    };
     // A group spawns its tasks on the runtime in which it was created.
     let tasks = TaskGroup::root("admin");
     drop(entered);
     let state = Arc::new(State {
-        router: routes.into_router(),
+        router,
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
         token_file: socket
@@ -115,7 +135,7 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
     let group = tasks.clone();
     let thread = std::thread::Builder::new()
         .name("admin".to_owned())
-        .spawn(move || runtime.block_on(run(tcp, unix, state, group)))?;
+        .spawn(move || runtime.block_on(run(tcp, unix, metrics, state, group)))?;
     Ok(AdminServer {
         address,
         socket,
@@ -147,17 +167,13 @@ impl AdminServer {
 async fn run(
     tcp: Option<TcpListener>,
     unix: Option<UnixListener>,
+    metrics: Option<(TcpListener, Router)>,
     state: Arc<State>,
     tasks: TaskGroup,
 ) {
     let tcp = async {
         let Some(listener) = tcp else { return };
-        let accept = || async {
-            let (stream, peer) = listener.accept().await?;
-            // Fails only if the client has disconnected.
-            let _ = stream.set_nodelay(true);
-            Ok((stream, Some(peer.ip().to_canonical())))
-        };
+        let accept = || accept_tcp(&listener);
         connections::listen(accept, &tasks, |stream, peer, streaming| {
             serve_connection(stream, peer, Arc::clone(&state), streaming)
         })
@@ -171,11 +187,45 @@ async fn run(
         })
         .await;
     };
+    let metrics = async {
+        let Some((listener, router)) = metrics else {
+            return;
+        };
+        let accept = || accept_tcp(&listener);
+        connections::listen(accept, &tasks, |stream, _, _| {
+            serve_metrics(stream, router.clone())
+        })
+        .await;
+    };
     tasks
         .token()
-        .run_until_cancelled(async { tokio::join!(tcp, unix) })
+        .run_until_cancelled(async { tokio::join!(tcp, unix, metrics) })
         .await;
     tasks.stop(DRAIN_TIMEOUT).await;
+}
+
+async fn accept_tcp(listener: &TcpListener) -> io::Result<(TcpStream, Option<IpAddr>)> {
+    let (stream, peer) = listener.accept().await?;
+    // Fails only if the client has disconnected.
+    let _ = stream.set_nodelay(true);
+    Ok((stream, Some(peer.ip().to_canonical())))
+}
+
+/// Answers one request on the metrics port.
+async fn serve_metrics(stream: TcpStream, router: Router) {
+    let service = service_fn(move |request: Request<Incoming>| router.clone().call(request));
+    let serving = one_request().serve_connection(TokioIo::new(stream), service);
+    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
+}
+
+fn one_request() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(CONNECTION_TIMEOUT)
+        .keep_alive(false)
+        .max_buf_size(HEAD_BYTES_MAX);
+    builder
 }
 
 /// Answers one request. `peer` is `None` on the Unix socket.
@@ -202,11 +252,7 @@ async fn serve_connection<S>(
                 Verdict::Respond(response) => response.map(Body::from),
             })
         });
-        http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(CONNECTION_TIMEOUT)
-            .keep_alive(false)
-            .max_buf_size(HEAD_BYTES_MAX)
+        one_request()
             .serve_connection(TokioIo::new(stream), service)
             .await
     });

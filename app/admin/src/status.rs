@@ -1,7 +1,6 @@
 //! The status document of a node, and the problems that follow from it.
 //!
-//! Readiness only shows whether the node can serve clients. A ready node may still have lost its home or its
-//! standby, which appears as a problem.
+//! A node that serves clients may still have lost its home or its standby, which appears as a problem.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -37,6 +36,8 @@ pub struct NodeStatus {
     pub ready: bool,
     /// Why it does not.
     pub not_ready: Option<String>,
+    /// Why `/serving` fails. On a witness, why it does not vote.
+    pub not_serving: Option<String>,
     /// The result of [`Self::find_problems`].
     pub problems: Vec<String>,
     /// The replica and the home.

@@ -120,7 +120,7 @@ async fn load(options: &Options) -> Result<Vec<String>> {
 fn render(options: &Options, status: &NodeStatus, overview: &Result<Overview>) -> Vec<String> {
     let has_verdict =
         status.link.is_some() || status.takeover.is_some() || status.role == Role::Witness;
-    let mut lines = match (overview, &status.not_ready) {
+    let mut lines = match (overview, &status.not_serving) {
         (Ok(overview), _) if has_verdict => overview::verdict(&overview.verdict, width()),
         (Err(error), _) if has_verdict => {
             headline(Level::Unknown, &format!("No verdict: {error:#}"))

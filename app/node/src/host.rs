@@ -242,7 +242,7 @@ pub fn check_ports_free(conf: &Conf) -> Vec<Finding> {
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" | "move.listen" => udp(),
             "gateway.consul.dns" => tcp().and(udp()),
-            key if key.ends_with(".http") || key.ends_with(".listen") => tcp(),
+            key if key.ends_with(".http") || key.ends_with("listen") => tcp(),
             _ => return None,
         };
         Some(match bound {

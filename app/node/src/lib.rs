@@ -81,7 +81,7 @@ const WITNESS: &str = "a witness has no connection to the home. Use another node
 /// A node's bound listeners.
 pub struct Ports {
     frontends: Vec<(&'static str, Opened)>,
-    admin: server::Listener,
+    admin: server::Ports,
 }
 
 impl Ports {
@@ -94,7 +94,7 @@ impl Ports {
                 Err(error) => problems.push(format!("{error:#}")),
             }
         }
-        let admin = listener::bind_admin(&conf.admin.listen);
+        let admin = listener::bind_admin(&conf.admin);
         problems.extend(admin.as_ref().err().map(ToString::to_string));
         ensure!(problems.is_empty(), "{}", problems.join("\nerror: "));
         Ok(Self {
@@ -429,7 +429,7 @@ pub const RECOVER_PATH: &str = "/recover";
 /// Starts the admin port with its actions, and the tasks that refresh the status.
 fn start_admin(
     conf: &Conf,
-    listener: server::Listener,
+    ports: server::Ports,
     node: &Arc<Components>,
     metrics: Metrics,
     tasks: &TaskGroup,
@@ -463,7 +463,7 @@ fn start_admin(
     let keys = keys::action(conf, node, tasks)?;
     // Start this after all certificates are loaded, so that its first expiry check covers them all.
     metrics.start_upkeep(tasks);
-    let admin = server::serve(listener, access, node.routes(metrics, actions, keys))
+    let admin = server::serve(ports, access, node.routes(metrics, actions, keys))
         .context("cannot start the admin port")?;
     *node.stored.lock() = NodeStatus {
         admin: admin.address(),

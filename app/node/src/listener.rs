@@ -50,13 +50,21 @@ pub(super) fn bind(key: &str, address: std::net::SocketAddr) -> anyhow::Result<T
     accept::bind(address).map_err(|error| anyhow::anyhow!("{key}: {error}"))
 }
 
-pub(super) fn bind_admin(address: &AdminAddress) -> anyhow::Result<Listener> {
-    match address {
-        AdminAddress::Tcp(address) => bind("admin.listen", *address).map(Listener::Tcp),
-        AdminAddress::Unix(path) => Socket::bind(path).map(Listener::Unix).map_err(|error| {
+pub(super) fn bind_admin(admin: &Admin) -> anyhow::Result<admin::Ports> {
+    let address = &admin.listen;
+    let listener = match address {
+        AdminAddress::Tcp(address) => Listener::Tcp(bind("admin.listen", *address)?),
+        AdminAddress::Unix(path) => Listener::Unix(Socket::bind(path).map_err(|error| {
             anyhow::anyhow!("admin.listen: cannot bind {address}: {error}; choose an unused path in a writable directory")
-        }),
-    }
+        })?),
+    };
+    let metrics = admin
+        .metrics_listen
+        .map(|address| bind("admin.metrics_listen", address));
+    Ok(admin::Ports {
+        admin: listener,
+        metrics: metrics.transpose()?,
+    })
 }
 
 pub(super) fn admin_access(admin: &Admin) -> Result<Access, TlsError> {

@@ -5,19 +5,16 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use meridian_conf::{Conf, LoadError};
-use meridian_home::cluster::{Credentials, FRONTEND_USER};
+use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
 use meridian_site::{MoveRequest, Progress};
 
 use crate::{archive, audit, config, listener, status::Components};
-
-const FIRST_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node that a configuration file describes.
 pub struct ConfiguredNode {
@@ -117,40 +114,9 @@ impl LocalNode for ConfiguredNode {
     }
 
     fn health(&self) -> Health {
-        let Some(node) = &self.components else {
-            return Health::Good;
-        };
-        // Later, a node goes on with the last password that etcd has accepted.
-        if node.started.elapsed() < FIRST_LOGIN_TIMEOUT
-            && let Some(reason) = config::rejected_logins()
-                .into_iter()
-                .find(|text| !text.contains(FRONTEND_USER))
-        {
-            return Health::Broken(reason);
-        }
-        if let Some(reason) = node.not_ready() {
-            return Health::Down(reason);
-        }
-        let Some(site) = node.upstream.site() else {
-            return Health::Good;
-        };
-        let status = site.status();
-        let is_home = status.home.as_ref() == Some(&status.region);
-        let failover = &status.failover;
-        let is_protected = match &status.takeover {
-            _ if is_home => {
-                !failover.without_standby && (!failover.automatic || failover.in_sync.is_some())
-            }
-            Some(takeover) => takeover.obstacle.is_none() && takeover.stopped.is_none(),
-            None => false,
-        };
-        if site.is_home() && !site.has_required_standby() {
-            Health::Down("writes wait for a standby".to_owned())
-        } else if status.is_moving() || !is_protected && site.config().sites.len() > 1 {
-            Health::Degraded
-        } else {
-            Health::Good
-        }
+        self.components
+            .as_ref()
+            .map_or(Health::Good, |node| node.health())
     }
 
     async fn has_valid_password(&self) -> Option<bool> {

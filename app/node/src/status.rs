@@ -18,9 +18,10 @@ use meridian_admin::{
 };
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
 use meridian_engine::{Engine, Frontend};
-use meridian_installation::{Driver, Record};
+use meridian_home::cluster::FRONTEND_USER;
+use meridian_installation::{Driver, Health, Record};
 use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
-use meridian_site::{RecordStatus, Takeover};
+use meridian_site::{RecordStatus, SiteStatus, Takeover};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -28,6 +29,8 @@ use crate::{Upstream, metrics::Publisher, mirror::RunningMirror};
 
 /// All viewers share one collection for this long.
 const CACHE_TIME: Duration = Duration::from_secs(1);
+
+const FIRST_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Nodes send their status to each other. The metrics have all quotas.
 const QUOTAS_MAX: usize = 32;
@@ -58,8 +61,66 @@ impl Components {
             .map(|(_, frontend)| frontend.clone() as Arc<dyn Any + Send + Sync>);
         all.find_map(|frontend| frontend.downcast().ok())
     }
-    /// Returns why the node should receive no traffic.
+
+    /// Returns why the next machine must not be stopped yet.
     pub(crate) fn not_ready(&self) -> Option<String> {
+        match &self.driver {
+            Some(driver) if !self.is_stopping.load(Ordering::Relaxed) => {
+                driver.not_ready(self.health())
+            }
+            Some(_) | None => self.not_serving(),
+        }
+    }
+
+    /// How the node is doing, apart from its etcd members.
+    pub(crate) fn health(&self) -> Health {
+        // Later, a node goes on with the last password that etcd has accepted.
+        if self.started.elapsed() < FIRST_LOGIN_TIMEOUT
+            && let Some(reason) = crate::config::rejected_logins()
+                .into_iter()
+                .find(|text| !text.contains(FRONTEND_USER))
+        {
+            return Health::Broken(reason);
+        }
+        if let Some(reason) = self.not_serving() {
+            return Health::Down(reason);
+        }
+        let Some(site) = self.upstream.site() else {
+            return Health::Good;
+        };
+        if site.is_home() && !site.has_required_standby() {
+            return Health::Down("writes wait for a standby".to_owned());
+        }
+        let status = site.status();
+        if status.is_moving() {
+            Health::Degraded("the home is moving".to_owned())
+        } else if status.home.as_ref() == Some(&status.region) || site.config().sites.len() < 2 {
+            Health::Good
+        } else {
+            self.standby_problem(&status).map_or(Health::Good, |why| {
+                Health::Degraded(format!("its site cannot stand in for the home: {why}"))
+            })
+        }
+    }
+
+    fn standby_problem(&self, status: &SiteStatus) -> Option<String> {
+        let Some(takeover) = &status.takeover else {
+            return Some("it has no elected hub".to_owned());
+        };
+        let failover = &status.failover;
+        let is_recent = |seconds| seconds <= self.ready_staleness.as_secs_f64();
+        if let Some(why) = takeover.obstacle.as_ref().or(takeover.stopped.as_ref()) {
+            Some(why.clone())
+        } else if !takeover.loss_seconds.is_some_and(is_recent) {
+            Some("it is catching up".to_owned())
+        } else {
+            let is_unprotected = failover.arbiter_reachable && failover.in_sync.is_none();
+            is_unprotected.then(|| "the arbiter has not recorded it as in sync yet".to_owned())
+        }
+    }
+
+    /// Returns why the node should receive no traffic.
+    pub(crate) fn not_serving(&self) -> Option<String> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Some("stopping".to_owned());
         }
@@ -110,6 +171,7 @@ impl Components {
             uptime_seconds: self.started.elapsed().as_secs(),
             ready: not_ready.is_none(),
             not_ready,
+            not_serving: self.not_serving(),
             link: self.upstream.status().map(|link| LinkStatus {
                 lag_ms: engine.staleness_ms,
                 ..link
@@ -203,7 +265,7 @@ impl Components {
         actions: Vec<(&'static str, Action)>,
         keys: KeysAction,
     ) -> Routes {
-        let [ready, scraped, own, observer] = std::array::from_fn(|_| self.clone());
+        let [ready, serving, scraped, own, observer] = std::array::from_fn(|_| self.clone());
         let (publisher, runtime) = (Publisher::default(), Handle::current());
         let last = Arc::new(tokio::sync::Mutex::new((
             Observation::default(),
@@ -236,6 +298,7 @@ impl Components {
         };
         Routes {
             not_ready: Box::new(move || ready.not_ready()),
+            not_serving: Box::new(move || serving.not_serving()),
             metrics: Box::new(metrics.with_collector(move || {
                 publisher.publish(&scraped.status());
                 scraped.limiter.publish_metrics();

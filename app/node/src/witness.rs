@@ -11,7 +11,7 @@ use meridian_admin::{
 use meridian_conf::Conf;
 use meridian_delegate::{NodeDocument, NodeName};
 use meridian_history::protocol::Line;
-use meridian_installation::Driver;
+use meridian_installation::{Driver, Health};
 use meridian_runtime::{TaskGroup, telemetry::Metrics, unix_ms, unix_secs};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::mpsc};
@@ -45,7 +45,7 @@ impl Witness {
         metrics: Metrics,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let port = listener::bind_admin(&conf.admin.listen)?;
+        let port = listener::bind_admin(&conf.admin)?;
         let access = listener::admin_access(&conf.admin)?;
         describe_metrics();
         metrics.start_upkeep(tasks);
@@ -93,10 +93,7 @@ impl Witness {
 
 impl State {
     fn not_ready(&self) -> Option<String> {
-        let reason = "its member of the arbiter is not part of a quorum";
-        self.driver
-            .lacks_arbiter_quorum()
-            .then(|| reason.to_owned())
+        self.driver.not_ready(Health::Good)
     }
 
     fn status(&self) -> NodeStatus {
@@ -105,6 +102,7 @@ impl State {
         status.engine.region.clone_from(&self.name.region);
         status.uptime_seconds = self.started.elapsed().as_secs();
         status.not_ready = self.not_ready();
+        status.not_serving.clone_from(&status.not_ready);
         status.ready = status.not_ready.is_none();
         status.repairs = self.driver.problems();
         status.host.time_ms = unix_ms();
@@ -139,6 +137,7 @@ impl State {
         let [probed, scraped, own, observer] = std::array::from_fn(|_| self.clone());
         Routes {
             not_ready: Box::new(move || probed.not_ready()),
+            not_serving: Box::new(|| Some("a witness serves no clients".to_owned())),
             metrics: Box::new(metrics.with_collector(move || publish_health(&scraped.status()))),
             status: Box::new(move || own.status()),
             collect: Box::new(move || ready(observer.documents()).boxed()),

@@ -324,6 +324,7 @@ impl Member {
                     ..MemberState::default()
                 };
             }
+            state.is_running = running.is_some();
             state.is_voting = matches!(process, ProcessState::Voting(..));
             // A command that waits for the restart returns to a cluster that works again.
             let is_starting =
@@ -346,15 +347,13 @@ impl Member {
     }
 
     fn publish(&self, change: impl FnOnce(&mut MemberState)) {
-        let state = match self.kind {
-            Kind::Site => &self.driver.site_member,
-            Kind::Arbiter => &self.driver.arbiter_member,
-        };
-        state.send_if_modified(|state| {
-            let before = *state;
-            change(state);
-            *state != before
-        });
+        self.driver
+            .member_state(self.kind)
+            .send_if_modified(|state| {
+                let before = *state;
+                change(state);
+                *state != before
+            });
     }
 }
 

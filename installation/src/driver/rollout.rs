@@ -20,7 +20,6 @@ use self::{
 use super::{Driver, Duty};
 use crate::{
     disk::blocking,
-    etcd::Kind,
     local::LocalRecord,
     planner::{
         Next,
@@ -54,7 +53,8 @@ impl Driver {
             return pending().await;
         };
         let applied = local.dir.applied()?;
-        let exchange = self.open_exchange(local, node.clone())?;
+        let exchange = self.open_exchange(local.clone(), node.clone())?;
+        let outage = self.clone().watch_outage(local, node.clone());
         let must_restart = Arc::new(Notify::new());
         let rollout = Rollout {
             driver: self.clone(),
@@ -74,6 +74,7 @@ impl Driver {
         let own = tasks.child("settings");
         let _stop = own.token().drop_guard();
         self.spawn("rollout", rollout, &own);
+        own.spawn_until_stopped("outage", outage);
         own.spawn_until_stopped("exchange", exchange.follow());
         must_restart.notified().await;
         Ok(())
@@ -253,31 +254,17 @@ impl Rollout {
 
     fn health(&self) -> Health {
         const FLAGS: &str = "etcd.flags";
-        let Driver {
-            members,
-            site_member,
-            arbiter_member,
-            ..
-        } = &*self.driver;
         let Applied { values, trial, .. } = &self.applied;
         let has_new_flags = trial
             .as_ref()
             .is_some_and(|trial| trial.previous.get(FLAGS) != values.get(FLAGS));
-        let runs = |kind| members.borrow().get(kind).is_some();
-        let site = *site_member.borrow();
-        let of_members = if site.has_ended && has_new_flags {
-            Health::Broken(format!(
+        if has_new_flags && self.driver.site_member.borrow().has_ended {
+            return Health::Broken(format!(
                 "etcd ends with these {FLAGS}: {}",
                 self.driver.problems().join("; ")
-            ))
-        } else if runs(Kind::Site) && !site.is_voting {
-            Health::Down("its etcd member is not part of a quorum".to_owned())
-        } else if runs(Kind::Arbiter) && !arbiter_member.borrow().is_voting {
-            Health::Degraded
-        } else {
-            Health::Good
-        };
-        of_members.max(self.node.health())
+            ));
+        }
+        self.driver.health(self.node.health())
     }
 
     fn store(&mut self, change: impl FnOnce(&mut Applied)) -> Result<()> {
@@ -341,7 +328,7 @@ impl Rollout {
                 report,
             })
             .await;
-        let was_serving = facts.health <= Health::Degraded;
+        let was_serving = facts.health.is_serving();
         let stand_ins = if was_serving {
             self.stand_ins()
         } else {

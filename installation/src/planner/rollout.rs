@@ -30,11 +30,17 @@ pub enum Health {
     /// It does everything that it should.
     Good,
     /// It serves, but cannot stand in for another machine.
-    Degraded,
+    Degraded(String),
     /// Its clients cannot write.
     Down(String),
     /// The same, because of its settings.
     Broken(String),
+}
+
+impl Health {
+    pub(crate) fn is_serving(&self) -> bool {
+        matches!(self, Self::Good | Self::Degraded(_))
+    }
 }
 
 pub(crate) struct Facts {
@@ -92,7 +98,7 @@ impl Planner {
             health,
             ..
         } = facts;
-        let is_serving = *health <= Health::Degraded;
+        let is_serving = health.is_serving();
         if self.serving.0 != is_serving {
             self.serving = (is_serving, now);
         }
@@ -138,7 +144,7 @@ impl Planner {
             (None, Health::Down(_) | Health::Broken(_)) => {
                 (Progress::Waiting("it is not ready".to_owned()), None)
             }
-            (None, Health::Good | Health::Degraded) => (
+            (None, Health::Good | Health::Degraded(_)) => (
                 Progress::Waiting(self.refusal.clone()),
                 Some(Step::AskForTurn),
             ),
@@ -161,7 +167,7 @@ impl Planner {
             Health::Down(_) | Health::Broken(_) => is_overdue.then_some(Step::Confirm),
             _ if unchanged_for < SETTLE_TIME => None,
             _ if returns_home && unchanged_for < OUTAGE_AFTER * 2 => Some(Step::ReturnHome),
-            Health::Good | Health::Degraded => Some(Step::Confirm),
+            Health::Good | Health::Degraded(_) => Some(Step::Confirm),
         }
     }
 }

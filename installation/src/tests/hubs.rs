@@ -365,6 +365,7 @@ impl Hub for Env {
                 .or(state.renewing_home(self.host))
                 .map(|home| home.region.to_owned()),
             reaches_arbiter: last.is_some() && state.arbiter(self.host).is_some(),
+            is_elected: home.is_some_and(|home| home.host == self.host),
             has_quorum: last.is_some(),
             requires_standby: false,
             copy: last.map(|last| (last.epoch, last.revision)),

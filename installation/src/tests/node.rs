@@ -201,6 +201,11 @@ impl Network for Env {
             .position(|host| host.machine.host == name);
         host.map(ip_address).into_iter().collect()
     }
+
+    /// A machine whose node does not run is off.
+    async fn refuses(&self, _: &str) -> bool {
+        false
+    }
 }
 
 fn ip_address(host: usize) -> IpAddr {

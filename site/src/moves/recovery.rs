@@ -36,6 +36,8 @@ pub struct Outlook {
     pub working_home: Option<String>,
     /// Whether the site's elected hub reaches a quorum of the arbiter.
     pub reaches_arbiter: bool,
+    /// Whether the hub acts for its site.
+    pub is_elected: bool,
     /// Whether the hub's etcd is part of a quorum.
     pub has_quorum: bool,
     /// The epoch and the revision of the machine's data, if it has any.
@@ -82,6 +84,7 @@ pub(crate) async fn outlook(parts: &Parts) -> Outlook {
     Outlook {
         working_home: (newest.as_ref().filter(|_| responds)).map(|record| record.home.clone()),
         reaches_arbiter: false,
+        is_elected: parts.authority.state().is_elected,
         has_quorum: local.is_some(),
         copy,
         standbys: standbys.map(ToString::to_string).collect(),

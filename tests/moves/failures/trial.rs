@@ -52,7 +52,7 @@ pub(super) async fn problems(admin: SocketAddr) -> Result<Vec<String>> {
         .json()?;
     let mut problems: Vec<String> = serde_json::from_value(status["problems"].clone())?;
     problems.extend(
-        status["not_ready"]
+        status["not_serving"]
             .as_str()
             .map(|why| format!("not ready: {why}")),
     );

@@ -98,7 +98,10 @@ impl Machine {
         self.process.wait_stopped().await?;
         self.set(settings)?;
         self.start()?;
-        self.process.ready().await
+        match self.role {
+            Role::Witness => self.process.fully_ready().await,
+            Role::Site | Role::Gateway => self.process.ready().await,
+        }
     }
 
     /// Restarts the node from a copy of its whole configuration, which `edit` can change in ways that no setting can. From

@@ -142,7 +142,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     };
     problems.extend(status.own_problems());
     if let Some(why) = status
-        .not_ready
+        .not_serving
         .as_ref()
         .filter(|_| problems.is_empty() && !hides_outage)
     {
@@ -156,7 +156,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     }));
     all.extend(
         status
-            .not_ready
+            .not_serving
             .is_none()
             .then(|| Check::Health.ok("ready")),
     );

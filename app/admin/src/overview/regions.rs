@@ -91,7 +91,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         _ if is_home || is_site || responding.is_empty() => text(Level::Unknown, "No status"),
         _ if responding
             .iter()
-            .any(|node| node.status.not_ready.is_none()) =>
+            .any(|node| node.status.not_serving.is_none()) =>
         {
             text(Level::Ok, "Serves clients")
         }
@@ -202,7 +202,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
     let (level, state) = match current {
         None if !is_hub && installation.home_hub.is_none() => (Level::Unknown, "no status"),
         None => (Level::Critical, "no response"),
-        Some(status) if status.not_ready.is_some() => (Level::Warning, "not ready"),
+        Some(status) if status.not_serving.is_some() => (Level::Warning, "not ready"),
         Some(status) if !status.problems.is_empty() => (Level::Warning, "degraded"),
         Some(_) => (Level::Ok, "ready"),
     };

@@ -26,7 +26,7 @@ use crate::NodeStatus;
 /// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(4500);
 
-pub(super) const ROUTES: &str = "routes: / /healthz /readyz /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
+pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
 
 /// Each request for keys can hold a large prefix in memory.
 const KEY_REQUESTS_MAX: usize = 4;
@@ -37,8 +37,10 @@ const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// What a node provides to its admin port. The functions run on the admin thread and must not block.
 pub struct Routes {
-    /// Returns why the node should get no traffic.
+    /// Returns why the next machine must not be stopped yet.
     pub not_ready: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Returns why the node should get no traffic.
+    pub not_serving: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns Prometheus text.
     pub metrics: Box<dyn Fn() -> String + Send + Sync>,
     /// Returns the node's status.
@@ -83,14 +85,24 @@ pub(super) struct Session {
 type Node = State<Arc<Routes>>;
 
 impl Routes {
-    pub(super) fn into_router(mut self) -> Router {
-        let mut router = page::router()
+    /// Returns the routers of the admin port and of the metrics port.
+    pub(super) fn into_routers(mut self) -> (Router, Router) {
+        let public = Router::new()
             .route("/healthz", get("ok\n"))
-            .route("/readyz", get(readiness))
+            .route(
+                "/readyz",
+                get(async |node: Node| probe((node.not_ready)(), "ready")),
+            )
+            .route(
+                "/serving",
+                get(async |node: Node| probe((node.not_serving)(), "serving")),
+            )
             .route(
                 "/metrics",
                 get(async |node: Node| ([(CONTENT_TYPE, PROMETHEUS)], (node.metrics)())),
-            )
+            );
+        let mut router = page::router()
+            .merge(public.clone())
             .route(
                 "/session.json",
                 get(async |session: Extension<Session>| json(&session.0)),
@@ -120,13 +132,14 @@ impl Routes {
         for (path, start) in self.actions.drain(..) {
             router = router.route(path, action(start));
         }
-        router.with_state(Arc::new(self))
+        let node = Arc::new(self);
+        (router.with_state(node.clone()), public.with_state(node))
     }
 }
 
-async fn readiness(node: Node) -> Response {
-    match (node.not_ready)() {
-        None => text(StatusCode::OK, "ready"),
+fn probe(failure: Option<String>, success: &str) -> Response {
+    match failure {
+        None => text(StatusCode::OK, success),
         Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
     }
 }

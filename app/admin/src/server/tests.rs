@@ -15,19 +15,30 @@ use crate::NodeStatus;
 fn start_with(
     ready: Arc<AtomicBool>,
     status: NodeStatus,
-    mut actions: Vec<(&'static str, Action)>,
+    actions: Vec<(&'static str, Action)>,
 ) -> AdminServer {
+    start_with_metrics_port(ready, status, actions).0
+}
+
+/// Also returns the address of the metrics port.
+fn start_with_metrics_port(
+    ready: Arc<AtomicBool>,
+    status: NodeStatus,
+    mut actions: Vec<(&'static str, Action)>,
+) -> (AdminServer, SocketAddr) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let _entered = runtime.enter();
-    let listener = accept::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let [admin, metrics] = [(); 2].map(|()| accept::bind("127.0.0.1:0".parse().unwrap()).unwrap());
+    let address = metrics.local_addr().unwrap();
     actions.push(("/action", Arc::new(|_| Err("the action ran".into()))));
     let routes = Routes {
         not_ready: Box::new(move || {
             (!ready.load(Ordering::Relaxed)).then(|| "replica is loading".into())
         }),
+        not_serving: Box::new(|| None),
         metrics: Box::new(|| "reads_total 1\n".into()),
         status: Box::new(move || status.clone()),
         collect: Box::new(|| Box::pin(std::future::pending())),
@@ -35,7 +46,11 @@ fn start_with(
         keys: Arc::new(|_, _| tokio::sync::mpsc::channel(1).1),
         runtime: runtime.handle().clone(),
     };
-    serve(Listener::Tcp(listener), Access::default(), routes).unwrap()
+    let ports = Ports {
+        admin: Listener::Tcp(admin),
+        metrics: Some(metrics),
+    };
+    (serve(ports, Access::default(), routes).unwrap(), address)
 }
 
 fn start(ready: Arc<AtomicBool>) -> AdminServer {
@@ -52,7 +67,11 @@ fn send_as_operator(admin: &AdminServer, request: &str) -> String {
 }
 
 fn send(admin: &AdminServer, request: &str) -> String {
-    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+    send_to(admin.address().unwrap(), request)
+}
+
+fn send_to(address: SocketAddr, request: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
     stream
         .set_read_timeout(Some(CONNECTION_TIMEOUT * 2))
         .unwrap();
@@ -69,6 +88,28 @@ fn check(admin: &AdminServer, request: &str, status: u16, end: &str) {
         "{request}: {response}"
     );
     assert!(response.ends_with(end), "{request}: {response}");
+}
+
+#[test]
+fn metrics_port_has_only_the_probes_and_metrics_even_for_an_operator() {
+    let (admin, port) = start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new());
+    for (request, status) in [
+        ("GET /healthz", 200),
+        ("GET /readyz", 503),
+        ("GET /serving", 200),
+        ("GET /metrics", 200),
+        ("GET /", 404),
+        ("GET /session.json", 404),
+        ("GET /status.json", 404),
+        ("POST /action", 404),
+    ] {
+        let response = send_to(port, &as_operator(&admin, request));
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{request}: {response}"
+        );
+    }
+    admin.stop();
 }
 
 #[test]
@@ -295,6 +336,7 @@ fn other_machines_read_only_probes_and_metrics_without_a_credential() {
     for (path, is_public) in [
         ("/healthz", true),
         ("/readyz", true),
+        ("/serving", true),
         ("/metrics", true),
         ("/page/page.js", true),
         ("/overview.json", false),

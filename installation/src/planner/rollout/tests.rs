@@ -257,7 +257,7 @@ fn node_that_keeps_crashing_goes_back() {
 
 #[test]
 fn setting_that_breaks_the_standby_stays_away_from_the_home_and_can_be_taken_back() {
-    for health in [Health::Degraded, Health::Down(String::new())] {
+    for health in [Health::Degraded, Health::Down].map(|health| health(String::new())) {
         let mut world = World::new(1, health);
         world.needs_standby = true;
         world.set("info");
