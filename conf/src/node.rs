@@ -82,7 +82,7 @@ tables! {
         name: String = or_host_name(name()),
         /// The node's region.
         region: String = required(name()),
-        /// How long a shutdown waits for requests in progress.
+        /// How long a shutdown waits for requests in progress, and for other machines to take over.
         drain_timeout: Duration = or("10s", timeout()),
         /// The directory that `meridian init` or `join` has set up. Its `generated.toml` supplies the keys that this file omits.
         installation: Option<PathBuf> = optional(path()),

@@ -86,6 +86,15 @@ impl SiteConfig {
         }
     }
 
+    /// Whether this site can work with this many of its hubs. Each runs a member of a managed etcd.
+    pub(crate) fn can_work_with(&self, hubs: usize) -> bool {
+        let all = self.sites.get(&self.region).map_or(1, Vec::len);
+        match self.is_managed {
+            true => hubs * 2 > all,
+            false => hubs > 0,
+        }
+    }
+
     /// The regions of the other sites.
     pub(crate) fn others(&self) -> impl Iterator<Item = &String> + Clone {
         self.sites.keys().filter(|site| **site != self.region)

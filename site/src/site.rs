@@ -1,6 +1,7 @@
 //! One hub of a site: what a process starts, and what its links and its admin port call.
 
 mod data;
+mod handover;
 mod logins;
 
 use std::{
@@ -12,12 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{
-    StreamExt,
-    future::{join_all, select_ok},
-    stream,
-    stream::BoxStream,
-};
+use futures_util::{StreamExt, future::select_ok, stream, stream::BoxStream};
 use meridian_delegate::{
     Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName, OpenError, SiteService,
     StandbyPosition,
@@ -44,7 +40,6 @@ use crate::{
     role::{
         handle::SiteHandle,
         pause,
-        peers::{self, Request},
         shared_state::StateDir,
         siblings::{self, Siblings},
         state::StateError,
@@ -94,6 +89,8 @@ pub struct Site {
     commands: OnceLock<CommandHandler>,
     /// The tasks of the election and the driver. Stopping them makes the hub resign.
     election_tasks: TaskGroup,
+    /// Held while this hub hands its site's roles over.
+    releasing: tokio::sync::Mutex<()>,
 }
 
 impl Site {
@@ -127,6 +124,7 @@ impl Site {
             siblings: Siblings::new(parts.clone()),
             commands: OnceLock::new(),
             election_tasks: threads.authority.child("election"),
+            releasing: Default::default(),
             parts: parts.clone(),
         });
         host.attach_site(Arc::downgrade(&site) as Weak<dyn SiteService>);
@@ -382,28 +380,19 @@ impl Site {
         )
     }
 
-    /// Hands the site over to another hub, and waits up to `limit` for the open calls. The hub does not serve again.
+    /// Gives up etcd's leadership and the election, and waits up to `limit` for the open calls. The hub does not serve
+    /// again. Call [`Self::hand_over`] first, unless the site is meant to stop.
     pub async fn drain(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
         // The election and the standbys' links continue meanwhile, because the writes in flight need both.
         let pause = self.parts.gate.pause_writes();
-        tokio::join!(pause.drained(deadline), self.announce_stop());
+        pause.drained(deadline).await;
+        self.transfer_leadership().await;
         self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
         self.parts
             .authority
             .update(|facts| facts.is_stopping = true);
         self.parts.hub.drain(deadline - Instant::now()).await;
-    }
-
-    /// Announces this hub's shutdown to the standbys, so that they wait longer before a failover.
-    async fn announce_stop(&self) {
-        let Parts { config, hub, .. } = &*self.parts;
-        if config.failover.has_arbiter && self.is_home() {
-            let requests = config
-                .others()
-                .map(|region| peers::send::<()>(hub, region, &Request::Stopping));
-            let _ = timeout(config.timeouts.step_down, join_all(requests)).await;
-        }
     }
 }
 
@@ -416,7 +405,10 @@ impl SiteService for Site {
     }
 
     fn position(&self) -> Option<StandbyPosition> {
-        Some(self.driver()?.position())
+        Some(StandbyPosition {
+            is_stopping: self.siblings.is_site_stopping(),
+            ..self.driver()?.position()
+        })
     }
 
     fn observe_position(&self, region: &str, position: StandbyPosition) {
@@ -443,6 +435,8 @@ impl SiteService for Site {
             return stream::empty().boxed();
         } else if request == siblings::REPORTS_REQUEST {
             return self.siblings.clone().reports();
+        } else if let Some(lines) = self.respond_to_stopping_sibling(request) {
+            return lines;
         } else if request == USERS_REQUEST {
             return stream::iter(serde_json::to_string(&self.parts.users.of_home())).boxed();
         } else if let Some(cursor) = request.strip_prefix(logins::REQUEST) {

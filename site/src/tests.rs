@@ -1,7 +1,7 @@
 //! Runs whole installations on virtual time: the real sites, links, mirrors and replicas, in one process.
 //!
 //! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`.
-//! `faults` makes a run from a seed. `moves`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
+//! `faults` makes a run from a seed. `moves`, `handover`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
 //! `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
 //!
 //! A seed repeats its run exactly.
@@ -11,6 +11,7 @@ mod clients;
 mod damage;
 mod etcd;
 mod faults;
+mod handover;
 mod invariants;
 mod leases;
 mod links;

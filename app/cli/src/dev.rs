@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use live::StatusDisplay;
 use meridian_admin::{client::AdminClient, server::local};
 use meridian_conf::LogFormat;
-use meridian_node::{COMPONENT_STOP_TIMEOUT, all_ended};
+use meridian_node::{COMPONENT_STOP_TIMEOUT, StopReason, all_ended};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use region::{PortOptions, Region};
 use sites::Demo;
@@ -148,9 +148,12 @@ async fn run(options: Options, display: StatusDisplay) -> Result<Exit> {
     display.close();
     display.print("shutting down; press Ctrl-C again to stop at once");
     let stopping = async {
-        let ended =
-            futures_util::future::join_all(regions.into_iter().map(|region| region.node.stop()))
-                .await;
+        let ended = futures_util::future::join_all(
+            regions
+                .into_iter()
+                .map(|region| region.node.stop(StopReason::Ended)),
+        )
+        .await;
         demo.stop().await;
         all_ended("dev", &root.stop(COMPONENT_STOP_TIMEOUT).await) && !ended.contains(&false)
     };

@@ -10,7 +10,7 @@ use clap::Args;
 use futures_util::future::OptionFuture;
 use meridian_conf::{Conf, Roles};
 use meridian_installation::{Directory, Editor, LocalRecord};
-use meridian_node::{ConfiguredNode, Node, Ports, Witness, installation, systemd};
+use meridian_node::{ConfiguredNode, Node, Ports, StopReason, Witness, installation, systemd};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -31,7 +31,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=127.0.0.1:2379. \
 MERIDIAN_LOG overrides the log level.
 
-SIGTERM or SIGINT drains and stops the node; a second signal stops it at once. \
+SIGTERM or SIGINT hands the node's work over to other machines and stops it; a second signal stops it at once. \
 SIGHUP reloads certificates, passwords and Consul service files, so closing the terminal does not stop it.")]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -174,11 +174,13 @@ async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Resul
         tracing::error!("{error:#}");
         End::Exit(Exit::Failure)
     };
+    let mut reason = StopReason::Ended;
     let end = tokio::select! {
         result = removed => result.map_or_else(fail, |()| End::Exit(Exit::Success)),
         result = outdated => result.map_or_else(fail, |()| End::Restart),
         signal = signals.next() => {
             tracing::info!(signal, "shutting down; a second signal stops at once");
+            reason = StopReason::Signal;
             End::Exit(Exit::Success)
         }
         failure = async { tokio::select! { one = root.failed() => one, one = driver.failed() => one } } => {
@@ -187,8 +189,11 @@ async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Resul
         }
         never = systemd::report_readiness(|| node.as_ref().map_or_else(|| witness.as_ref()?.not_ready(), Node::not_ready)) => match never {},
     };
+    if matches!(end, End::Restart) {
+        reason = StopReason::Restart;
+    }
     let stop = async {
-        let is_clean = OptionFuture::from(node.map(Node::stop)).await;
+        let is_clean = OptionFuture::from(node.map(|node| node.stop(reason))).await;
         driver.stop().await;
         OptionFuture::from(witness.map(Witness::stop)).await;
         is_clean.unwrap_or(true)

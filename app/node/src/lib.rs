@@ -73,6 +73,9 @@ pub use witness::Witness;
 /// Maximum time for a component to stop after the frontends have drained.
 pub const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The time that a step of a shutdown gets even if earlier ones have used up `node.drain_timeout`.
+const DRAIN_TIME_MIN: Duration = Duration::from_secs(2);
+
 /// The maximum staleness at which a node without `[gateway]` is ready.
 const READY_STALENESS: Duration = Duration::from_secs(10);
 
@@ -165,6 +168,17 @@ fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
         let peers = cluster.peers.as_ref()?;
         check(&peers.endpoints, peers.tls.as_ref())
     })
+}
+
+/// Why a node stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// A signal has arrived. The node may stay away.
+    Signal,
+    /// It starts again at once.
+    Restart,
+    /// It has failed or has been removed, and has nothing left to hand over.
+    Ended,
 }
 
 /// A running node.
@@ -393,9 +407,9 @@ impl Node {
         self.admin.address()
     }
 
-    /// Reports not ready, drains the frontends, and stops the other components in order. Returns whether all
-    /// tasks ended.
-    pub async fn stop(self) -> bool {
+    /// Reports not ready, hands the node's roles over, drains the frontends, and stops the other components in order.
+    /// Returns whether all tasks ended.
+    pub async fn stop(self, reason: StopReason) -> bool {
         let Self {
             components,
             groups,
@@ -403,13 +417,28 @@ impl Node {
             drain,
         } = self;
         components.is_stopping.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + drain;
+        let rest = || {
+            let rest = deadline.saturating_duration_since(Instant::now());
+            rest.max(drain.min(DRAIN_TIME_MIN))
+        };
+        let site = components.upstream.site();
+        let is_installed = (components.driver.as_ref()).is_some_and(|it| it.record().is_some());
+        let hand_over = async || {
+            if let Some(site) = site.filter(|_| is_installed && reason != StopReason::Ended) {
+                site.hand_over((Instant::now() + rest()).into()).await;
+            }
+        };
         let frontends = components.frontends.iter();
         let drains = frontends
             .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(drain).await));
-        let mut is_clean = !join_all(drains).await.contains(&false);
+        let (drained, ()) = tokio::join!(join_all(drains), hand_over());
+        let mut is_clean = !drained.contains(&false);
+        // Another machine of the site may have begun to stop meanwhile.
+        hand_over().await;
         // Drain the links only now, because the frontends' calls also go through this process's hub.
-        if let Some(site) = components.upstream.site() {
-            site.drain(drain).await;
+        if let Some(site) = site {
+            site.drain(rest()).await;
         }
         for (name, tasks) in groups {
             is_clean &= all_ended(name, &tasks.stop(COMPONENT_STOP_TIMEOUT).await);

@@ -7,12 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use async_trait::async_trait;
 use meridian_conf::{Conf, LoadError};
 use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
-use meridian_site::{MoveRequest, Progress};
 
 use crate::{archive, audit, config, listener, status::Components};
 
@@ -139,23 +138,7 @@ impl LocalNode for ConfiguredNode {
         let driver = site
             .and_then(|site| site.driver())
             .context("this hub is not elected")?;
-        let request = MoveRequest::Switchover {
-            to: to.to_owned(),
-            max_pause: None,
-            allow_direct_writes: false,
-        };
-        let mut lines = driver.start_move(request, false);
-        loop {
-            match lines
-                .recv()
-                .await
-                .context("this hub is no longer elected")?
-            {
-                Progress::Step(_) => {}
-                Progress::Done { .. } => return Ok(()),
-                Progress::Failed { why, .. } => bail!(why),
-            }
-        }
+        driver.switch_over(to).await.map_err(anyhow::Error::msg)
     }
 }
 

@@ -161,6 +161,9 @@ pub struct StandbyPosition {
     /// that history by itself.
     #[prost(fixed64, tag = "5")]
     pub history: u64,
+    /// Whether so many of the site's hubs are stopping that it is about to fail. It confirms writes until then.
+    #[prost(bool, tag = "6")]
+    pub is_stopping: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

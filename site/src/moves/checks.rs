@@ -96,6 +96,9 @@ pub(crate) async fn switchover(
     // A standby that has just entered this epoch has no position until its history has been compared.
     wait_for_position(cx, to, position_due).await;
     check_lag(cx, report, to, max_pause).await?;
+    if cx.parts.standbys.stopping().contains(to) {
+        return refuse(format!("{to} is stopping"), "Start its machines again");
+    }
 
     report.add_check(format!("writes will pause for at most {max_pause:?}"));
     Ok(())

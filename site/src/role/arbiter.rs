@@ -3,7 +3,7 @@
 mod machine;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -177,7 +177,7 @@ impl ArbiterClient {
     }
 
     /// Notes the standbys that cannot take over. They are recorded as in sync only if no other one can be.
-    pub(crate) fn set_unable(&self, regions: std::collections::BTreeSet<String>) {
+    pub(crate) fn set_unable(&self, regions: BTreeSet<String>) {
         self.state.lock().machine.unable = regions;
     }
 
@@ -376,10 +376,11 @@ impl ArbiterClient {
         }
     }
 
-    /// Gives the home's site as much time as for an election, although it may be silent meanwhile.
-    pub(crate) fn expect_restart(&self) {
-        let longest = self.lease() + self.timeouts.election_wait;
-        self.update(|machine, now| machine.handle_home_running(now + longest));
+    /// Whether the arbiter, if it responds, records `region` as the home or as in sync.
+    pub(crate) fn may_depend_on(&self, region: &str) -> bool {
+        let State { machine, error, .. } = &*self.state.lock();
+        let record = machine.record().filter(|_| error.is_none());
+        record.is_some_and(|it| it.home == region || it.in_sync.as_deref() == Some(region))
     }
 
     pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
@@ -424,6 +425,7 @@ impl ArbiterClient {
         members: &[Cluster],
         load: &ClusterLoad,
         position: impl Fn(&str) -> Revision,
+        stopping: impl Fn() -> BTreeSet<String>,
         is_intact: impl Fn() -> bool,
     ) {
         let key = Bytes::from_static(ARBITER_PREFIX.as_bytes());
@@ -451,7 +453,9 @@ impl ArbiterClient {
             }
             if let Ok(Ok((index, result))) = result {
                 member = Some(index);
+                let stopping = stopping();
                 self.update(|machine, now| {
+                    machine.stopping = stopping;
                     machine.handle_probe(now, result.header.revision, &position)
                 });
             }

@@ -32,9 +32,11 @@ pub(crate) async fn run(cx: Arc<Context>) {
         planted!(RenewsAfterDataLoss, return true);
         cx.continuity.lock().blocking.is_none()
     };
+    let stopping = || cx.parts.standbys.stopping();
+    let (members, load) = (&cx.local.members, &cx.parts.gate.load);
     let probes = cx
         .arbiter
-        .run_probes(&cx.local.members, &cx.parts.gate.load, position, is_intact);
+        .run_probes(members, load, position, stopping, is_intact);
     if !config.has_arbiter {
         return match config.continue_without_standby {
             true => probes.await,

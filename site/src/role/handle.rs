@@ -259,6 +259,24 @@ impl SiteHandle {
         progress
     }
 
+    /// Moves the home from this site to the region `to`. The error says why it has not moved.
+    pub async fn switch_over(&self, to: &str) -> Result<(), String> {
+        let request = MoveRequest::Switchover {
+            to: to.to_owned(),
+            max_pause: None,
+            allow_direct_writes: false,
+        };
+        let mut lines = self.start_move(request, false);
+        loop {
+            match lines.recv().await {
+                Some(Progress::Step(_)) => {}
+                Some(Progress::Done { .. }) => return Ok(()),
+                Some(Progress::Failed { why, .. }) => return Err(why),
+                None => return Err("this hub is no longer elected".to_owned()),
+            }
+        }
+    }
+
     /// Responds to a hub of `region`. `None` declines the request.
     pub(crate) async fn respond(&self, region: &str, request: Request) -> Option<Bytes> {
         let cx = &self.cx;
@@ -288,11 +306,6 @@ impl SiteHandle {
                 let leases = cx.mirror.lock().leases.clone()?;
                 leases.copy_all().await.then_some(())?;
                 *cx.leases_copied_for.lock() = switchover;
-                Some(peers::encode(&()))
-            }
-            Request::Stopping => {
-                cx.role().record().filter(|record| record.home == region)?;
-                cx.arbiter.expect_restart();
                 Some(peers::encode(&()))
             }
             Request::Pause(setting) => {

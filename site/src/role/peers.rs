@@ -33,8 +33,6 @@ pub(crate) enum Request {
     },
     /// Asks to copy all of the home's leases, before the switchover with this id. The response is empty.
     CopyLeases(String),
-    /// The home's hub is shutting down, and is probably being restarted. The response is empty.
-    Stopping,
     /// The response is the later of this setting and the site's.
     Pause(Setting),
     /// The response is a [`SiteHealth`].

@@ -49,6 +49,7 @@ struct HubState {
     is_unlisted: bool,
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     has_queried_sites: bool,
+    is_stopping: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -159,6 +160,22 @@ impl Siblings {
 
     pub(crate) fn is_unlisted(&self) -> bool {
         self.own.lock().is_unlisted
+    }
+
+    pub(crate) fn note_stopping(&self) {
+        self.own.lock().is_stopping = true;
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.own.lock().is_stopping
+    }
+
+    /// Whether hubs are stopping without which the site cannot work.
+    pub(crate) fn is_site_stopping(&self) -> bool {
+        let mut are_stopping = self.responding(|_, report| Some(report.hub.is_stopping));
+        are_stopping.push(self.is_stopping());
+        let staying = are_stopping.iter().filter(|it| !**it).count();
+        staying < are_stopping.len() && !self.parts.config.can_work_with(staying)
     }
 
     /// Notes whether this hub `has_queried` the other sites. Returns whether any hub of the site has.

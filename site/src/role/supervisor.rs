@@ -97,6 +97,9 @@ impl Supervisor {
             let candidacy = Candidacy {
                 delay: if is_unlisted {
                     self.timeouts.unlisted_delay
+                } else if self.siblings.is_stopping() {
+                    // A hub that stays goes first.
+                    self.timeouts.election_interval * 2
                 } else {
                     Duration::ZERO
                 },

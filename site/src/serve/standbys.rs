@@ -126,6 +126,7 @@ struct Report {
     tail: Tail,
     is_usable: bool,
     cannot_take_over: bool,
+    is_stopping: bool,
     /// The standby may still release revisions of another history, beyond this position.
     has_other_history: bool,
     received: Instant,
@@ -285,6 +286,7 @@ impl Standbys {
             },
             is_usable: position.is_usable,
             cannot_take_over: position.cannot_take_over,
+            is_stopping: position.is_stopping,
             has_other_history: ![0, self.history()].contains(&position.history),
             received: Instant::now(),
             comparison: Comparison::Pending,
@@ -376,12 +378,18 @@ impl Standbys {
 
     /// The standbys that would refuse an automatic failover.
     pub(crate) fn unable_to_take_over(&self) -> BTreeSet<String> {
+        self.regions(|report| report.cannot_take_over)
+    }
+
+    /// The standbys that are about to stop, or have stopped in order.
+    pub(crate) fn stopping(&self) -> BTreeSet<String> {
+        self.regions(|report| report.is_stopping)
+    }
+
+    fn regions(&self, selects: impl Fn(&Report) -> bool) -> BTreeSet<String> {
         let state = self.state.lock();
-        let unable = state
-            .reports
-            .iter()
-            .filter(|(_, report)| report.cannot_take_over);
-        unable.map(|(region, _)| region.clone()).collect()
+        let selected = state.reports.iter().filter(|(_, report)| selects(report));
+        selected.map(|(region, _)| region.clone()).collect()
     }
 
     fn is_fresh(&self, report: &Report) -> bool {

@@ -184,24 +184,6 @@ fn reused_id_has_its_new_ttl_after_an_immediate_failover() {
 }
 
 #[test]
-fn restart_of_the_only_hub_causes_no_failover() {
-    scenario(
-        Setup {
-            hubs: 1,
-            ..AUTOMATIC
-        },
-        async |world| {
-            let stopped = world.hub(US).stop().await;
-            sleep(ms(3_000)).await;
-            drop(stopped);
-            world.settle().await?;
-            assert_eq!(world.home(), Some(US));
-            Ok(())
-        },
-    );
-}
-
-#[test]
 fn silent_region_is_replaced_within_three_seconds() {
     scenario(AUTOMATIC, async |world| {
         let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());

@@ -17,7 +17,7 @@ use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, simulation::Process};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     ms,
@@ -184,13 +184,25 @@ impl Node {
         self.update_during(self.freezes.add(Arc::new(())))
     }
 
-    /// Shuts the process down in order.
+    /// Shuts the process down in order. Its site stays the home.
     pub(super) async fn stop(self: &Arc<Self>) -> Heal {
+        self.shut_down(false).await
+    }
+
+    /// Shuts the process down as a signal does in an installation.
+    pub(super) async fn hand_over(self: &Arc<Self>) -> Heal {
+        self.shut_down(true).await
+    }
+
+    async fn shut_down(self: &Arc<Self>, hands_over: bool) -> Heal {
         let running = self.running.lock().clone();
         if let Some(running) = running {
             let ((done, stopped), this) = (tokio::sync::oneshot::channel::<()>(), running.clone());
             let stop = async move {
                 if let Some(site) = this.site.get() {
+                    if hands_over {
+                        site.hand_over(Instant::now() + ms(5_000)).await;
+                    }
                     site.drain(ms(5_000)).await;
                 }
                 this.tasks.clone().stop(ms(3_000)).await;
@@ -199,7 +211,7 @@ impl Node {
             running
                 .process
                 .enter(|| TaskGroup::root("stop").spawn("stop", stop));
-            let _ = tokio::time::timeout(ms(10_000), stopped).await;
+            let _ = tokio::time::timeout(ms(15_000), stopped).await;
         }
         self.crash()
     }

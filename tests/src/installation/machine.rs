@@ -92,16 +92,24 @@ impl Machine {
         Ok(fs::rename(next, self.process.file())?)
     }
 
-    /// Shuts the node down, changes settings, starts it, and waits until it is ready.
+    /// Shuts the node down, changes settings, starts it, and waits until it is ready. The home stays where it is.
     pub async fn restart_with(&mut self, settings: &str) -> Result<()> {
+        let is_home = self.role == Role::Site && self.site_status().await?["home"] == *self.region;
+        if is_home {
+            self.run(&["move", "pause"]).await?;
+        }
         self.process.terminate()?;
         self.process.wait_stopped().await?;
         self.set(settings)?;
         self.start()?;
         match self.role {
-            Role::Witness => self.process.fully_ready().await,
-            Role::Site | Role::Gateway => self.process.ready().await,
+            Role::Witness => self.process.fully_ready().await?,
+            Role::Site | Role::Gateway => self.process.ready().await?,
         }
+        if is_home {
+            self.run(&["move", "resume"]).await?;
+        }
+        Ok(())
     }
 
     /// Restarts the node from a copy of its whole configuration, which `edit` can change in ways that no setting can. From

@@ -17,7 +17,7 @@ use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
 use meridian_home::cluster::Cluster;
-use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, Ports, Upstream};
+use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, Ports, StopReason, Upstream};
 use meridian_runtime::{
     TaskGroup, accept,
     limits::{ClientLimits, Limiter},
@@ -232,7 +232,7 @@ impl Site {
 
     pub(super) async fn stop_hub(&mut self) {
         if let Some(node) = self.hub.take() {
-            node.stop().await;
+            node.stop(StopReason::Ended).await;
             self.placeholders.extend(reserve_tcp(self.admin_address));
         }
     }

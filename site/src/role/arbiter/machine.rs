@@ -151,6 +151,8 @@ pub(super) struct Machine {
     pub(super) auth: Option<bool>,
     /// The standbys that have reported that they cannot take over.
     pub(super) unable: BTreeSet<String>,
+    /// The standbys that have reported that they are about to stop. The home does without them before they do.
+    pub(super) stopping: BTreeSet<String>,
 }
 
 impl Machine {
@@ -182,6 +184,7 @@ impl Machine {
             claim: None,
             auth: None,
             unable: BTreeSet::new(),
+            stopping: BTreeSet::new(),
         }
     }
 
@@ -247,8 +250,8 @@ impl Machine {
     pub(super) fn policy(&self) -> Policy {
         let continues = self.config.continue_without_standby;
         if !self.config.has_arbiter {
-            let all_are_lagging = self.others.iter().all(|region| self.is_lagging(region));
-            let standbys = match continues && all_are_lagging {
+            let all_are_lost = self.others.iter().all(|region| self.is_lost(region));
+            let standbys = match continues && all_are_lost {
                 true => RequiredStandbys::All(BTreeSet::new()),
                 false => RequiredStandbys::Any,
             };
@@ -299,6 +302,10 @@ impl Machine {
         standby.is_some_and(|standby| standby.lag >= self.timeouts.standby_timeout)
     }
 
+    fn is_lost(&self, region: &str) -> bool {
+        self.is_lagging(region) || self.stopping.contains(region)
+    }
+
     /// Whether all writes stop while the standby is down. If so, the standby cannot fall out of sync.
     pub(super) fn waits_for_standby(&self) -> bool {
         self.config.is_synchronous() && !self.config.continue_without_standby
@@ -340,9 +347,9 @@ impl Machine {
                 false => standby.lag += elapsed,
             }
         }
-        leadership
-            .candidate
-            .take_if(|candidate| leadership.standbys[&candidate.region].lag >= timeout);
+        leadership.candidate.take_if(|Candidate { region, .. }| {
+            leadership.standbys[region].lag >= timeout || self.stopping.contains(region)
+        });
         if let Some(candidate) = &mut leadership.candidate {
             candidate.barrier.get_or_insert(revision);
         } else if self.is_connected {
@@ -352,6 +359,7 @@ impl Machine {
                     .and_then(|record| record.in_sync.as_ref()),
                 timeout / 4,
                 &self.unable,
+                &self.stopping,
             );
         }
     }
@@ -610,7 +618,7 @@ impl Machine {
             old.in_sync.as_ref()?
         };
         let stays =
-            !self.is_lagging(region) || self.waits_for_standby() || leadership.candidate.is_some();
+            !self.is_lost(region) || self.waits_for_standby() || leadership.candidate.is_some();
         leadership
             .required
             .contains(region)
@@ -669,14 +677,16 @@ impl Leadership {
         now - self.last_probe <= timeouts.probe_validity
     }
 
-    /// Chooses a candidate if no standby is in sync, if `in_sync` lags by at least `lag_max`, or if it is `unable` to
-    /// take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
+    /// Chooses a candidate if no standby is in sync, if `in_sync` is `stopping` or lags by at least `lag_max`, or if it is
+    /// `unable` to take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
     fn choose_candidate(
         &mut self,
         in_sync: Option<&String>,
         lag_max: Duration,
         unable: &BTreeSet<String>,
+        stopping: &BTreeSet<String>,
     ) {
+        let in_sync = in_sync.filter(|region| !stopping.contains(*region));
         let keeps_up = in_sync.filter(|region| {
             self.standbys
                 .get(*region)
@@ -685,7 +695,7 @@ impl Leadership {
         let current = self
             .standbys
             .iter()
-            .filter(|(_, standby)| standby.is_current);
+            .filter(|(region, standby)| standby.is_current && !stopping.contains(*region));
         if let Some((region, _)) =
             current.max_by_key(|(region, standby)| (!unable.contains(*region), standby.position))
             && keeps_up.is_none_or(|old| unable.contains(old) && !unable.contains(region))

@@ -1,0 +1,264 @@
+//! What a hub gives up before it stops (decision 0043).
+//!
+//! A hub notes that it is stopping, and only then asks its siblings whether they stay. Of two hubs that stop at once, at
+//! least one therefore counts the other as gone.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{
+    StreamExt,
+    future::join_all,
+    stream::{self, BoxStream},
+};
+use meridian_keyspace::Revision;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Site;
+use crate::role::{context::Context, handle::SiteHandle, machine::Stage, siblings::PROBE_TIMEOUT};
+
+/// The response is whether the hub stays, and has a working etcd.
+const STAYS: &str = "stays";
+/// Asks the elected hub to make the installation independent of its site. The response is an [`Outcome`].
+const RELEASE_SITE: &str = "release-site";
+/// Asks the elected hub to pause writes until the stream is closed. It responds when none is in flight.
+const PAUSE_WRITES: &str = "pause-writes";
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long a hand-over is repeated while it fails. Longer than an election of a hub, or than a new home needs to
+/// receive its standbys' positions.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// etcd gives up a transfer of its leadership after an election timeout.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The result of an attempt to make the installation independent of a site.
+#[derive(Serialize, Deserialize)]
+enum Outcome {
+    Released,
+    /// Another attempt may succeed.
+    Failed(String),
+    Impossible(String),
+}
+
+impl Site {
+    /// Announces that this hub is about to stop. Returns how many of the site's other hubs stay.
+    pub async fn announce_stop(&self) -> usize {
+        let answers = self.ask_siblings().await;
+        answers.into_iter().filter(|stays| *stays).count()
+    }
+
+    /// If the site cannot work without this hub, moves the home away from it, and waits until writes no longer need it as
+    /// a standby. The hub keeps working meanwhile and afterwards.
+    pub async fn hand_over(&self, deadline: Instant) {
+        if !self.parts.standbys.exist() {
+            return;
+        }
+        let result = timeout_at(deadline, self.release_if_needed()).await;
+        let late = || "node.drain_timeout has expired".to_owned();
+        if let Err(reason) = result.unwrap_or_else(|_| Err(late()))
+            && self.is_home_site()
+        {
+            tracing::warn!(reason, "stopping without handing the home over");
+        }
+    }
+
+    async fn release_if_needed(&self) -> Result<(), String> {
+        let retry_until = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let answers = self.ask_siblings().await;
+            let staying = answers.iter().filter(|stays| **stays).count();
+            if self.config().can_work_with(staying) {
+                return Ok(());
+            }
+            if !self.config().can_work_with(answers.len() + 1) {
+                return Err("the site has lost its majority".to_owned());
+            }
+            match self.ask_to_release().await {
+                Outcome::Released => return Ok(()),
+                Outcome::Failed(_) if Instant::now() < retry_until => sleep(RETRY_DELAY).await,
+                Outcome::Failed(reason) | Outcome::Impossible(reason) => return Err(reason),
+            }
+        }
+    }
+
+    fn is_home_site(&self) -> bool {
+        let newest = self.parts.host.topology();
+        newest
+            .as_ref()
+            .is_some_and(|record| record.next_home() == self.config().region)
+    }
+
+    /// Notes that this hub is stopping, and returns for each other hub that responds whether it stays. It dials them anew,
+    /// because the link to one that has just restarted may not be back yet.
+    async fn ask_siblings(&self) -> Vec<bool> {
+        self.siblings.note_stopping();
+        self.parts.node.mirror_advanced();
+        let (config, hub) = (self.config(), &self.parts.hub);
+        let addresses = config.sites.get(&config.region).into_iter().flatten();
+        let questions = addresses.map(|address| {
+            timeout(PROBE_TIMEOUT, async move {
+                let sibling = hub.connect_sibling(&config.region, address).await;
+                let sibling = sibling.filter(|it| it.instance() != hub.instance())?;
+                let mut lines = sibling.request(STAYS.to_owned()).await.ok()?;
+                lines.next().await?.ok()?.parse::<bool>().ok()
+            })
+        });
+        let answers = join_all(questions).await;
+        answers.into_iter().flatten().flatten().collect()
+    }
+
+    async fn ask_to_release(&self) -> Outcome {
+        let Some(mut lines) = self.relay_command(RELEASE_SITE) else {
+            return self.release().await;
+        };
+        let line = lines.next().await.unwrap_or_default();
+        serde_json::from_str(&line)
+            .unwrap_or_else(|_| Outcome::Failed("the elected hub does not respond".to_owned()))
+    }
+
+    async fn release(&self) -> Outcome {
+        // Several hubs may ask at once.
+        let _only_attempt = self.releasing.lock().await;
+        let Some(driver) = self.driver() else {
+            return Outcome::Failed(self.why_undetermined());
+        };
+        if driver.stage() == Stage::Leading
+            && let Err(failure) = move_home_away(&driver).await
+        {
+            return failure;
+        }
+        match driver.stage() {
+            Stage::Following => {
+                wait_until_dispensable(&driver.cx).await;
+                Outcome::Released
+            }
+            _ => Outcome::Failed("the site's role is changing".to_owned()),
+        }
+    }
+
+    /// Makes another member the leader of the site's managed etcd, if this machine's is.
+    ///
+    /// etcd does that by itself when it stops. But it drops the writes that arrive meanwhile, and their clients wait for 7 s
+    /// and get no outcome. So the elected hub holds writes back.
+    pub(super) async fn transfer_leadership(&self) {
+        let members = self.parts.managed_members.lock().clone();
+        let own = &self.parts.clusters.authority.cluster;
+        let transfer = async {
+            let status = own.status().await.ok()?;
+            let leader = status.leader.filter(|id| *id == status.header.member_id)?;
+            let mut statuses: stream::FuturesUnordered<_> =
+                members.iter().map(|member| member.status()).collect();
+            let successor = loop {
+                if let Ok(other) = statuses.next().await?
+                    && other.leader == Some(leader)
+                    && other.header.member_id != leader
+                {
+                    break other.header.member_id;
+                }
+            };
+            let mut pause = match self.relay_command(PAUSE_WRITES) {
+                Some(lines) => lines,
+                None => self.pause_writes(),
+            };
+            pause.next().await;
+            Some(own.move_leader(successor).await)
+        };
+        if members.len() > 1 {
+            match timeout(TRANSFER_TIMEOUT, transfer).await {
+                Ok(None) => {}
+                Ok(Some(Ok(()))) => tracing::info!("etcd's leadership handed over"),
+                Ok(Some(Err(error))) => {
+                    tracing::warn!(%error, "cannot hand etcd's leadership over")
+                }
+                Err(_) => tracing::warn!("cannot hand etcd's leadership over in time"),
+            }
+        }
+    }
+
+    /// Pauses writes until the stream is dropped, at most for [`TRANSFER_TIMEOUT`]. It has one line when none is in flight.
+    fn pause_writes(&self) -> BoxStream<'static, String> {
+        let pause = Arc::new(self.parts.gate.pause_writes());
+        let deadline = Instant::now() + self.config().timeouts.step_down;
+        let held = pause.clone();
+        let drained = stream::once(async move { pause.drained(deadline).await.to_string() });
+        let end = async move {
+            sleep(TRANSFER_TIMEOUT).await;
+            drop(held);
+        };
+        drained.chain(stream::pending()).take_until(end).boxed()
+    }
+
+    /// Returns `None` if `request` is not part of a hand-over.
+    pub(super) fn respond_to_stopping_sibling(
+        self: &Arc<Self>,
+        request: &str,
+    ) -> Option<BoxStream<'static, String>> {
+        let site = self.clone();
+        Some(match request {
+            STAYS => stream::once(async move { site.stays().await.to_string() }).boxed(),
+            RELEASE_SITE => stream::once(async move {
+                serde_json::to_string(&site.release().await).unwrap_or_default()
+            })
+            .boxed(),
+            PAUSE_WRITES => self.pause_writes(),
+            _ => return None,
+        })
+    }
+
+    async fn stays(&self) -> bool {
+        let read = self.parts.clusters.authority.cluster.get(&[0]);
+        let has_quorum = matches!(timeout(PROBE_TIMEOUT / 2, read).await, Ok(Ok(_)));
+        has_quorum && !self.siblings.is_stopping()
+    }
+}
+
+/// Switches over to the first standby that accepts it, beginning with the one in sync.
+async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
+    let cx = &driver.cx;
+    if cx.parts.pause.is_paused() {
+        return Err(Outcome::Impossible("automatic moves are paused".to_owned()));
+    }
+    let (standbys, in_sync) = (&cx.parts.standbys, cx.arbiter.status().in_sync);
+    let stopping = standbys.stopping();
+    let mut targets = Vec::from_iter(cx.parts.config.others());
+    targets.retain(|region| !stopping.contains(*region));
+    let since = cx.driver_state.lock().stage_since;
+    let may_get_positions =
+        !targets.is_empty() && since.is_some_and(|at| at.elapsed() < RETRY_TIMEOUT);
+    targets.retain(|region| standbys.position(region) > Some(Revision::ZERO));
+    targets.sort_by_key(|region| Some(*region) != in_sync.as_ref());
+    let reason = "no standby can take it".to_owned();
+    let mut failure = match may_get_positions {
+        true => Outcome::Failed(reason),
+        false => Outcome::Impossible(reason),
+    };
+    for to in targets {
+        tracing::info!(to, "handing the home over, because this site is stopping");
+        match driver.switch_over(to).await {
+            Ok(()) => return Ok(()),
+            Err(reason) => failure = Outcome::Failed(reason),
+        }
+    }
+    Err(failure)
+}
+
+/// Waits until the home has reacted to [`StandbyPosition::is_stopping`](meridian_delegate::StandbyPosition::is_stopping).
+/// Otherwise its writes would wait for this standby until `standby_timeout` has passed.
+async fn wait_until_dispensable(cx: &Context) {
+    let config = &cx.parts.config;
+    let failover = config.failover;
+    let has_alternative = failover.continue_without_standby || config.others().count() > 1;
+    if !failover.is_synchronous() || !has_alternative {
+        return;
+    }
+    if !failover.has_arbiter {
+        // The home needs its next probe, and does not announce the result.
+        return sleep(config.timeouts.arbiter_interval * 2).await;
+    }
+    let deadline = Instant::now() + config.timeouts.standby_timeout;
+    while cx.arbiter.may_depend_on(&config.region) && Instant::now() < deadline {
+        sleep(RETRY_DELAY).await;
+    }
+}
