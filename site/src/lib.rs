@@ -53,6 +53,7 @@ pub use role::arbiter::FailoverStatus;
 pub use role::context::Divergence;
 pub use role::handle::{MoveRequest, SiteHandle};
 pub use role::machine::Stage;
+pub use role::siblings::HostProbe;
 pub use role::state::StateError;
 pub use serve::holds::{LocalReads, LocalReadsStatus};
 pub use site::{CommandHandler, FORWARDED, Site, StartError};

@@ -41,7 +41,7 @@ use crate::{
         handle::SiteHandle,
         pause,
         shared_state::StateDir,
-        siblings::{self, Siblings},
+        siblings::{self, HostProbe, Siblings},
         state::StateError,
         supervisor::Supervisor,
     },
@@ -325,6 +325,11 @@ impl Site {
     /// Lets the site's other hubs run commands on this one. Later calls are ignored.
     pub fn serve_commands(&self, handler: CommandHandler) {
         let _ = self.commands.set(handler);
+    }
+
+    /// Lets this hub replace an elected one at once when `probe` shows that it has ended. Later calls are ignored.
+    pub fn probe_hosts_with(&self, probe: HostProbe) {
+        let _ = self.siblings.host_probe.set(probe);
     }
 
     /// Runs a command on the elected hub, if that is another one and it responds. If the link fails, the output

@@ -12,7 +12,7 @@ use meridian_installation::{
     Driver, LocalRecord, Record, Settings, SiteHub,
     etcd::{Kind, Launch, MemberConfig, Members, find_etcd},
 };
-use meridian_runtime::{TaskGroup, tls::Identity};
+use meridian_runtime::{TaskGroup, connect, tls::Identity};
 use meridian_site::Site;
 
 use crate::{
@@ -79,6 +79,9 @@ pub(crate) fn attach(
     site.protect_logins(own_logins(conf)?);
     let password_file = operators_login(conf).map(|login| login.password_file.clone());
     // The TCP port has the number of the hub's UDP port.
+    site.probe_hosts_with(Box::new(|address| {
+        Box::pin(async { connect::tcp(address).await.is_ok() })
+    }));
     meridian_installation::listen(driver, site.hub().local_addr(), password_file, tasks)
 }
 

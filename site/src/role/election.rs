@@ -50,6 +50,8 @@ pub(crate) struct Election {
     next_read: Instant,
     next_renewal: Instant,
     revision: Revision,
+    /// When this hub has first read the ticket of the present holder.
+    holder_since: Instant,
 }
 
 struct LeaseRead {
@@ -75,6 +77,7 @@ impl Election {
             next_read: now,
             next_renewal: now,
             revision: Revision::ZERO,
+            holder_since: now,
         }
     }
 
@@ -94,7 +97,13 @@ impl Election {
     }
 
     /// Waits until the next read is due, reads the lease, and claims it if it is vacant. Cancel-safe.
-    pub(crate) async fn step(&mut self, candidacy: Candidacy) -> Result<(), CallError> {
+    ///
+    /// `gone_hub` returns when a hub that has since ended last reported that it was elected.
+    pub(crate) async fn step(
+        &mut self,
+        mut candidacy: Candidacy,
+        gone_hub: impl Fn() -> Option<Instant>,
+    ) -> Result<(), CallError> {
         sleep_until(self.next_read).await;
         let hedge = self.timeouts.election_hedge;
         self.next_read = Instant::now() + hedge;
@@ -105,6 +114,11 @@ impl Election {
         }
         self.hedge_delay = (reading.sent.elapsed() * 3).clamp(hedge, hedge * 4);
         let times = (reading.sent - self.started, self.started.elapsed());
+        if reading.lease.map(|lease| lease.ticket) != self.machine.holder() {
+            self.holder_since = Instant::now();
+        }
+        // A ticket that has appeared later belongs to its successor.
+        candidacy.is_holder_gone = gone_hub().is_some_and(|elected| self.holder_since <= elected);
         let command = self
             .machine
             .observe(times, reading.lease, candidacy, new_ticket());

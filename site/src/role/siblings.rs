@@ -3,11 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
-use futures_util::{StreamExt, stream, stream::BoxStream};
+use futures_util::{StreamExt, future::BoxFuture, stream, stream::BoxStream};
 use meridian_delegate::{Reach, Sibling, link::StreamError};
 use meridian_runtime::tick;
 use parking_lot::Mutex;
@@ -36,6 +36,14 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Long enough to transfer the largest state file.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const RECORDED_ADDRESSES_MAX: usize = 8;
+
+/// When a report of the elected hub is this late, its machine is probed.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
+/// How long a host may take to accept a connection. Its kernel does that, however busy the hub is.
+const HOST_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Returns whether a hub's process exists at an address, however slow it is.
+pub type HostProbe = Box<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Sync>;
 
 pub(crate) const REPORTS_REQUEST: &str = "reports";
 
@@ -83,6 +91,9 @@ pub(crate) struct Siblings {
     driver: Mutex<Option<SiteHandle>>,
     /// Why this hub cannot take part in the election.
     pub(crate) election_problem: Mutex<Option<String>>,
+    pub(crate) host_probe: OnceLock<HostProbe>,
+    /// See [`Self::gone_hub`].
+    gone_hub: Mutex<Option<Instant>>,
     pub(crate) state: StateDir,
     /// Held while the state directory is written, and for as long as the driver runs.
     pub(crate) state_lock: Arc<tokio::sync::Mutex<()>>,
@@ -97,6 +108,8 @@ impl Siblings {
             own: Mutex::default(),
             driver: Mutex::default(),
             election_problem: Mutex::default(),
+            host_probe: OnceLock::new(),
+            gone_hub: Mutex::default(),
             state: StateDir::new(config),
             state_lock: Arc::default(),
             parts,
@@ -202,6 +215,23 @@ impl Siblings {
             .values()
             .filter_map(select)
             .collect()
+    }
+
+    /// Returns when the last hub that has ended without resigning reported that it was elected.
+    pub(crate) fn gone_hub(&self) -> Option<Instant> {
+        *self.gone_hub.lock()
+    }
+
+    /// Returns when the hub at `address` has ended. Its last report has just arrived, and the caller waits for the next one.
+    async fn wait_until_gone(&self, address: &str) {
+        let Some(probe) = self.host_probe.get() else {
+            return std::future::pending().await;
+        };
+        let limit = HOST_TIMEOUT + self.parts.config.timeouts.failure_grace;
+        sleep(REPORT_INTERVAL + CHECK_INTERVAL + REPORT_DELAY).await;
+        while timeout(limit, probe(address.to_owned())).await == Ok(true) {
+            sleep(REDIAL_DELAY).await;
+        }
     }
 
     /// The elected hub, if that is another one and it responds.
@@ -315,14 +345,21 @@ impl Siblings {
     ) -> Result<Infallible, StreamError> {
         let mut lines = sibling.request(REPORTS_REQUEST.to_owned()).await?;
         let mut unsaved = None;
+        let mut elected_at = None;
         loop {
-            let line = timeout(REPORT_TIMEOUT, lines.next())
-                .await
-                .ok()
-                .flatten()
-                .ok_or(StreamError::Ended)??;
+            let line = tokio::select! {
+                biased;
+                line = timeout(REPORT_TIMEOUT, lines.next()) => line.ok().flatten(),
+                () = self.wait_until_gone(address), if elected_at.is_some() => {
+                    tracing::warn!(address, "the elected hub has ended");
+                    *self.gone_hub.lock() = elected_at;
+                    None
+                }
+            };
+            let line = line.ok_or(StreamError::Ended)??;
             let mut report: Box<Report> =
                 serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
+            elected_at = report.site.is_some().then(Instant::now);
             // Other nodes identify a hub by its name, so the one that started later exits.
             let started = self.own.lock().started;
             if sibling.name().name == self.parts.config.name

@@ -108,12 +108,14 @@ impl Supervisor {
                     .iter()
                     .all(|other| *other > self.parts.hub.instance()),
                 deposes: !is_unlisted && self.should_depose(),
+                ..Candidacy::default()
             };
             let cut_off = wait_until_cut_off(
                 self.siblings.clone(),
                 self.timeouts,
                 self.driver.as_ref().map(|_| last_read),
             );
+            let siblings = self.siblings.clone();
             let was_waiting = self.election.role() == ElectionRole::Waiting;
             let result = tokio::select! {
                 biased;
@@ -123,7 +125,7 @@ impl Supervisor {
                     self.resign().await;
                     continue;
                 }
-                result = self.election.step(candidacy) => result,
+                result = self.election.step(candidacy, || siblings.gone_hub()) => result,
             };
             if result.is_ok() {
                 last_read = Instant::now();

@@ -170,3 +170,28 @@ fn home_that_cannot_hand_over_stops_promptly() {
         });
     }
 }
+
+/// The crash also stalls etcd for as long as an election of its leader takes. A hub that is only slow gets more time then.
+#[test]
+fn crashed_hub_is_replaced_soon_after_etcd_has_a_leader_again() {
+    const ELECTION: Duration = ms(1_200);
+    for site in [US, EU] {
+        let setup = Setup {
+            hubs: 3,
+            ..AUTOMATIC
+        };
+        scenario(setup, async |world| {
+            let crash = async {
+                let crashed = world.hub(site).crash();
+                let _stalled = world.etcd[site].stall();
+                sleep(ELECTION).await;
+                crashed
+            };
+            let (_crashed, writes) = write_during(world, crash).await;
+            match writes.longest < ELECTION + ms(1_000) && world.home() == Some(US) {
+                true => Ok(()),
+                false => Err(format!("site {site}: {writes:?}")),
+            }
+        });
+    }
+}

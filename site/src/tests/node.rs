@@ -88,6 +88,8 @@ fn seeded_key() -> KeyPair {
 pub(super) trait Environment: Send + Sync {
     /// The addresses of the hubs in regions other than `except`.
     fn hubs(&self, except: Option<usize>) -> Vec<String>;
+    /// Whether the process of the hub at `address` exists, even if it is frozen.
+    fn has_process(&self, address: &str) -> bool;
     fn site(&self, node: &Node, tasks: &TaskGroup) -> (SiteConfig, Clusters);
     fn observer(&self, node: &Node, engine: Arc<OnceLock<Arc<Engine>>>) -> Arc<dyn DerivedState>;
     fn started(self: Arc<Self>, node: &Node, engine: Arc<Engine>, tasks: &TaskGroup);
@@ -276,6 +278,11 @@ impl Node {
             let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks))
                 .await
                 .unwrap();
+            let world = self.environment.clone();
+            site.probe_hosts_with(Box::new(move |address| {
+                let exists = world.upgrade().is_some_and(|it| it.has_process(&address));
+                Box::pin(std::future::ready(exists))
+            }));
             let site = running.site.get_or_init(|| site).clone();
             (
                 site.home(),

@@ -425,6 +425,13 @@ impl Environment for World {
             .collect()
     }
 
+    fn has_process(&self, address: &str) -> bool {
+        let is_there = |node: &Node| SocketAddr::new(node.ip, HUB_PORT).to_string() == address;
+        self.nodes
+            .iter()
+            .any(|node| is_there(node) && node.site().is_some())
+    }
+
     fn site(&self, node: &Node, tasks: &TaskGroup) -> (SiteConfig, Clusters) {
         let setup = self.setup;
         let addresses = |site| {

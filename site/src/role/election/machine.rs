@@ -33,6 +33,8 @@ pub(crate) struct Candidacy {
     pub(crate) is_fallback: bool,
     /// Whether this hub replaces one that still renews the lease, once that one has had time to attract the nodes.
     pub(crate) deposes: bool,
+    /// Whether the hub whose ticket this one has been reading is known to have ended, so that it need not become idle.
+    pub(crate) is_holder_gone: bool,
 }
 
 /// A hub's role in the election.
@@ -95,6 +97,11 @@ impl Machine {
     /// Whether this hub must renew the lease.
     pub(super) fn has_ticket(&self) -> bool {
         self.ticket.is_some()
+    }
+
+    /// The ticket of another hub that the last read has shown.
+    pub(super) fn holder(&self) -> Option<Ticket> {
+        self.holder.map(|(ticket, _)| ticket)
     }
 
     /// The time until which this hub may serve. It can be in the past.
@@ -170,7 +177,7 @@ impl Machine {
         let due = vacant_since + self.grace + self.timeouts.failure_grace;
         let is_overdue = lease.is_idle && now + self.timeouts.election_interval >= due;
         let deposes = candidacy.deposes && self.has_had_its_chance(reads);
-        let replaces = may_claim && (is_overdue || deposes);
+        let replaces = may_claim && (is_overdue || deposes || candidacy.is_holder_gone);
         replaces.then(|| Command::Replace(self.claim(fresh_ticket)))
     }
 
