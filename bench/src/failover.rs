@@ -1,5 +1,6 @@
 //! Compares synchronous mode and automatic failover with one etcd cluster that is stretched over three regions.
 
+mod machine;
 mod round_trips;
 
 use std::{
@@ -122,6 +123,9 @@ pub(crate) async fn run(
     report.section("round-trips", benchmark.round_trips()).await;
     report.section("local-reads", benchmark.local_reads()).await;
     report.section("kill", benchmark.kill(kills)).await;
+    report
+        .section("kill-machine", benchmark.kill_machine(kills))
+        .await;
     Ok(())
 }
 

@@ -62,7 +62,7 @@ tables! {
         history_bytes: u64 = or(256 * MIB, number(2 * MIB..=1024 * GIB)),
         /// Maximum number of revisions in the history.
         history_revisions: u64 = or(1_000_000, number(1..=1_000_000_000)),
-        /// `/readyz` fails if the replica is staler than this.
+        /// `/serving` and `/readyz` fail if the replica is staler than this.
         ready_staleness: Duration = or("10s", timeout()),
     }
 

@@ -55,6 +55,8 @@ pub struct Conf {
     pub node: Node,
     /// What the node does, and how it reaches the home.
     pub roles: Roles,
+    /// The node's site.
+    pub site: Site,
     /// The etcd members that the node runs.
     pub etcd: Option<EtcdMembers>,
     /// The archive that the node writes.
@@ -86,6 +88,13 @@ tables! {
         drain_timeout: Duration = or("10s", timeout()),
         /// The directory that `meridian init` or `join` has set up. Its `generated.toml` supplies the keys that this file omits.
         installation: Option<PathBuf> = optional(path()),
+    }
+
+    /// A site of an installation.
+    pub struct Site {
+        /// How many machines the site is meant to have. A machine that is stopped while this many others work leaves the
+        /// installation. Without it, machines leave only by a command.
+        size: Option<u64> = optional(number(1..=9)),
     }
 
     /// Logging.
@@ -436,6 +445,9 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let mirror = root.key("mirror", doc).optional_table(Mirror::read);
     let doc = "Switchover and failover in an installation.";
     let moving = root.key("move", doc).optional_table(Move::read);
+    let site = root
+        .key("site", "A site of an installation.")
+        .table(Site::read);
     let doc = "The etcd members that an installation runs.";
     let etcd = root.key("etcd", doc).optional_table(EtcdMembers::read);
     let doc = "Stores snapshots and the log continuously, for a restore to any revision.";
@@ -530,6 +542,7 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     Some(Conf {
         node: node?,
         roles,
+        site: site?,
         etcd: etcd?,
         archive: archive?,
         quotas: quotas?,

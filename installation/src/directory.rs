@@ -53,6 +53,10 @@ const LINK_ROOTS: &str = "links-ca.crt";
 /// The secret of the token with which a transient gateway joins again.
 pub(crate) const TOKEN: &str = "token.json";
 
+/// The contents of [`Directory::REMOVED`] on a machine that has left because of `site.size`.
+const SURPLUS: &str = "this machine has left the installation, because its site had more machines than site.size. \
+    To let it join again, start it with a token";
+
 /// What this machine enforces although its record lacks it: because a recovery from an outdated record has undone it, or
 /// because there was no home to store it.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -91,6 +95,8 @@ impl Directory {
     pub const PASSWORD: &str = "password";
     /// The key of the archive.
     pub const ARCHIVE_KEY: &str = "archive.key";
+    /// The configuration file of a machine that is joining again.
+    pub const FORMER_CONFIG: &str = "meridian.toml.former";
     /// Exists once the node has been removed.
     pub const REMOVED: &str = "removed";
 
@@ -174,6 +180,52 @@ impl Directory {
             true => self.write(TOKEN, serde_json::to_vec(secret)?),
             false => Ok(()),
         }
+    }
+
+    /// Whether a node has ever started here.
+    pub fn has_run(&self) -> bool {
+        self.has(settings::APPLIED) || self.has("site")
+    }
+
+    pub(crate) fn mark_surplus(&self) -> Result<()> {
+        self.write(Self::REMOVED, SURPLUS)
+    }
+
+    /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join
+    /// again. Its site had the data without it. An interrupted call can be repeated.
+    pub fn clear_if_surplus(&self) -> Result<()> {
+        if self.read(Self::REMOVED).ok().as_deref() != Some(SURPLUS) {
+            return Ok(());
+        }
+        let lock = self.has(Self::NODE_KEY).then(|| self.try_lock());
+        let lock = lock.transpose()?;
+        ensure!(
+            !matches!(lock, Some(None)),
+            "its node has not stopped yet. Try again"
+        );
+        if self.has(Self::CONFIG) {
+            let (from, to) = (self.path(Self::CONFIG), self.path(Self::FORMER_CONFIG));
+            self.disk.rename(&from, &to)?;
+        }
+        for file in [
+            "etcd",
+            "site",
+            RECORD,
+            ADDRESS,
+            MISSED,
+            settings::SETTINGS,
+            settings::APPLIED,
+            CERTIFICATE,
+            "clients-ca.crt",
+            Self::ROOT,
+            Self::CA_KEY,
+            Self::NODE_KEY,
+            Self::REMOVED,
+        ] {
+            let removed = self.disk.remove(&self.path(file));
+            removed.with_context(|| format!("cannot delete {}", self.path(file).display()))?;
+        }
+        Ok(())
     }
 
     /// Reads a private key.

@@ -6,6 +6,7 @@ mod readiness;
 mod recovery;
 mod removal;
 mod repair;
+mod replacement;
 pub(crate) mod rollout;
 mod upkeep;
 
@@ -21,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
@@ -48,6 +49,7 @@ use crate::{
         Next,
         member::{REMOVAL_TIMEOUT, Replacement},
     },
+    protocol::{Refusal, Request},
     record::{Machine, Record, Role},
     settings::Digest,
 };
@@ -288,6 +290,20 @@ impl Driver {
             let _ = timeout(REMOVAL_TIMEOUT, left).await;
         }
         self.member_tasks.clone().stop(STOP_TIMEOUT).await;
+    }
+
+    /// Leaves the installation, because the site has more machines than its size. Call [`Self::stop`] afterwards.
+    pub async fn leave_as_surplus(&self) -> Result<()> {
+        let local = self.local.as_ref().context("it is in no installation")?;
+        ensure!(
+            self.unacknowledged().is_empty(),
+            "it may have the last copy of a write. See `meridian lost-writes`"
+        );
+        match local.call_any(&Request::Leave, Duration::ZERO).await {
+            // The response to an earlier attempt was lost.
+            Ok(_) | Err(Refusal::Removed) => blocking(|| local.dir.mark_surplus()),
+            Err(refusal) => Err(refusal.into()),
+        }
     }
 
     /// Returns the newest record, if `meridian init` or `join` has set this node up.

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod removal;
+mod replacement;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -595,12 +596,7 @@ impl Record {
             );
             return Ok(());
         }
-        let allows = |token: &Invitation| {
-            token.hash == hash
-                && token.expires > now
-                && (&token.region, token.role) == (&new.region, new.role)
-        };
-        let token = self.invitations.iter().position(allows);
+        let token = self.find_token(new, hash, now);
         let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one")?;
         new.check()?;
         ensure!(
@@ -697,6 +693,15 @@ impl Record {
         }
         self.machines.push(Machine { state, ..new });
         Ok(())
+    }
+
+    /// Returns the index of the token with this `hash`, if it admits `new`.
+    fn find_token(&self, new: &Machine, hash: &[u8], now: i64) -> Option<usize> {
+        self.invitations.iter().position(|token| {
+            token.hash == hash
+                && token.expires > now
+                && (&token.region, token.role) == (&new.region, new.role)
+        })
     }
 
     /// Whether a machine that joins gets a certificate for the address that it has named. See [`Self::admit`].

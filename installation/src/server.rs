@@ -314,38 +314,50 @@ impl Server {
             } if machine.key == *key => (secret, machine, client_ca, format),
             _ => return Err(Refusal::Rejected("a machine joins with its own key".into())),
         };
-        let admit = |record: &mut Record, is_address_unproven| {
+        let token = &hash(secret);
+        let admit = |record: &mut Record, is_address_unproven, old: Option<&Machine>| {
             ensure!(
                 *format >= record.format.min(Record::FORMAT),
                 "this machine has an older release than the installation. Upgrade it first"
             );
-            let is_new_hub = machine.role == Role::Site && record.machine(key).is_none();
+            let is_new = record.machine(key).is_none();
             let mut new = machine.clone();
             new.state.is_address_unproven = is_address_unproven;
             record.revoke_tokens(&local.missed_revocations());
-            record.admit(
-                &new,
-                &hash(secret),
-                client_ca,
-                local.me.state.depth,
-                local.now(),
-            )?;
-            if is_new_hub {
+            let add = |record: &mut Record| {
+                record.admit(&new, token, client_ca, local.me.state.depth, local.now())
+            };
+            match old.filter(|_| is_new) {
+                Some(old) => record.replace(&old.key, self.machine.home().as_deref(), add)?,
+                None => add(record)?,
+            }
+            if is_new && machine.role == Role::Site {
                 local.dir.share_cas(record)?;
             }
             Ok(())
         };
-        // A stranger must not cause requests to etcd or to DNS.
-        admit(&mut (*local.get()).clone(), false).map_err(Refusal::rejected)?;
+        let mut known = (*local.get()).clone();
+        known.revoke_tokens(&local.missed_revocations());
+        let old = known.predecessor(machine, token, local.now());
+        // A stranger must not cause requests to etcd or to DNS. A machine with a predecessor has a valid token.
+        let reach = match old {
+            Some(old) => self.machine.check_replacement(old, &known).await?,
+            None => commit,
+        };
+        admit(&mut known.clone(), false, old).map_err(Refusal::rejected)?;
         let is_unproven =
             machine.role != Role::Site && !local.is_address_of(&machine.host, source).await;
+        if commit == Commit::DryRun && old.is_some() {
+            // The home may be waiting for this very machine, and would not answer a read.
+            return Ok(Reply::default());
+        }
         let record = local
-            .change(&**hub, commit, |record| admit(record, is_unproven))
+            .change(&**hub, reach, |record| admit(record, is_unproven, old))
             .await?;
         if commit == Commit::DryRun {
             return Ok(Reply::default());
         }
-        tracing::info!(node = %machine.id(), role = %machine.role, "machine joined");
+        tracing::info!(node = %machine.id(), role = %machine.role, replaces = old.is_some(), "machine joined");
         self.welcome(machine, client_ca, record)
             .map_err(Refusal::unavailable)
     }

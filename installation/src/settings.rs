@@ -40,7 +40,7 @@ const OF_GATEWAYS: [&str; 7] = [
 const OF_WITNESSES: [&str; 1] = ["log"];
 
 /// The tables that a running node can change.
-const RELOADED: [&str; 3] = ["local_reads", "quotas", SECRETS];
+const RELOADED: [&str; 4] = ["local_reads", "quotas", "site", SECRETS];
 
 const BYTES_MAX: usize = 1 << 20;
 const TOMBSTONES_MAX: usize = 2_048;

@@ -7,6 +7,7 @@
 //! - `losses` loses or removes every subset of the machines.
 //! - `liveness` injects random faults, and keeps some of them for ever.
 //! - `gateways` lets gateways with a reusable token come and go.
+//! - `replacement` lets machines lose their disks and join again.
 //! - `access` revokes clients and machines, and rotates the root.
 //! - `requests` sends every request with every kind of key.
 //! - `theft` lets a thief use a machine's keys before and after its removal.
@@ -24,6 +25,7 @@ mod liveness;
 mod losses;
 mod node;
 mod planted;
+mod replacement;
 mod requests;
 mod state;
 mod theft;

@@ -7,6 +7,7 @@ mod clients;
 mod disk;
 mod expiry;
 mod fault;
+mod machines;
 mod progress;
 mod requests;
 mod restore;

@@ -19,6 +19,7 @@ mod kubernetes;
 mod leases;
 mod load;
 mod local_reads;
+mod machines;
 mod managed;
 mod monitoring;
 mod overview;

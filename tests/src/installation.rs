@@ -10,13 +10,14 @@ mod regions;
 mod sites;
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::Command,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_testkit::Identity;
 use tempfile::TempDir;
 
@@ -35,6 +36,7 @@ use crate::{
     process::stdout_of,
     release::Release,
     tls_proxy::TlsProxies,
+    wait::poll,
     wan::Mesh,
 };
 
@@ -58,7 +60,8 @@ pub struct Installation {
     pub witnesses: Vec<Machine>,
     /// The external cluster of each site, if the plan has them.
     pub clusters: Vec<Cluster>,
-    plan: Plan,
+    /// Also applies to the machines that join later.
+    pub plan: Plan,
     mesh: Mesh,
     proxies: TlsProxies,
     /// How many machines have been set up.
@@ -129,7 +132,8 @@ impl Installation {
 
     /// Adds and starts a machine with a token from `inviter`. Returns its id, such as `eu/eu-2` for the second in `eu`.
     pub async fn join(&mut self, inviter: &str, role: Role, region: &str) -> Result<String> {
-        let token = invite(self.machine(inviter), role, region, &[]).await?;
+        let options = Vec::from_iter(self.plan.has_reusable_tokens.then_some("--reusable"));
+        let token = invite(self.machine(inviter), role, region, &options).await?;
         let machine = self.set_up(role, region, None, &["join", &token]).await?;
         let id = machine.id.clone();
         self.add(machine).await?;
@@ -179,6 +183,49 @@ impl Installation {
     pub async fn ready(&mut self) -> Result<()> {
         for machine in self.hubs.iter_mut().chain(&mut self.gateways) {
             machine.process.ready().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `/readyz` succeeds on all machines.
+    pub async fn fully_ready(&mut self) -> Result<()> {
+        for machine in self.machines_mut() {
+            machine.process.fully_ready().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until machine `id` reports that a failover would be automatic and lose nothing.
+    pub async fn wait_for_protection(&self, id: &str) -> Result<()> {
+        poll("failover is automatic", || async {
+            let verdict = &self.machine(id).overview().await?["verdict"];
+            let is_protected = verdict["answer"] == "automatic" && verdict["lossless"] == true;
+            ensure!(is_protected, "{verdict}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// From their next start on, all machines run with a reusable token for their region.
+    pub async fn use_start_commands(&mut self) -> Result<()> {
+        let mut tokens = BTreeMap::new();
+        for Machine { role, region, .. } in self.machines() {
+            if let Entry::Vacant(entry) = tokens.entry((*role, region.clone())) {
+                entry.insert(invite(&self.hubs[0], *role, region, &["--reusable"]).await?);
+            }
+        }
+        let etcd = &Release::newest()?.etcd;
+        for machine in self.machines_mut() {
+            machine.process.options = vec![
+                format!(
+                    "--token={}",
+                    tokens[&(machine.role, machine.region.clone())]
+                ),
+                format!("--dir={}", machine.dir.display()),
+                format!("--name={}", machine.name),
+                format!("--address={}", machine.address),
+                format!("--etcd={}", etcd.display()),
+            ];
         }
         Ok(())
     }

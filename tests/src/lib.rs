@@ -34,4 +34,5 @@ pub mod wait;
 pub mod wan;
 pub mod watcher;
 pub mod watching;
+pub mod write_probe;
 pub mod writers;

@@ -28,6 +28,8 @@ pub struct NodeProcess {
     pub admin: SocketAddr,
     /// Environment variables for the next start.
     pub env: Vec<(&'static str, String)>,
+    /// The options of `meridian run` for the next start, in place of `--config`.
+    pub options: Vec<String>,
     /// The binary for the next start.
     pub program: PathBuf,
     /// The id of the latest process.
@@ -47,6 +49,7 @@ impl NodeProcess {
             name: name.to_owned(),
             admin,
             env: Vec::new(),
+            options: Vec::new(),
             program: binary(),
             pid: Arc::default(),
             host,
@@ -82,10 +85,11 @@ impl NodeProcess {
     pub fn launch(&mut self) -> Result<()> {
         if self.process.is_none() {
             let mut command = self.command();
-            command
-                .args(["run", "--config"])
-                .arg(&self.file)
-                .envs(self.env.clone());
+            command.arg("run").envs(self.env.clone());
+            match self.options.is_empty() {
+                true => command.arg("--config").arg(&self.file),
+                false => command.args(&self.options),
+            };
             self.process = Some(Process::spawn(&self.name, &mut command, &self.log)?);
             self.pid.store(self.id()?, Ordering::Release);
         }

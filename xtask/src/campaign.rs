@@ -43,6 +43,11 @@ pub(crate) enum Campaign {
         #[command(flatten)]
         workload: Workload,
     },
+    /// Restart, kill and wipe every machine of the fault campaign's installation in turn. Needs root.
+    Machines {
+        #[command(flatten)]
+        workload: Workload,
+    },
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),
     /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
@@ -158,6 +163,7 @@ pub(crate) struct Workload {
 const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults sites::installation";
 const RESTORE: &str = "--workspace --test faults sites::restore";
+const MACHINES: &str = "--workspace --test faults sites::machines";
 const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
 const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
@@ -195,6 +201,7 @@ impl Campaign {
                 workload.run(workspace, FAULTS, &settings)
             }
             Self::Restore { workload } => workload.run(workspace, RESTORE, ""),
+            Self::Machines { workload } => workload.run(workspace, MACHINES, ""),
             Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",

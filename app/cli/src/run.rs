@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Arg, Args};
 use futures_util::future::OptionFuture;
 use meridian_conf::{Conf, Roles};
 use meridian_installation::{Directory, Editor, LocalRecord};
@@ -21,32 +21,63 @@ use crate::{
     command::{Exit, NodeFile, Signals, block_on, read_config, show_error, with_config},
     logging,
     mirror::dry_run::show_startup_plan,
+    setup::{Prepared, Start},
 };
 
 /// How long a node waits for a command that has locked its directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
-#[command(after_help = "\
+#[group(skip)]
+#[command(
+    mut_args(describe),
+    after_help = "\
+Examples:
+  meridian run
+  # The same command for all machines of a site, also after the loss of a disk
+  MERIDIAN_TOKEN=site:eu:... meridian run --hub hubs.us.example.org
+
 Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=127.0.0.1:2379. \
 MERIDIAN_LOG overrides the log level.
 
 SIGTERM or SIGINT hands the node's work over to other machines and stops it; a second signal stops it at once. \
-SIGHUP reloads certificates, passwords and Consul service files, so closing the terminal does not stop it.")]
+SIGHUP reloads certificates, passwords and Consul service files, so closing the terminal does not stop it."
+)]
 pub(crate) struct Options {
     #[command(flatten)]
     node: NodeFile,
-    /// Show what the configured mirror would do at start; change nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    start: Start,
+}
+
+/// Adapts the options that `run` shares with `join`.
+fn describe(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "dry_run" => arg
+            .help("Show what the configured mirror would do at start; change nothing")
+            .help_heading(None),
+        "token" => arg.conflicts_with_all(["config", "dry_run"]),
+        id if Start::NEED_TOKEN.contains(&id) => arg.requires("token"),
+        _ => arg,
+    }
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let file = options.node.path();
-    let Some(path) = meridian_conf::installation_of(&file).filter(|_| !options.dry_run) else {
+    let dry_run = options.start.is_dry_run();
+    if let Some(token) = options.start.token() {
+        let dir = file.parent().context("--dir is not a directory")?;
+        match options.start.prepare(dir, token)? {
+            Prepared::Resumes => {}
+            // The wait for a hub has taken over the signals, and only a new process gets their defaults back.
+            Prepared::HasJoined => return End::Restart.finish(),
+            Prepared::Stopped => return Ok(Exit::Success),
+        }
+    }
+    let Some(path) = meridian_conf::installation_of(&file).filter(|_| !dry_run) else {
         return with_config(&file, async |conf, tasks| {
             logging::install(conf.log.format, &conf.log.level)?;
-            match options.dry_run {
+            match dry_run {
                 true => show_startup_plan(conf, tasks).await,
                 false => {
                     reload_on_hangup(&file, tasks)?;

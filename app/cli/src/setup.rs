@@ -21,6 +21,7 @@ use meridian_installation::{Directory, Record, Refusal, Request, Role};
 use meridian_runtime::os;
 use serde_json::json;
 
+pub(crate) use self::machine::{Prepared, Start};
 use crate::command::{Exit, block_on, report, show_note, show_warning};
 
 /// How long a command waits for a hub. That includes the start of the first one.

@@ -18,6 +18,7 @@ pub mod metrics;
 mod mirror;
 mod moves;
 mod settings;
+mod shutdown;
 mod site;
 mod standby;
 mod status;
@@ -40,7 +41,6 @@ use config::{
 };
 pub use config::{home_login, trust};
 use frontends::{Opened, PROTOCOLS, Shared};
-use futures_util::future::join_all;
 pub use home_client::{HomeClient, peer_client};
 use meridian_admin::{
     NodeStatus,
@@ -54,7 +54,7 @@ use meridian_home::load::Destination;
 use meridian_installation::Driver;
 use meridian_keyspace::Revision;
 use meridian_runtime::{
-    StopReport, TaskGroup,
+    TaskGroup,
     limits::Limiter,
     telemetry::Metrics,
     tls::{self, TlsError},
@@ -63,6 +63,7 @@ use meridian_site::Recovery;
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
 pub use settings::ConfiguredNode;
+pub use shutdown::{StopReason, all_ended};
 pub use site::space_quota;
 pub use standby::{connect_cluster, logical_scope, site_cluster};
 use status::Components;
@@ -72,9 +73,6 @@ pub use witness::Witness;
 
 /// Maximum time for a component to stop after the frontends have drained.
 pub const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The time that a step of a shutdown gets even if earlier ones have used up `node.drain_timeout`.
-const DRAIN_TIME_MIN: Duration = Duration::from_secs(2);
 
 /// The maximum staleness at which a node without `[gateway]` is ready.
 const READY_STALENESS: Duration = Duration::from_secs(10);
@@ -168,17 +166,6 @@ fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
         let peers = cluster.peers.as_ref()?;
         check(&peers.endpoints, peers.tls.as_ref())
     })
-}
-
-/// Why a node stops.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopReason {
-    /// A signal has arrived. The node may stay away.
-    Signal,
-    /// It starts again at once.
-    Restart,
-    /// It has failed or has been removed, and has nothing left to hand over.
-    Ended,
 }
 
 /// A running node.
@@ -337,6 +324,7 @@ impl Node {
                 .gateway()
                 .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
             local_reads: tokio::sync::watch::Sender::new(conf.local_reads.clone()),
+            site_size: conf.site.size.into(),
             started: Instant::now(),
             is_stopping: Default::default(),
             stored: Default::default(),
@@ -417,29 +405,7 @@ impl Node {
             drain,
         } = self;
         components.is_stopping.store(true, Ordering::Relaxed);
-        let deadline = Instant::now() + drain;
-        let rest = || {
-            let rest = deadline.saturating_duration_since(Instant::now());
-            rest.max(drain.min(DRAIN_TIME_MIN))
-        };
-        let site = components.upstream.site();
-        let is_installed = (components.driver.as_ref()).is_some_and(|it| it.record().is_some());
-        let hand_over = async || {
-            if let Some(site) = site.filter(|_| is_installed && reason != StopReason::Ended) {
-                site.hand_over((Instant::now() + rest()).into()).await;
-            }
-        };
-        let frontends = components.frontends.iter();
-        let drains = frontends
-            .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(drain).await));
-        let (drained, ()) = tokio::join!(join_all(drains), hand_over());
-        let mut is_clean = !drained.contains(&false);
-        // Another machine of the site may have begun to stop meanwhile.
-        hand_over().await;
-        // Drain the links only now, because the frontends' calls also go through this process's hub.
-        if let Some(site) = site {
-            site.drain(rest()).await;
-        }
+        let mut is_clean = shutdown::hand_over_and_drain(&components, reason, drain).await;
         for (name, tasks) in groups {
             is_clean &= all_ended(name, &tasks.stop(COMPONENT_STOP_TIMEOUT).await);
         }
@@ -509,26 +475,4 @@ fn start_admin(
         }),
     );
     Ok(admin)
-}
-
-/// Logs the tasks that were aborted or are stuck. Returns whether all have ended.
-pub fn all_ended(component: &str, StopReport { aborted, stuck }: &StopReport) -> bool {
-    let first = |names: &[String]| names[..names.len().min(8)].join(",");
-    if !aborted.is_empty() {
-        tracing::warn!(
-            component,
-            count = aborted.len(),
-            tasks = first(aborted),
-            "tasks aborted at the deadline"
-        );
-    }
-    if !stuck.is_empty() {
-        tracing::error!(
-            component,
-            count = stuck.len(),
-            tasks = first(stuck),
-            "tasks did not stop"
-        );
-    }
-    stuck.is_empty()
 }

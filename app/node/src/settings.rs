@@ -104,6 +104,7 @@ impl LocalNode for ConfiguredNode {
         if let Some(site) = node.upstream.site() {
             site.protect_logins(config::own_logins(&conf)?);
         }
+        *node.site_size.lock() = conf.site.size;
         node.local_reads.send_replace(conf.local_reads);
         Ok(())
     }

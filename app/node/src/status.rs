@@ -48,6 +48,8 @@ pub(crate) struct Components {
     /// The maximum staleness at which the node is ready.
     pub(crate) ready_staleness: Duration,
     pub(crate) local_reads: tokio::sync::watch::Sender<Option<meridian_conf::LocalReads>>,
+    /// The setting `site.size`.
+    pub(crate) site_size: Mutex<Option<u64>>,
     pub(crate) started: Instant,
     pub(crate) is_stopping: AtomicBool,
     /// The fields of the status that are constant, or that background tasks refresh.

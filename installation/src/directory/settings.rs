@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-const SETTINGS: &str = "settings.json";
-const APPLIED: &str = "settings-applied.json";
+pub(super) const SETTINGS: &str = "settings.json";
+pub(super) const APPLIED: &str = "settings-applied.json";
 
 /// Precedes each former key in the archive's key file.
 const FORMER_KEY: &str = "\nformer ";

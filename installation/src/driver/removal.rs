@@ -9,7 +9,11 @@ use meridian_runtime::tls::Identity;
 use super::{Driver, HubMachine};
 use crate::{
     disk::blocking,
-    etcd::{Access, Kind, MemberConfig, api::client_address, split_name},
+    etcd::{
+        Access, Kind, MemberConfig,
+        api::{Client, View, client_address},
+        split_name,
+    },
     keys::PublicKey,
     local::Commit,
     planner::member::needs_vote_to_remove,
@@ -324,23 +328,7 @@ impl HubMachine {
         if !leaving.is_member(kind, region) {
             return Ok(());
         }
-        // All sites have the same users.
-        let access = (self.driver.members.borrow().get(kind)).map(MemberConfig::access);
-        let access = &access.unwrap_or_else(|| self.local.dir.access());
-        let mut probes = Vec::new();
-        // The machine may have been stolen, so only the others are asked.
-        for other in record.started() {
-            if other.is_member(kind, region) && other.key != leaving.key {
-                probes.push(async move {
-                    let address = other.client_address(kind).parse().ok()?;
-                    let client = self.driver.etcd.connect(access, &address).ok()?;
-                    let view = client.view().await.ok()?;
-                    let is_current = view.is_of(record.generation(kind, region));
-                    is_current.then_some((client, view))
-                });
-            }
-        }
-        let others = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+        let others = self.working_members(kind, leaving, record).await;
         let Some((client, view)) = others.first() else {
             return Ok(());
         };
@@ -352,5 +340,36 @@ impl HubMachine {
             tracing::info!(member = member.name, "etcd member removed");
         }
         Ok(())
+    }
+
+    /// Returns the other members of a cluster of `machine` that are part of a quorum. It may have been stolen, so it is
+    /// not asked itself.
+    pub(super) async fn working_members(
+        &self,
+        kind: Kind,
+        machine: &Machine,
+        record: &Record,
+    ) -> Vec<(Box<dyn Client>, View)> {
+        let region = &machine.region;
+        let mut probes = Vec::new();
+        for other in record.started() {
+            if other.is_member(kind, region) && other.key != machine.key {
+                probes.push(async move {
+                    let client = self.connect_member(kind, other)?;
+                    let view = client.view().await.ok()?;
+                    let is_current = view.is_of(record.generation(kind, region));
+                    is_current.then_some((client, view))
+                });
+            }
+        }
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    pub(super) fn connect_member(&self, kind: Kind, machine: &Machine) -> Option<Box<dyn Client>> {
+        // All sites have the same users.
+        let access = (self.driver.members.borrow().get(kind)).map(MemberConfig::access);
+        let access = access.unwrap_or_else(|| self.local.dir.access());
+        let address = machine.client_address(kind).parse().ok()?;
+        self.driver.etcd.connect(&access, &address).ok()
     }
 }

@@ -122,10 +122,6 @@ impl Record {
                 self.first.clone_from(&sites[0]);
             }
         }
-        // It may have created tokens with which it could return. Reusable ones end only if it was stolen.
-        if old.role == Role::Site {
-            self.invitations.retain(|token| token.is_reusable);
-        }
         // An arbiter ends with its last member. One that is not in use may never have been founded.
         let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
         if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
@@ -133,19 +129,30 @@ impl Record {
         } else {
             self.fill_arbiter(key, &[]);
         }
+        self.add_removed(old);
+        Ok(())
+    }
+
+    /// Revokes the key of a machine that has been taken out of the list.
+    pub(super) fn add_removed(&mut self, old: Machine) {
+        // It may have created tokens with which it could return. Reusable ones end only if it was stolen.
+        if old.role == Role::Site {
+            self.invitations.retain(|token| token.is_reusable);
+        }
         if self.removed.len() >= REMOVED_MAX {
-            // Whoever has a reusable token must not be able to push a hub out of etcd's revocation list.
-            let gateway = self
-                .removed
-                .iter()
-                .position(|one| one.role == Role::Gateway);
-            self.removed.remove(gateway.unwrap_or(0));
+            // Whoever has a reusable token must not be able to push a more dangerous key out of etcd's revocation list.
+            let harm = |one: &Machine| match one.role {
+                Role::Gateway => (0, false),
+                Role::Witness => (1, one.state.is_locked_out),
+                Role::Site => (2, one.state.is_locked_out),
+            };
+            let least = (0..self.removed.len()).min_by_key(|at| harm(&self.removed[*at]));
+            self.removed.remove(least.unwrap_or(0));
         }
         self.removed.push(Machine {
             grant: Grant::default(),
             ..old
         });
-        Ok(())
     }
 
     /// Like [`Self::leave`], and takes back what a machine keeps when it only leaves. The record's version must be new.

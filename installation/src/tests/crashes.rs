@@ -27,6 +27,8 @@ pub(super) enum Operation {
     RepairFormerHome,
     ReplaceLostDisk,
     ReplaceDamagedData,
+    /// This machine loses its whole disk, and joins again.
+    JoinAgain(usize),
     RenewCertificates,
     RecoverLastSite,
     RecoverLastMachine,
@@ -59,6 +61,7 @@ impl Operation {
             | Self::MoveSeat
             | Self::RepairFormerHome
             | Self::ReplaceLostDisk
+            | Self::JoinAgain(_)
             | Self::RecoverArbiter
             | Self::Restore => Shape(&[3, 1], true),
         }
@@ -85,6 +88,7 @@ impl Operation {
                 world.start(&[0, 1, 2]);
             }
             Self::ReplaceLostDisk => world.destroy_data(0, true),
+            Self::JoinAgain(host) => world.wipe(host, world.reusable_token(host).await?)?,
             Self::ReplaceDamagedData => world.destroy_data(0, false),
             Self::RenewCertificates => world
                 .lock()
@@ -241,6 +245,12 @@ fn repairs_survive_a_crash_at_every_step() {
         ReplaceDamagedData,
         RenewCertificates,
     ]);
+}
+
+#[test]
+fn join_with_an_empty_disk_survives_a_crash_at_every_step() {
+    // A machine of the home with a seat at the arbiter, the standby's only machine, and the witness.
+    crash_at_every_step(&[0, 3, 4].map(Operation::JoinAgain));
 }
 
 #[test]

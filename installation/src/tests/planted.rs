@@ -53,6 +53,7 @@ pub(crate) enum Bug {
     StopsAtAForgedRecord,
     CertifiesAnyAddress,
     GatewayChangesSettings,
+    ReplacesARunningMachine,
 }
 
 impl Bug {
@@ -173,6 +174,15 @@ fn missing_and_hasty_restarts_are_found() {
     ] {
         assert_found(bug, symptom, access::remove_and_watch_the_restarts);
     }
+}
+
+#[test]
+fn replacement_of_a_running_machine_is_found() {
+    assert_found(
+        Bug::ReplacesARunningMachine,
+        "a running machine was replaced",
+        super::replacement::start_namesakes_of_running_machines,
+    );
 }
 
 /// Finds a seed that shows `bug`, and checks that it passes without that. `first` is the one that has last shown it.

@@ -172,6 +172,12 @@ impl World {
         Ok(())
     }
 
+    /// Connects to a machine that has new keys.
+    pub(super) async fn reopen_ports(&mut self, n: usize) -> Result<()> {
+        self.ports[n] = self.open_ports(n).await?;
+        Ok(())
+    }
+
     pub(super) fn machine(&self, n: usize) -> &Machine {
         self.installation.machines()[n]
     }

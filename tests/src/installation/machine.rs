@@ -212,6 +212,17 @@ impl Machine {
         eventually(TIMEOUT, "the etcd members end", have_ended).await
     }
 
+    /// Kills the node and empties its disk. Only the test's own settings are kept, for the next join.
+    pub async fn wipe(&mut self) -> Result<()> {
+        self.kill().await?;
+        let settings = fs::read(self.process.file())?;
+        for entry in fs::read_dir(&self.dir)? {
+            let path = entry?.path();
+            fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path))?;
+        }
+        Ok(fs::write(self.dir.join("meridian.toml.former"), settings)?)
+    }
+
     pub async fn restart(&mut self) -> Result<()> {
         self.kill().await?;
         self.start()

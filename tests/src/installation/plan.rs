@@ -45,6 +45,8 @@ pub struct Plan {
     pub has_users: bool,
     /// Whether mirrors use the peer ports of the external clusters.
     pub peer_ports: bool,
+    /// Whether machines join with reusable tokens.
+    pub has_reusable_tokens: bool,
 }
 
 impl Plan {

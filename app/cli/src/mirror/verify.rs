@@ -294,6 +294,7 @@ mod tests {
         ] {
             let admin = meridian_conf::Admin {
                 listen: meridian_conf::AdminAddress::Tcp(listen.parse().unwrap()),
+                metrics_listen: None,
                 token_file: None,
                 operators: Vec::new(),
                 tls: None,

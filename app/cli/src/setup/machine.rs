@@ -14,19 +14,20 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
 use meridian_installation::{
-    ClientCa, Directory, Key, Machine, PublicKey, Record, Request, Restore, Role, Token, call_any,
-    endorse, etcd,
+    ClientCa, Directory, Key, Machine, PublicKey, Record, Refusal, Request, Restore, Role, Token,
+    call_any, endorse, etcd,
 };
 use meridian_node::host;
-use meridian_runtime::{TaskGroup, unix_ms};
+use meridian_runtime::{TaskGroup, address::HostPort, unix_ms};
 use serde_json::{Value, json};
 
 use crate::{
-    command::{block_on, report, show_warning},
-    setup::{archive, name},
+    command::{Signals, block_on, report, show_warning},
+    setup::{archive, become_owner, name},
 };
 
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tokens and certificates depend on the clocks. The decision who may serve does not.
@@ -76,8 +77,123 @@ pub(crate) struct Join {
     #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true)]
     token: String,
     #[command(flatten)]
+    hubs: Hubs,
+    #[command(flatten)]
     machine: Options,
 }
+
+/// The options of `meridian run` for a machine that may not have joined yet.
+#[derive(Args)]
+#[group(skip)]
+#[command(next_help_heading = "Joining at the first start")]
+pub(crate) struct Start {
+    /// A token from `meridian token`. Without data, the machine joins with it, and waits until a hub responds
+    #[arg(long, env = "MERIDIAN_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    #[command(flatten)]
+    hubs: Hubs,
+    #[command(flatten)]
+    machine: Options,
+}
+
+#[derive(Args)]
+struct Hubs {
+    /// Where to find a hub besides those that the token names, such as a load balancer (repeatable)
+    #[arg(long, value_name = "HOST[:PORT]", env = "MERIDIAN_HUB", value_delimiter = ',', value_parser = hub_address)]
+    hub: Vec<String>,
+}
+
+impl Hubs {
+    fn add_to(&self, mut token: Token) -> Token {
+        token.hubs.retain(|named| !self.hub.contains(named));
+        token.hubs.splice(..0, self.hub.iter().cloned());
+        token
+    }
+}
+
+fn hub_address(text: &str) -> Result<String, String> {
+    let forms = [
+        text.to_owned(),
+        format!("{text}:{PORT}"),
+        format!("[{text}]:{PORT}"),
+    ];
+    let address = forms.iter().find_map(|it| it.parse::<HostPort>().ok());
+    address
+        .map(|address| address.to_string())
+        .ok_or_else(|| "expected a DNS name or an IP address, with an optional port".to_owned())
+}
+
+/// What `meridian run` does after [`Start::prepare`].
+pub(crate) enum Prepared {
+    Resumes,
+    HasJoined,
+    /// A signal has ended the wait for a hub.
+    Stopped,
+}
+
+impl Start {
+    /// The ids of the options that have no effect without a token.
+    pub(crate) const NEED_TOKEN: [&str; 11] = [
+        "hub",
+        "name",
+        "address",
+        "port",
+        "client_port",
+        "admin_port",
+        "etcd",
+        "endpoints",
+        "cacert",
+        "cert",
+        "key",
+    ];
+
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.machine.dry_run
+    }
+
+    /// Returns `None` for an empty variable too, which templates often leave.
+    pub(crate) fn token(&self) -> Option<&str> {
+        self.token.as_deref().filter(|text| !text.is_empty())
+    }
+
+    /// Joins with `token` unless the directory is set up. It never founds an installation, and needs no hub to resume.
+    pub(crate) fn prepare(&self, path: &Path, token: &str) -> Result<Prepared> {
+        let (dir, options) = (&Directory::new(path)?, &self.machine);
+        let token = self.hubs.add_to(token.parse()?);
+        check_root(dir, &token.root)?;
+        dir.clear_if_surplus()?;
+        // The node reports a removal, with the exit code at which a service manager gives up.
+        if dir.path(Directory::REMOVED).exists() {
+            return Ok(Prepared::Resumes);
+        }
+        // Its ports and its etcd may have been chosen by an earlier `init` or `join`.
+        if let Some(done) = existing(dir)? {
+            let is_same = (done.role, &done.region) == (token.role, &token.region)
+                && options.name.as_ref().is_none_or(|name| *name == done.name);
+            ensure!(
+                is_same,
+                "{} belongs to {} {}, but the token or --name is for another machine. Correct that, or choose another --dir",
+                path.display(),
+                done.role,
+                done.id()
+            );
+            become_owner(path)?;
+            update(dir, done, Some(&token), options, "unchanged")?;
+            return Ok(Prepared::Resumes);
+        }
+        let plan = Plan::for_token(dir, &token, options)?;
+        become_owner(path)?;
+        block_on(async |_| {
+            let mut signals = Signals::listen()?;
+            tokio::select! {
+                joined = plan.join_patiently(dir, &token, options) => joined.map(|()| Prepared::HasJoined),
+                _ = signals.next() => Ok(Prepared::Stopped),
+            }
+        })
+    }
+}
+
+const PORT: u16 = 7379;
 
 const OWN_CA: &str = "Your own CA";
 const EXTERNAL: &str = "Existing etcd cluster";
@@ -91,7 +207,7 @@ struct Options {
     #[arg(long, value_name = "HOST")]
     address: Option<String>,
     /// The first of six ports for other machines
-    #[arg(long, default_value_t = 7379)]
+    #[arg(long, default_value_t = PORT)]
     port: u16,
     /// The port for etcd clients
     #[arg(long, value_name = "PORT", default_value_t = 2379)]
@@ -144,7 +260,8 @@ pub(super) fn init(
             Some(chain) if !options.dry_run => replace_issuer(dir, chain)?,
             Some(_) | None => "unchanged",
         };
-        return repeat(dir, done, None, options, outcome);
+        let (me, outcome) = update(dir, done, None, options, outcome)?;
+        return show_result(dir, &me, outcome);
     }
     let mut plan = Plan::new(dir, (Role::Site, &init.region), options)?;
     let endorsement = init.endorsement(&plan.ca_key.public(), &plan.machine)?;
@@ -226,7 +343,8 @@ pub(super) fn init(
     if let Some(pem) = &archives.ca {
         dir.set_archive_ca(pem)?;
     }
-    plan.finish(dir)
+    plan.finish(dir)?;
+    show_result(dir, &plan.machine, "created")
 }
 
 /// Runs `meridian join`. `become_owner` is called when the operator's files have been read.
@@ -239,58 +357,34 @@ pub(super) fn join(
         "-" => std::io::read_to_string(std::io::stdin())?.parse()?,
         text => text.parse()?,
     };
-    let (options, place) = (&join.machine, (token.role, token.region.as_str()));
+    let (token, options) = (join.hubs.add_to(token), &join.machine);
     check_root(dir, &token.root)?;
-    if let Some(done) = finished(dir, place, options)? {
+    if let Some(done) = finished(dir, (token.role, &token.region), options)? {
         become_owner()?;
-        return repeat(dir, done, Some(&token), options, "unchanged");
+        block_on(async |_| dir.check_grant(&token).await)?;
+        let (me, outcome) = update(dir, done, Some(&token), options, "unchanged")?;
+        return show_result(dir, &me, outcome);
     }
-    ensure!(
-        token.role == Role::Site || options.endpoints.is_empty(),
-        "--endpoints needs a token for a site"
-    );
-    let plan = Plan::new(dir, place, options)?;
-    options.check_external(&plan.machine, None)?;
+    let plan = Plan::for_token(dir, &token, options)?;
     become_owner()?;
-    let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
-    let request = Request::Join {
-        secret: token.secret.clone(),
-        machine: plan.machine.clone(),
-        client_ca: plan.ca_key.client_ca()?,
-        format: Record::FORMAT,
+    block_on(async |_| plan.join(dir, &token, options, HUB_TIMEOUT).await)?;
+    let outcome = if options.dry_run {
+        "dry_run"
+    } else {
+        "created"
     };
-    block_on(async |_| {
-        plan.check(dir, options).await?;
-        let call = async |request| {
-            call_any(&plan.node_key, &token.root, &hubs, &request, HUB_TIMEOUT).await
-        };
-        let skew = call(Request::DryRun(Box::new(request.clone()))).await?.time - unix_ms();
-        ensure!(
-            skew.abs() <= CLOCK_SKEW_MAX_MS,
-            "this machine's clock differs from the hub's by {} s. Synchronize the clocks, for example with NTP",
-            skew.abs() / 1000
-        );
-        if options.dry_run {
-            return show_result(dir, &plan.machine, "dry_run");
-        }
-        let _lock = plan.write_keys(dir)?;
-        dir.install(call(request).await?)?;
-        dir.keep_token(&token.secret)?;
-        plan.finish(dir)
-    })
+    show_result(dir, &plan.machine, outcome)
 }
 
 /// Handles a command for a machine that is set up. Only its address, its token and what it knows of the hubs can change.
-fn repeat(
+/// Returns the machine and the outcome.
+fn update(
     dir: &Directory,
     mut me: Machine,
     token: Option<&Token>,
     options: &Options,
-    mut outcome: &str,
-) -> Result<()> {
-    if let Some(token) = token {
-        block_on(async |_| dir.check_grant(token).await)?;
-    }
+    mut outcome: &'static str,
+) -> Result<(Machine, &'static str)> {
     if let Some(token) = token.filter(|_| !options.dry_run) {
         dir.keep_token(&token.secret)?;
         match block_on(async |_| dir.find_hubs(token).await) {
@@ -305,7 +399,7 @@ fn repeat(
         .as_ref()
         .map(|host| host.to_ascii_lowercase());
     let Some(host) = host.filter(|host| *host != me.host) else {
-        return show_result(dir, &me, outcome);
+        return Ok((me, outcome));
     };
     ensure!(
         me.role == Role::Site,
@@ -317,10 +411,10 @@ fn repeat(
     me.host = host;
     me.check()?;
     if options.dry_run {
-        return show_result(dir, &me, "dry_run");
+        return Ok((me, "dry_run"));
     }
     dir.set_address(&me)?;
-    show_result(dir, &me, "moved")
+    Ok((me, "moved"))
 }
 
 /// Gives a running installation another endorsement, and returns the outcome.
@@ -354,8 +448,8 @@ fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
     Ok(())
 }
 
-/// Returns the machine, if an earlier command has set the directory up in the same way.
-fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<Option<Machine>> {
+/// Returns the machine, if an earlier command has set the directory up.
+fn existing(dir: &Directory) -> Result<Option<Machine>> {
     let path = dir.path("");
     ensure!(
         !dir.path(Directory::REMOVED).exists(),
@@ -378,12 +472,8 @@ fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<O
                 data.display()
             );
         }
-        let has_run = dir
-            .record()
-            .is_ok_and(|(record, me)| record.version > 0 && me.state.has_started)
-            || dir.path("site").exists();
         ensure!(
-            !has_run,
+            !dir.has_run(),
             "{} has a node's data but no {}. Restore that file, or choose another --dir",
             path.display(),
             Directory::CONFIG
@@ -396,6 +486,15 @@ fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<O
             dir.path(Directory::CONFIG).display()
         )
     })?;
+    Ok(Some(me))
+}
+
+/// Like [`existing`], but fails unless that command had the same options.
+fn finished(dir: &Directory, place: (Role, &str), options: &Options) -> Result<Option<Machine>> {
+    let Some(me) = existing(dir)? else {
+        return Ok(None);
+    };
+    let path = dir.path("");
     let is_same = (me.role, me.region.as_str()) == place
         && (me.port, me.client_port, me.is_external)
             == (
@@ -532,6 +631,72 @@ impl Plan {
         })
     }
 
+    fn for_token(dir: &Directory, token: &Token, options: &Options) -> Result<Self> {
+        ensure!(
+            token.role == Role::Site || options.endpoints.is_empty(),
+            "--endpoints needs a token for a site"
+        );
+        let plan = Self::new(dir, (token.role, &token.region), options)?;
+        options.check_external(&plan.machine, None)?;
+        Ok(plan)
+    }
+
+    /// Joins the installation, and waits for a hub for up to `limit`.
+    async fn join(
+        &self,
+        dir: &Directory,
+        token: &Token,
+        options: &Options,
+        limit: Duration,
+    ) -> Result<()> {
+        self.check(dir, options).await?;
+        let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
+        let request = Request::Join {
+            secret: token.secret.clone(),
+            machine: self.machine.clone(),
+            client_ca: self.ca_key.client_ca()?,
+            format: Record::FORMAT,
+        };
+        let call =
+            async |request| call_any(&self.node_key, &token.root, &hubs, &request, limit).await;
+        let skew = call(Request::DryRun(Box::new(request.clone()))).await?.time - unix_ms();
+        ensure!(
+            skew.abs() <= CLOCK_SKEW_MAX_MS,
+            "this machine's clock differs from the hub's by {} s. Synchronize the clocks, for example with NTP",
+            skew.abs() / 1000
+        );
+        if options.dry_run {
+            return Ok(());
+        }
+        let _lock = self.write_keys(dir)?;
+        dir.install(call(request).await?)?;
+        dir.keep_token(&token.secret)?;
+        self.finish(dir)
+    }
+
+    /// Like [`Self::join`], until a hub decides.
+    async fn join_patiently(
+        &self,
+        dir: &Directory,
+        token: &Token,
+        options: &Options,
+    ) -> Result<()> {
+        let mut shown = String::new();
+        loop {
+            let Err(error) = self.join(dir, token, options, Duration::ZERO).await else {
+                return Ok(());
+            };
+            let Some(Refusal::Unavailable(problem)) = error.downcast_ref() else {
+                return Err(error);
+            };
+            if *problem != shown {
+                show_warning(&format!("waiting to join: {problem}"));
+                shown.clone_from(problem);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Checks the ports, the disk and the etcd program, and reports all problems.
     async fn check(&self, dir: &Directory, options: &Options) -> Result<()> {
         let Machine {
@@ -618,11 +783,14 @@ impl Plan {
 
     fn finish(&self, dir: &Directory) -> Result<()> {
         let header = "# This machine's addresses and paths. For everything else, run `meridian config set KEY=VALUE`.\n\n";
-        dir.write(
-            Directory::CONFIG,
-            header.to_owned() + &toml::to_string(&self.config)?,
-        )?;
-        show_result(dir, &self.machine, "created")
+        // A machine that joins again keeps what its operator has written there.
+        let text = match dir.read(Directory::FORMER_CONFIG) {
+            Ok(former) => former,
+            Err(_) => header.to_owned() + &toml::to_string(&self.config)?,
+        };
+        dir.write(Directory::CONFIG, text)?;
+        let _ = fs::remove_file(dir.path(Directory::FORMER_CONFIG));
+        Ok(())
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Options {
     /// A machine that only serves clients (repeatable)
     #[arg(long, value_name = "REGION", value_parser = name)]
     gateway: Vec<String>,
-    /// Admit any number of machines. Such gateways are dropped when they have been gone for 10 minutes
+    /// Admit any number of machines, and let one that has lost its disk join again. Such gateways are dropped when they have been gone for 10 minutes
     #[arg(long)]
     reusable: bool,
     /// How long the tokens are valid [default: 1h; if reusable, until revoked]

@@ -98,6 +98,12 @@ impl Reports {
             .then_some(&received.report)
     }
 
+    /// Whether `machine` has a request open at this hub, or had one a moment ago.
+    pub(crate) fn is_running(&self, machine: &Machine, now: Instant) -> bool {
+        let received = self.all.get(&machine.id().to_string());
+        received.is_some_and(|it| it.open_requests > 0 || now - it.last_request < SETTLE_TIME)
+    }
+
     fn progress(&self, machine: &Machine, at: Situation<'_>) -> Progress {
         match self.of(machine, at.now) {
             None => Progress::Unreachable,

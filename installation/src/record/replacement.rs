@@ -1,0 +1,54 @@
+//! Lets a machine that has lost its disk take the place of its former self (decision 0043). It does no I/O.
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Machine, Record, Role};
+use crate::keys::PublicKey;
+
+impl Record {
+    /// Returns the hub or witness that `new` replaces: the one with its name, if the token with this `hash` is reusable.
+    pub(crate) fn predecessor(&self, new: &Machine, hash: &[u8], now: i64) -> Option<&Machine> {
+        let token = &self.invitations[self.find_token(new, hash, now)?];
+        let may_replace =
+            token.is_reusable && new.role != Role::Gateway && self.machine(&new.key).is_none();
+        let mut machines = self.machines.iter();
+        machines.find(|old| may_replace && old.id() == new.id() && old.role == new.role)
+    }
+
+    /// Replaces the machine that has the key `old` with the one that `admit` adds. `home` is the home's region. The record
+    /// must be discarded after an error.
+    ///
+    /// The new machine counts as started, and keeps the seat at the arbiter. So no site is ever missing from the list, and
+    /// no other machine has anything to restart.
+    pub(crate) fn replace(
+        &mut self,
+        old: &PublicKey,
+        home: Option<&str>,
+        admit: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let index = self.machines.iter().position(|one| one.key == *old);
+        let old = self
+            .machines
+            .remove(index.context("another machine has taken its place")?);
+        let is_whole_site = old.role == Role::Site
+            && old.state.has_started
+            && self.site(&old.region).next().is_none();
+        ensure!(
+            !is_whole_site || home.is_some_and(|home| home != old.region),
+            "{} is the home's only machine",
+            old.id()
+        );
+        let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
+        admit(self)?;
+        let new = self.machines.last_mut().context("no machine has joined")?;
+        new.state.has_started = old.state.has_started;
+        new.state.in_arbiter = old.state.in_arbiter;
+        new.state.founds_site = is_whole_site;
+        let key = new.key.clone();
+        if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
+            self.replace_arbiter(&key, &[]);
+        }
+        self.add_removed(old);
+        Ok(())
+    }
+}

@@ -1,0 +1,225 @@
+//! Single machines are stopped, upgraded and replaced, with nothing but the start command and `/readyz`.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+
+use anyhow::{Result, ensure};
+use meridian_etcd_api::etcdserverpb::MemberListRequest;
+use meridian_tests::{
+    installation::{Group, Installation, Machine, Plan, TOLERANT},
+    plain_http,
+    release::Release,
+    wait::poll,
+    write_probe::write_during,
+};
+
+use crate::all_permits;
+
+const HOME: [&str; 3] = ["us/us-1", "us/us-2", "us/us-3"];
+const STANDBY: &str = "eu/eu-1";
+const WITNESS: &str = "ap/ap-1";
+const GATEWAY: &str = "sa/sa-1";
+
+/// Runs `test` on `groups`, once every machine has its start command and is ready.
+async fn with_machines(
+    groups: &[Group],
+    test: impl AsyncFnOnce(&mut Installation) -> Result<()>,
+) -> Result<()> {
+    let _permits = all_permits().await;
+    let mut plan = Plan::new(groups).set(TOLERANT);
+    plan.has_reusable_tokens = true;
+    let mut sites = Installation::launch(&plan, Vec::new()).await?;
+    let run = async {
+        sites.use_start_commands().await?;
+        sites.fully_ready().await?;
+        test(&mut sites).await
+    };
+    let result = run.await;
+    sites.explain(result)
+}
+
+const COMPLETE: [Group; 4] = [
+    Group::site("us", 3),
+    Group::site("eu", 1),
+    Group::witness("ap"),
+    Group::gateways("sa", 1),
+];
+
+async fn stop(sites: &mut Installation, ids: &[&str]) -> Result<()> {
+    for id in ids {
+        sites.machine_mut(id).process.terminate()?;
+    }
+    for id in ids {
+        sites.machine_mut(id).process.wait_stopped().await?;
+    }
+    Ok(())
+}
+
+async fn start(sites: &mut Installation, ids: &[&str]) -> Result<()> {
+    for id in ids {
+        sites.machine_mut(id).start()?;
+    }
+    for id in ids {
+        sites.machine_mut(id).process.fully_ready().await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_readyz(machine: &Machine, status: u16, text: &str) -> Result<()> {
+    poll(
+        &format!("/readyz of {} is {status}", machine.id),
+        || async {
+            let response = plain_http::get(machine.admin(), "/readyz").await?;
+            let body = String::from_utf8_lossy(&response.body);
+            let is_expected = response.status == status && body.contains(text);
+            ensure!(is_expected, "{response:?}");
+            Ok(())
+        },
+    )
+    .await
+}
+
+async fn wait_for_members(machine: &Machine, count: usize) -> Result<()> {
+    poll(&format!("the site has {count} members"), || async {
+        let list = MemberListRequest::default();
+        let members = machine.site_etcd()?.member_list(list).await?.members;
+        let listed = machine.listed_machines().await?;
+        let site = listed.iter().filter(|one| one["region"] == *machine.region);
+        ensure!(
+            members.len() == count && site.count() == count,
+            "{members:?}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stop_of_a_machine_or_a_whole_site_fails_no_write() -> Result<()> {
+    with_machines(&COMPLETE, async |sites| {
+        sites.wait_for_protection(GATEWAY).await?;
+        let client = sites.client(GATEWAY)?;
+        let singles = [HOME[0], HOME[1], HOME[2], STANDBY, WITNESS];
+        let rounds = singles.iter().map(|id| (vec![*id], "us"));
+        for (ids, home) in rounds.chain([(HOME.to_vec(), "eu"), (vec![STANDBY], "us")]) {
+            let restart = async {
+                stop(sites, &ids).await?;
+                sites.machine(GATEWAY).write("without", "").await?;
+                start(sites, &ids).await
+            };
+            let ((), writes) = write_during(&client, "probe", restart).await?;
+            println!("{ids:?}: {writes:?}");
+            ensure!(writes.errors.is_empty(), "{ids:?}: {writes:?}");
+            let status = sites.machine(STANDBY).site_status().await?;
+            let epochs = status["record"]["succession"].as_array().into_iter();
+            let has_failed_over = epochs.flatten().any(|epoch| epoch["lossy"] == true);
+            ensure!(
+                status["home"] == home && !has_failed_over,
+                "{ids:?}: {status}"
+            );
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machine_with_an_empty_disk_joins_again_and_restarts_no_other_member() -> Result<()> {
+    with_machines(&COMPLETE, async |sites| {
+        sites.wait_for_protection(GATEWAY).await?;
+        let revision = sites.machine(GATEWAY).write("kept", "1").await?;
+        for id in [HOME[0], STANDBY, WITNESS, GATEWAY] {
+            let others = |sites: &Installation| {
+                let machines = sites.machines().into_iter().filter(|one| one.id != id);
+                // A seat at the arbiter may move meanwhile.
+                let is_start =
+                    |line: &&str| line.contains("etcd started") && !line.contains("arbiter");
+                Vec::from_iter(machines.map(|one| one.log().lines().filter(is_start).count()))
+            };
+            let before = others(sites);
+            sites.machine_mut(id).wipe().await?;
+            start(sites, &[id]).await?;
+            sites.wait_for_protection(GATEWAY).await?;
+            ensure!(others(sites) == before, "a member has restarted for {id}");
+        }
+        for id in [HOME[0], STANDBY] {
+            let (new, old) = (sites.machine(id), sites.machine(HOME[1]));
+            crate::assert_equal(&new.site_etcd()?, &old.site_etcd()?, revision).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result<()> {
+    with_machines(&[Group::site("us", 3)], async |sites| {
+        wait_for_members(sites.machine(HOME[0]), 3).await?;
+        let set_size = async |sites: &Installation, size: &str| {
+            let setting = format!("site.size={size}");
+            let command = ["config", "set", "--region", "us", &setting];
+            sites.machine(HOME[0]).run(&command).await
+        };
+        set_size(sites, "3").await?;
+        stop(sites, &HOME[2..]).await?;
+        wait_for_members(sites.machine(HOME[0]), 3).await?;
+        start(sites, &HOME[2..]).await?;
+
+        set_size(sites, "1").await?;
+        stop(sites, &HOME[1..]).await?;
+        wait_for_members(sites.machine(HOME[0]), 1).await?;
+        sites.machine(HOME[0]).write("alone", "").await?;
+
+        set_size(sites, "3").await?;
+        start(sites, &HOME[1..]).await?;
+        wait_for_members(sites.machine(HOME[0]), 3).await
+    })
+    .await
+}
+
+/// Makes `path` an etcd that runs, or one that only reports its version.
+fn install_etcd(path: &Path, is_broken: bool) -> Result<()> {
+    let fails = match is_broken {
+        true => "case \"$*\" in *--data-dir*) exit 1; esac",
+        false => "",
+    };
+    let etcd = &Release::newest()?.etcd;
+    let next = path.with_extension("next");
+    fs::write(&next, format!("#!/bin/sh\n{fails}\nexec {etcd:?} \"$@\"\n"))?;
+    fs::set_permissions(&next, fs::Permissions::from_mode(0o755))?;
+    Ok(fs::rename(next, path)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readyz_stops_a_bad_upgrade_and_lets_the_repair_of_an_outage_through() -> Result<()> {
+    with_machines(&[Group::site("us", 3)], async |sites| {
+        wait_for_members(sites.machine(HOME[0]), 3).await?;
+        let upgrade = async |sites: &mut Installation, id, is_broken| {
+            stop(sites, &[id]).await?;
+            let machine = sites.machine_mut(id);
+            let program = machine.dir.with_extension("etcd");
+            install_etcd(&program, is_broken)?;
+            machine.set(&format!("etcd.binary = {program:?}"))?;
+            machine.start()
+        };
+        upgrade(sites, HOME[2], true).await?;
+        sites.machine_mut(HOME[2]).process.ready().await?;
+        wait_for_readyz(sites.machine(HOME[2]), 503, "its etcd member").await?;
+
+        // The operator goes on all the same.
+        upgrade(sites, HOME[1], true).await?;
+        wait_for_readyz(sites.machine(HOME[0]), 503, "its etcd member").await?;
+        upgrade(sites, HOME[0], true).await?;
+
+        upgrade(sites, HOME[2], false).await?;
+        wait_for_readyz(sites.machine(HOME[2]), 200, "ready").await?;
+        for id in &HOME[..2] {
+            wait_for_readyz(sites.machine(id), 503, "its etcd member").await?;
+        }
+        for id in &HOME[..2] {
+            upgrade(sites, id, false).await?;
+            wait_for_readyz(sites.machine(id), 200, "ready").await?;
+        }
+        sites.machine(HOME[0]).write("repaired", "").await.map(drop)
+    })
+    .await
+}

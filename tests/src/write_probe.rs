@@ -1,0 +1,64 @@
+//! Measures what an event costs a client that writes.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::{
+    client::Client,
+    wait::{TIMEOUT, within},
+};
+
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// What the client has seen.
+#[derive(Clone, Debug, Default)]
+pub struct Writes {
+    /// The errors of the writes that have failed.
+    pub errors: Vec<String>,
+    /// The longest time in which no write succeeded.
+    pub longest_pause: Duration,
+}
+
+/// Writes `key` during `event`, and until a write that was sent after it has succeeded. Attempts overlap, so that one which
+/// etcd has dropped does not count as a pause.
+pub async fn write_during<T>(
+    client: &Client,
+    key: &str,
+    event: impl Future<Output = Result<T>>,
+) -> Result<(T, Writes)> {
+    let write = async || {
+        let sent = Instant::now();
+        let result = within(TIMEOUT, "a write", client.write(key.to_owned(), "")).await;
+        (sent, result.flatten())
+    };
+    write().await.1?;
+    let mut event = std::pin::pin!(event);
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut attempts, mut writes) = (FuturesUnordered::new(), Writes::default());
+    let (mut ended, mut last_success, mut is_sending) = (None, Instant::now(), true);
+    loop {
+        tokio::select! {
+            result = &mut event, if ended.is_none() => ended = Some((result?, Instant::now())),
+            _ = ticks.tick(), if is_sending => {
+                anyhow::ensure!(last_success.elapsed() < TIMEOUT, "writes have stopped: {writes:?}");
+                attempts.push(write());
+            }
+            Some((sent, result)) = attempts.next() => match result {
+                Ok(_) if is_sending => {
+                    writes.longest_pause = writes.longest_pause.max(last_success.elapsed());
+                    last_success = Instant::now();
+                    is_sending = ended.as_ref().is_none_or(|(_, at)| sent < *at);
+                }
+                Ok(_) => {}
+                Err(error) => writes.errors.push(format!("{error:#}")),
+            },
+            else => break,
+        }
+    }
+    let (value, _) = ended.expect("writes are sent until the event has ended");
+    Ok((value, writes))
+}
