@@ -328,7 +328,7 @@ impl Server {
                 record.admit(&new, token, client_ca, local.me.state.depth, local.now())
             };
             match old.filter(|_| is_new) {
-                Some(old) => record.replace(&old.key, self.machine.home().as_deref(), add)?,
+                Some(old) => record.replace(&old.key, hub.newest_home(), add)?,
                 None => add(record)?,
             }
             if is_new && machine.role == Role::Site {

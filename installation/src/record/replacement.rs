@@ -1,6 +1,7 @@
 //! Lets a machine that has lost its disk take the place of its former self (decision 0043). It does no I/O.
 
 use anyhow::{Context, Result, ensure};
+use meridian_revlog::Epoch;
 
 use super::{Machine, Record, Role};
 use crate::keys::PublicKey;
@@ -15,15 +16,15 @@ impl Record {
         machines.find(|old| may_replace && old.id() == new.id() && old.role == new.role)
     }
 
-    /// Replaces the machine that has the key `old` with the one that `admit` adds. `home` is the home's region. The record
-    /// must be discarded after an error.
+    /// Replaces the machine that has the key `old` with the one that `admit` adds. `home` is the newest epoch and its
+    /// home. The record's version must be new, and the record must be discarded after an error.
     ///
     /// The new machine counts as started, and keeps the seat at the arbiter. So no site is ever missing from the list, and
     /// no other machine has anything to restart.
     pub(crate) fn replace(
         &mut self,
         old: &PublicKey,
-        home: Option<&str>,
+        home: Option<(Epoch, String)>,
         admit: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let index = self.machines.iter().position(|one| one.key == *old);
@@ -34,7 +35,7 @@ impl Record {
             && old.state.has_started
             && self.site(&old.region).next().is_none();
         ensure!(
-            !is_whole_site || home.is_some_and(|home| home != old.region),
+            !is_whole_site || home.as_ref().is_some_and(|(_, home)| *home != old.region),
             "{} is the home's only machine",
             old.id()
         );
@@ -43,10 +44,13 @@ impl Record {
         let new = self.machines.last_mut().context("no machine has joined")?;
         new.state.has_started = old.state.has_started;
         new.state.in_arbiter = old.state.in_arbiter;
-        new.state.founds_site = is_whole_site;
-        let key = new.key.clone();
+        let new = new.clone();
+        // The old machine may return, and its cluster with it.
+        if let Some((epoch, _)) = home.filter(|_| is_whole_site) {
+            self.replace_cluster(&new, epoch);
+        }
         if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
-            self.replace_arbiter(&key, &[]);
+            self.replace_arbiter(&new.key, &[]);
         }
         self.add_removed(old);
         Ok(())

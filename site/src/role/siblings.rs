@@ -91,6 +91,8 @@ pub(crate) struct Siblings {
     driver: Mutex<Option<SiteHandle>>,
     /// Why this hub cannot take part in the election.
     pub(crate) election_problem: Mutex<Option<String>>,
+    /// The addresses whose last report has said that the hub is stopping. Its etcd may still run when it no longer responds.
+    stopping: Mutex<BTreeSet<String>>,
     pub(crate) host_probe: OnceLock<HostProbe>,
     /// See [`Self::gone_hub`].
     gone_hub: Mutex<Option<Instant>>,
@@ -108,6 +110,7 @@ impl Siblings {
             own: Mutex::default(),
             driver: Mutex::default(),
             election_problem: Mutex::default(),
+            stopping: Mutex::default(),
             host_probe: OnceLock::new(),
             gone_hub: Mutex::default(),
             state: StateDir::new(config),
@@ -183,12 +186,15 @@ impl Siblings {
         self.own.lock().is_stopping
     }
 
-    /// Whether hubs are stopping without which the site cannot work.
+    /// Whether hubs are stopping, or have stopped, without which the site cannot work.
     pub(crate) fn is_site_stopping(&self) -> bool {
-        let mut are_stopping = self.responding(|_, report| Some(report.hub.is_stopping));
-        are_stopping.push(self.is_stopping());
-        let staying = are_stopping.iter().filter(|it| !**it).count();
-        staying < are_stopping.len() && !self.parts.config.can_work_with(staying)
+        let is_stopping = self.is_stopping();
+        if !is_stopping && self.stopping.lock().is_empty() {
+            return false;
+        }
+        let others = self.responding(|_, report| (!report.hub.is_stopping).then_some(()));
+        let staying = others.len() + usize::from(!is_stopping);
+        !self.parts.config.can_work_with(staying)
     }
 
     /// Notes whether this hub `has_queried` the other sites. Returns whether any hub of the site has.
@@ -359,6 +365,10 @@ impl Siblings {
             let line = line.ok_or(StreamError::Ended)??;
             let mut report: Box<Report> =
                 serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
+            match report.hub.is_stopping {
+                true => self.stopping.lock().insert(address.to_owned()),
+                false => self.stopping.lock().remove(address),
+            };
             elected_at = report.site.is_some().then(Instant::now);
             // Other nodes identify a hub by its name, so the one that started later exits.
             let started = self.own.lock().started;
