@@ -234,10 +234,7 @@ async fn a_duplicate_hub_exits_and_restarting_the_only_hub_leaves_no_write_in_do
         .map(|n| Writer::start(&n.to_string(), &endpoints[n % 2]))
         .collect();
     sites.wait_for_revision(&["us"], start + 50).await?;
-    let hub = &mut sites.site_mut("us").process;
-    hub.terminate()?;
-    hub.wait_stopped().await?;
-    hub.launch()?;
+    sites.site_mut("us").restart_with("").await?;
     let restarted = sites.revision("us").await?;
     sites.wait_for_revision(&["us"], restarted + 50).await?;
     let mut acknowledged = 0;

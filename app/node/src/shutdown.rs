@@ -45,15 +45,14 @@ pub(crate) async fn hand_over_and_drain(
         .iter()
         .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(limit).await));
     let first = async {
-        if let Some((site, _)) = machine
-            && !is_surplus(site, size).await
-        {
-            site.hand_over(deadline()).await;
+        match machine {
+            Some((site, _)) => is_surplus(site, size).await || site.hand_over(deadline()).await,
+            None => false,
         }
     };
-    let (drained, ()) = tokio::join!(join_all(drains), first);
+    let (drained, site_continues) = tokio::join!(join_all(drains), first);
     // Another machine of the site may have begun to stop meanwhile.
-    if let Some((site, driver)) = machine
+    if let Some((site, driver)) = machine.filter(|_| site_continues)
         && !(is_surplus(site, size).await && leave(driver, deadline()).await)
     {
         site.hand_over(deadline()).await;

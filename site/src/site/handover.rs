@@ -51,32 +51,37 @@ impl Site {
 
     /// If the site cannot work without this hub, moves the home away from it, and waits until writes no longer need it as
     /// a standby. The hub keeps working meanwhile and afterwards.
-    pub async fn hand_over(&self, deadline: Instant) {
+    ///
+    /// Returns `true` if the site goes on working. That can change when another of its hubs begins to stop.
+    pub async fn hand_over(&self, deadline: Instant) -> bool {
         if !self.parts.standbys.exist() {
-            return;
+            return true;
         }
         let result = timeout_at(deadline, self.release_if_needed()).await;
         let late = || "node.drain_timeout has expired".to_owned();
-        if let Err(reason) = result.unwrap_or_else(|_| Err(late()))
+        let result = result.unwrap_or_else(|_| Err(late()));
+        if let Err(reason) = &result
             && self.is_home_site()
         {
             tracing::warn!(reason, "stopping without handing the home over");
         }
+        result == Ok(false)
     }
 
-    async fn release_if_needed(&self) -> Result<(), String> {
+    /// Returns whether that was needed.
+    async fn release_if_needed(&self) -> Result<bool, String> {
         let retry_until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let answers = self.ask_siblings().await;
             let staying = answers.iter().filter(|stays| **stays).count();
             if self.config().can_work_with(staying) {
-                return Ok(());
+                return Ok(false);
             }
             if !self.config().can_work_with(answers.len() + 1) {
                 return Err("the site has lost its majority".to_owned());
             }
             match self.ask_to_release().await {
-                Outcome::Released => return Ok(()),
+                Outcome::Released => return Ok(true),
                 Outcome::Failed(_) if Instant::now() < retry_until => sleep(RETRY_DELAY).await,
                 Outcome::Failed(reason) | Outcome::Impossible(reason) => return Err(reason),
             }
@@ -209,7 +214,11 @@ impl Site {
 
     async fn stays(&self) -> bool {
         let read = self.parts.clusters.authority.cluster.get(&[0]);
-        let has_quorum = matches!(timeout(PROBE_TIMEOUT / 2, read).await, Ok(Ok(_)));
+        let has_quorum = match timeout(PROBE_TIMEOUT / 2, read).await {
+            Ok(result) => result.is_ok(),
+            // A busy etcd is no reason to move the home.
+            Err(_) => self.siblings.election_problem.lock().is_none(),
+        };
         has_quorum && !self.siblings.is_stopping()
     }
 }

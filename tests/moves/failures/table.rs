@@ -200,7 +200,11 @@ fn commands() -> Vec<Scenario> {
                 Run(Gateway, "status --details", " behind"),
                 Inject(StandbyQuorum, Crash),
                 Reports(StandbyHub, "mirror waiting"),
-                Run(StandbyHub, "status --details", "DEGRADED"),
+                Run(
+                    StandbyHub,
+                    "status --details",
+                    "no: its site cannot stand in",
+                ),
                 Repair(StandbyQuorum, Crash),
             ],
         ),
