@@ -33,7 +33,7 @@ impl Benchmark<'_> {
             cluster.members[0].process.kill();
             theirs.push(first_write(&client, killed).await?);
         }
-        let theirs = median(theirs.into_iter());
+        let theirs = median(theirs);
         let plan = Plan::new(&[
             Group::site("us", 3),
             Group::site("eu", 3),
@@ -51,7 +51,7 @@ impl Benchmark<'_> {
             self.report.compare(
                 format!("kill of {name}, longest pause, median"),
                 "ms",
-                [("meridian", median(ours.into_iter())), (ETCD, theirs)],
+                [("meridian", median(ours)), (ETCD, theirs)],
                 Goal::AtMostTimes(1.5, ETCD),
             );
         }

@@ -2,7 +2,10 @@
 //!
 //! The operator has only the start command and `/readyz`.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
@@ -76,6 +79,9 @@ impl Run<'_> {
         self.summary.rounds += 1;
         let round = self.summary.rounds;
         let clients = Clients::start(self.world, self.roles.hub, round, &mut self.rng).await?;
+        self.compactor
+            .revision
+            .store(clients.compactable(), Relaxed);
         let gateway = self.world.ports.len() - 1;
         let administrator = Administrator::start(self.world, &self.roles, gateway, round).await?;
         let mut all = Vec::new();
