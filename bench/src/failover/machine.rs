@@ -81,7 +81,8 @@ async fn kill_elected(sites: &mut Installation, region: &str, with_leader: bool)
 /// Fails until the leader of the cluster of machine `id` is on that machine, or elsewhere.
 async fn place_leader(sites: &Installation, id: &str, is_there: bool) -> Result<()> {
     let region = &sites.machine(id).region;
-    let (mut leader, mut target_id) = (None, 0);
+    let mut leader = None;
+    let mut target_id = 0;
     for machine in sites.hubs.iter().filter(|hub| hub.region == *region) {
         let member = machine.site_etcd()?;
         let status = member.status(StatusRequest {}).await?;
