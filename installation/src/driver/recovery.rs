@@ -16,7 +16,7 @@ use crate::{
     disk::blocking,
     etcd::{
         Kind, Launch,
-        files::{OFFERED, Origin, RESTORED},
+        files::{OFFERED, Origin},
     },
     local::Commit,
     planner::recovery::{Action, Facts, Order, plan},
@@ -298,7 +298,7 @@ impl HubMachine {
                 "{} is not a database. Run the command on the node's machine",
                 offered.display()
             );
-            files.rename(&offered, RESTORED)?;
+            files.begin_restore(&offered, generation)?;
         }
         files.drop_permit(generation)?;
         files.grant(origin, generation)

@@ -30,6 +30,9 @@ pub(crate) const DATA: &str = "data";
 pub(super) const DATABASE: &str = "member/snap/db";
 pub(crate) const OFFERED: &str = "offered.db";
 pub(crate) const RESTORED: &str = "restored.db";
+
+/// The generation of the cluster that [`RESTORED`] is meant for. Missing after `init`.
+const RESTORED_FOR: &str = "restored.generation";
 const PREVIOUS: &str = "previous";
 const BEFORE_RECOVERY: &str = "before-recovery";
 const KEPT: [&str; 2] = ["kept-1", "kept-2"];
@@ -176,12 +179,26 @@ impl MemberFiles {
         self.remove(&permit_file(generation))
     }
 
+    /// Makes `database` the one from which the cluster of `generation` is restored.
+    pub(crate) fn begin_restore(&self, database: &Path, generation: i64) -> Result<()> {
+        self.write(RESTORED_FOR, &generation.to_string())?;
+        self.rename(database, RESTORED)
+    }
+
+    /// Deletes the database from which that cluster was restored, unless a repeated command has since brought another.
+    pub(crate) fn finish_restore(&self, generation: i64) -> Result<()> {
+        match self.read(RESTORED_FOR).parse::<i64>() {
+            Ok(wanted) if wanted != generation => Ok(()),
+            Ok(_) | Err(_) => self.remove(RESTORED),
+        }
+    }
+
     /// Lets the member found that cluster from the home's data, instead of from a restored database.
     pub(crate) fn cancel_restore(&self, generation: i64) -> Result<()> {
         if self.permit(generation) != Some(Origin::Restored) {
             return Ok(());
         }
-        self.remove(RESTORED)?;
+        self.finish_restore(generation)?;
         self.write(&permit_file(generation), &format!("{:?}", Origin::Snapshot))
     }
 
