@@ -292,14 +292,15 @@ impl Driver {
         self.member_tasks.clone().stop(STOP_TIMEOUT).await;
     }
 
-    /// Leaves the installation, because the site has more machines than its size. Call [`Self::stop`] afterwards.
-    pub async fn leave_as_surplus(&self) -> Result<()> {
+    /// Leaves the installation, because the site has more machines than its size. Retries for up to `limit`. Call
+    /// [`Self::stop`] afterwards.
+    pub async fn leave_as_surplus(&self, limit: Duration) -> Result<()> {
         let local = self.local.as_ref().context("it is in no installation")?;
         ensure!(
             self.unacknowledged().is_empty(),
             "it may have the last copy of a write. See `meridian lost-writes`"
         );
-        match local.call_any(&Request::Leave, Duration::ZERO).await {
+        match local.call_any(&Request::Leave, limit).await {
             // The response to an earlier attempt was lost.
             Ok(_) | Err(Refusal::Removed) => blocking(|| local.dir.mark_surplus()),
             Err(refusal) => Err(refusal.into()),

@@ -340,19 +340,14 @@ impl Server {
         known.revoke_tokens(&local.missed_revocations());
         let old = known.predecessor(machine, token, local.now());
         // A stranger must not cause requests to etcd or to DNS. A machine with a predecessor has a valid token.
-        let reach = match old {
-            Some(old) => self.machine.check_replacement(old, &known).await?,
-            None => commit,
-        };
+        if let Some(old) = old {
+            self.machine.check_replacement(old, &known).await?;
+        }
         admit(&mut known.clone(), false, old).map_err(Refusal::rejected)?;
         let is_unproven =
             machine.role != Role::Site && !local.is_address_of(&machine.host, source).await;
-        if commit == Commit::DryRun && old.is_some() {
-            // The home may be waiting for this very machine, and would not answer a read.
-            return Ok(Reply::default());
-        }
         let record = local
-            .change(&**hub, reach, |record| admit(record, is_unproven, old))
+            .change(&**hub, commit, |record| admit(record, is_unproven, old))
             .await?;
         if commit == Commit::DryRun {
             return Ok(Reply::default());

@@ -56,7 +56,7 @@ pub use role::machine::Stage;
 pub use role::siblings::HostProbe;
 pub use role::state::StateError;
 pub use serve::holds::{LocalReads, LocalReadsStatus};
-pub use site::{CommandHandler, FORWARDED, Site, StartError};
+pub use site::{CommandHandler, FORWARDED, Site, StartError, handover::Remaining};
 pub use status::health::SiteHealth;
 pub use status::metrics::METRICS;
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};

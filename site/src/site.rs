@@ -1,7 +1,7 @@
 //! One hub of a site: what a process starts, and what its links and its admin port call.
 
 mod data;
-mod handover;
+pub(crate) mod handover;
 mod logins;
 
 use std::{
@@ -389,11 +389,8 @@ impl Site {
     /// again. Call [`Self::hand_over`] first, unless the site is meant to stop.
     pub async fn drain(&self, limit: Duration) {
         let deadline = Instant::now() + limit;
-        // The election and the standbys' links continue meanwhile, because the writes in flight need both.
-        let pause = self.parts.gate.pause_writes();
-        pause.drained(deadline).await;
-        self.transfer_leadership().await;
-        self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
+        let _pause = self.parts.gate.pause_writes();
+        self.step_down(deadline).await;
         self.parts
             .authority
             .update(|facts| facts.is_stopping = true);

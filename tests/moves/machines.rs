@@ -2,10 +2,10 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::MemberListRequest;
 use meridian_tests::{
-    installation::{Group, Installation, Machine, Plan, TOLERANT},
+    installation::{Group, Installation, Machine, Plan, Role, TOLERANT},
     plain_http,
     release::Release,
     wait::poll,
@@ -172,6 +172,74 @@ async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result
         set_size(sites, "3").await?;
         start(sites, &HOME[1..]).await?;
         wait_for_members(sites.machine(HOME[0]), 3).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_standby_that_writes_wait_for_joins_again_after_the_advised_command() -> Result<()> {
+    let groups = [
+        Group::site("us", 1),
+        Group::site("eu", 1),
+        Group::witness("ap"),
+    ];
+    with_machines(&groups, async |sites| {
+        let command = ["config", "set", "move.on_standby_loss=wait"];
+        sites.machine(HOME[0]).run(&command).await?;
+        sites.fully_ready().await?;
+        sites.machine(STANDBY).wait_for_stage("following").await?;
+        sites.machine_mut(STANDBY).wipe().await?;
+        sites.machine_mut(STANDBY).start()?;
+        let command = ["config", "set", "move.on_standby_loss=continue"];
+        poll("the machine advises a command", || async {
+            let log = sites.machine(STANDBY).log();
+            ensure!(log.contains(&command.join(" ")), "{log}");
+            Ok(())
+        })
+        .await?;
+        sites.machine(HOME[0]).run(&command).await?;
+        sites.fully_ready().await?;
+        sites.machine(STANDBY).write("again", "").await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_machine_of_the_home_waits_for_its_successor_and_steps_down_before_it_leaves()
+-> Result<()> {
+    let groups = [
+        Group::site("us", 1),
+        Group::site("eu", 1),
+        Group::gateways("sa", 1),
+    ];
+    with_machines(&groups, async |sites| {
+        let command = [
+            "config",
+            "set",
+            "--region",
+            "us",
+            "site.size=1",
+            "node.drain_timeout=30s",
+        ];
+        sites.machine(HOME[0]).run(&command).await?;
+        sites.fully_ready().await?;
+        let client = sites.client(GATEWAY)?;
+        let replace = async {
+            let successor = sites.join(HOME[0], Role::Site, "us").await?;
+            stop(sites, &HOME[..1]).await?;
+            sites.machine_mut(&successor).process.fully_ready().await?;
+            wait_for_members(sites.machine(&successor), 1).await
+        };
+        let ((), writes) = write_during(&client, "probe", replace).await?;
+        println!("{writes:?}");
+        ensure!(writes.errors.is_empty(), "{writes:?}");
+        let log = sites.machine(HOME[0]).log();
+        let (_, after) = log
+            .rsplit_once("hub resigned")
+            .context("it has not resigned")?;
+        ensure!(after.contains("left the installation"));
+        ensure!(sites.machine(STANDBY).site_status().await?["home"] == "us");
+        Ok(())
     })
     .await
 }

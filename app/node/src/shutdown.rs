@@ -6,12 +6,17 @@ use futures_util::future::join_all;
 use meridian_installation::Driver;
 use meridian_runtime::StopReport;
 use meridian_site::Site;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::status::Components;
 
 /// The time that a step gets even if earlier ones have used up `node.drain_timeout`.
 const STEP_TIME_MIN: Duration = Duration::from_secs(2);
+
+/// etcd refuses to remove a member for 5 s after another has connected.
+const LEAVE_TIME_MIN: Duration = Duration::from_secs(6);
+
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why a node stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,14 +51,14 @@ pub(crate) async fn hand_over_and_drain(
         .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(limit).await));
     let first = async {
         match machine {
-            Some((site, _)) => is_surplus(site, size).await || site.hand_over(deadline()).await,
+            Some((site, _)) => may_be_surplus(site, size).await || site.hand_over(deadline()).await,
             None => false,
         }
     };
     let (drained, site_continues) = tokio::join!(join_all(drains), first);
     // Another machine of the site may have begun to stop meanwhile.
     if let Some((site, driver)) = machine.filter(|_| site_continues)
-        && !(is_surplus(site, size).await && leave(driver, deadline()).await)
+        && !(is_surplus(site, size, end).await && leave(site, driver, deadline()).await)
     {
         site.hand_over(deadline()).await;
     }
@@ -64,17 +69,37 @@ pub(crate) async fn hand_over_and_drain(
     !drained.contains(&false)
 }
 
-/// Whether the site keeps `size` working machines without this one.
-async fn is_surplus(site: &Site, size: Option<u64>) -> bool {
+/// Whether the site keeps `size` running machines without this one.
+async fn may_be_surplus(site: &Site, size: Option<u64>) -> bool {
     match size {
-        Some(size) => site.announce_stop().await as u64 >= size,
+        Some(size) => site.announce_stop().await.running as u64 >= size,
         None => false,
     }
 }
 
+/// Whether the site keeps `size` working machines without this one. Waits until `deadline` for those that are joining:
+/// one that becomes a voter after this machine has stopped would have no majority.
+async fn is_surplus(site: &Site, size: Option<u64>, deadline: Instant) -> bool {
+    let Some(size) = size else {
+        return false;
+    };
+    loop {
+        let remaining = site.announce_stop().await;
+        let is_surplus = remaining.working as u64 >= size;
+        if is_surplus || (remaining.running as u64) < size || Instant::now() >= deadline {
+            return is_surplus;
+        }
+        sleep(JOIN_POLL_INTERVAL).await;
+    }
+}
+
 /// Returns whether the machine has left the installation.
-async fn leave(driver: &Driver, deadline: Instant) -> bool {
-    let result = timeout_at(deadline, driver.leave_as_surplus()).await;
+async fn leave(site: &Site, driver: &Driver, deadline: Instant) -> bool {
+    // Without its etcd member, this hub could hand nothing over.
+    site.step_down(deadline).await;
+    let deadline = deadline.max(Instant::now() + LEAVE_TIME_MIN);
+    let limit = deadline - Instant::now();
+    let result = timeout_at(deadline + STEP_TIME_MIN, driver.leave_as_surplus(limit)).await;
     let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
     match &result {
         Ok(()) => {

@@ -103,7 +103,21 @@ impl Duty for Member {
                 quorum = survey(&*etcd, config, known_others(config, &files)).await;
             }
         }
+        let mut is_removed = false;
+        if let (None, Some(Running { config, .. })) = (&config, &self.running)
+            && matches!(process, ProcessState::Silent | ProcessState::Waiting)
+        {
+            let files = self
+                .driver
+                .files(&config.launch)
+                .contents(config.launch.generation);
+            let others = survey(&*etcd, config, known_others(config, &files)).await;
+            is_removed = others
+                .iter()
+                .any(|(_, view)| view.find(&config.launch).is_none());
+        }
         Ok(Facts {
+            is_removed,
             config,
             files,
             process,
@@ -151,7 +165,7 @@ impl Duty for Member {
             Step::FoundFromRestored => {
                 self.found(launch, &files.path(RESTORED), Aside::Kept)
                     .await?;
-                files.remove(RESTORED)
+                files.finish_restore(launch.generation)
             }
             Step::StartEmpty => {
                 // An interrupted first start can leave files behind.

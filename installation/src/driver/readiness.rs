@@ -75,7 +75,8 @@ impl Driver {
         node: Arc<dyn LocalNode>,
     ) {
         // No other machine waits for a gateway, and a new one would replace one that still has a replica.
-        if local.me.role == Role::Gateway {
+        // A machine that has just joined is not part of an upgrade either.
+        if local.me.role == Role::Gateway || !local.me.state.has_started {
             return pending().await;
         }
         let observe = async {

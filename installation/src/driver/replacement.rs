@@ -1,25 +1,25 @@
 //! What a hub checks before a machine that has lost its disk takes the place of its former self (decision 0043).
 
+use std::collections::BTreeSet;
+
 use futures_util::future::join_all;
 
 use super::HubMachine;
 use crate::{
     etcd::Kind,
-    local::Commit,
     protocol::Refusal,
     record::{Machine, Record, Role},
 };
 
 impl HubMachine {
-    /// Fails unless `old` is gone, as far as this hub and the members of its clusters can tell. Returns how far the change
-    /// of the record must go.
+    /// Fails unless `old` is gone, as far as this hub and the members of its clusters can tell.
     pub(crate) async fn check_replacement(
         &self,
         old: &Machine,
         record: &Record,
-    ) -> Result<Commit, Refusal> {
+    ) -> Result<(), Refusal> {
         let id = old.id();
-        planted!(ReplacesARunningMachine, return Ok(Commit::Normal));
+        planted!(ReplacesARunningMachine, return Ok(()));
         let responds = async {
             old.key == self.local.me.key || old.role == Role::Site && self.local.responds(old).await
         };
@@ -50,13 +50,15 @@ impl HubMachine {
                 "{id} was the home's only machine. It joins again when another site is the home"
             )));
         }
-        // A home that waits for this site's confirmation would never get it.
-        Ok(
-            match is_whole_site && self.home_waits_for_standby(record).await {
-                true => Commit::WithoutStandby,
-                false => Commit::Normal,
-            },
-        )
+        let regions = BTreeSet::from_iter(record.hubs().into_iter().map(|hub| &hub.region));
+        // Only that standby could have confirmed that the home has lost no write.
+        if is_whole_site && regions.len() <= 2 && self.home_waits_for_standby(record).await {
+            return Err(Refusal::Unavailable(format!(
+                "{id} was the only standby, and the home waits for it. Run `meridian config set move.on_standby_loss=continue`, \
+                 and set that back to `wait` when this machine is ready"
+            )));
+        }
+        Ok(())
     }
 
     /// Whether the member of `old` in that cluster responds. `None` if it does not, but the cluster has a quorum that

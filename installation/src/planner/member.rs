@@ -56,6 +56,8 @@ pub(crate) struct Facts {
     pub(crate) quorum: Vec<(HostPort, View)>,
     /// Whether it has run since before the removal of a machine, or with a replaced root.
     pub(crate) must_restart: bool,
+    /// Whether it is no longer configured, and a quorum of the others no longer lists it. etcd may not notice that.
+    pub(crate) is_removed: bool,
     /// What a repair has prepared.
     pub(crate) replacement: Option<Replacement>,
 }
@@ -398,7 +400,7 @@ impl Planner {
                 let own = view.members.iter().filter(|one| one.id == view.member_id);
                 Next::Do(Step::RemoveAny(own.cloned().collect()))
             }
-            ProcessState::Silent | ProcessState::Waiting if has_time => {
+            ProcessState::Silent | ProcessState::Waiting if has_time && !facts.is_removed => {
                 Next::wait("it needs a quorum to leave its cluster")
             }
             ProcessState::Voting(..)

@@ -68,8 +68,13 @@ fn every_machine_in_turn_joins_again_without_an_operator_or_a_restart_of_others(
     // The only machine of the only site has nothing to join.
     check_all(SHAPES[1..].iter().step_by(sample(2)).map(|shape| {
         simulate(*shape, 1, async |world| {
+            let mut secrets = Vec::new();
             for host in 0..shape.machines() {
-                let secret = world.reusable_token(host).await?;
+                secrets.push(world.reusable_token(host).await?);
+            }
+            // A hub accepts a token once it has fetched the record that lists it.
+            sleep(secs(5)).await;
+            for (host, secret) in secrets.into_iter().enumerate() {
                 let before = member_starts(&world.lock(), host);
                 world.wipe(host, secret)?;
                 sleep(secs(5)).await;

@@ -14,10 +14,10 @@ use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Site;
+use super::{RESIGN_TIMEOUT, Site};
 use crate::role::{context::Context, handle::SiteHandle, machine::Stage, siblings::PROBE_TIMEOUT};
 
-/// The response is whether the hub stays, and has a working etcd.
+/// The response is an [`Intention`].
 const STAYS: &str = "stays";
 /// Asks the elected hub to make the installation independent of its site. The response is an [`Outcome`].
 const RELEASE_SITE: &str = "release-site";
@@ -42,11 +42,45 @@ enum Outcome {
     Impossible(String),
 }
 
+/// Whether a hub stays, and how its etcd is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Intention {
+    Stays,
+    /// Its etcd has not responded in time, but has not failed either.
+    StaysButIsSlow,
+    StaysWithoutQuorum,
+    Stops,
+}
+
+/// The other hubs of a site that are not stopping.
+#[derive(Clone, Copy, Debug)]
+pub struct Remaining {
+    /// Those whose etcd has just served a linearizable read.
+    pub working: usize,
+    /// Also those that may still be joining.
+    pub running: usize,
+}
+
 impl Site {
-    /// Announces that this hub is about to stop. Returns how many of the site's other hubs stay.
-    pub async fn announce_stop(&self) -> usize {
+    /// Announces that this hub is about to stop, and counts those that remain.
+    pub async fn announce_stop(&self) -> Remaining {
         let answers = self.ask_siblings().await;
-        answers.into_iter().filter(|stays| *stays).count()
+        Remaining {
+            working: answers.iter().filter(|it| **it == Intention::Stays).count(),
+            running: answers.iter().filter(|it| **it != Intention::Stops).count(),
+        }
+    }
+
+    /// Leaves etcd's leadership and the hub's election to other machines, for good. Until it drains, this hub forwards calls.
+    pub async fn step_down(&self, deadline: Instant) {
+        if self.election_tasks.token().is_cancelled() {
+            return;
+        }
+        // The election and the standbys' links continue meanwhile, because the writes in flight need both.
+        let pause = self.parts.gate.pause_writes();
+        pause.drained(deadline).await;
+        self.transfer_leadership().await;
+        self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
     }
 
     /// If the site cannot work without this hub, moves the home away from it, and waits until writes no longer need it as
@@ -73,7 +107,10 @@ impl Site {
         let retry_until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let answers = self.ask_siblings().await;
-            let staying = answers.iter().filter(|stays| **stays).count();
+            // A busy etcd is no reason to move the home.
+            let stays =
+                |it: &&Intention| matches!(it, Intention::Stays | Intention::StaysButIsSlow);
+            let staying = answers.iter().filter(stays).count();
             if self.config().can_work_with(staying) {
                 return Ok(false);
             }
@@ -97,7 +134,7 @@ impl Site {
 
     /// Notes that this hub is stopping, and returns for each other hub that responds whether it stays. It dials them anew,
     /// because the link to one that has just restarted may not be back yet.
-    async fn ask_siblings(&self) -> Vec<bool> {
+    async fn ask_siblings(&self) -> Vec<Intention> {
         self.siblings.note_stopping();
         self.parts.node.mirror_advanced();
         let (config, hub) = (self.config(), &self.parts.hub);
@@ -107,7 +144,7 @@ impl Site {
                 let sibling = hub.connect_sibling(&config.region, address).await;
                 let sibling = sibling.filter(|it| it.instance() != hub.instance())?;
                 let mut lines = sibling.request(STAYS.to_owned()).await.ok()?;
-                lines.next().await?.ok()?.parse::<bool>().ok()
+                serde_json::from_str::<Intention>(&lines.next().await?.ok()?).ok()
             })
         });
         let answers = join_all(questions).await;
@@ -147,7 +184,7 @@ impl Site {
     ///
     /// etcd does that by itself when it stops. But it drops the writes that arrive meanwhile, and their clients wait for 7 s
     /// and get no outcome. So the elected hub holds writes back.
-    pub(super) async fn transfer_leadership(&self) {
+    async fn transfer_leadership(&self) {
         let members = self.parts.managed_members.lock().clone();
         let own = &self.parts.clusters.authority.cluster;
         let transfer = async {
@@ -202,7 +239,10 @@ impl Site {
     ) -> Option<BoxStream<'static, String>> {
         let site = self.clone();
         Some(match request {
-            STAYS => stream::once(async move { site.stays().await.to_string() }).boxed(),
+            STAYS => stream::once(async move {
+                serde_json::to_string(&site.intention().await).unwrap_or_default()
+            })
+            .boxed(),
             RELEASE_SITE => stream::once(async move {
                 serde_json::to_string(&site.release().await).unwrap_or_default()
             })
@@ -212,14 +252,14 @@ impl Site {
         })
     }
 
-    async fn stays(&self) -> bool {
+    async fn intention(&self) -> Intention {
         let read = self.parts.clusters.authority.cluster.get(&[0]);
-        let has_quorum = match timeout(PROBE_TIMEOUT / 2, read).await {
-            Ok(result) => result.is_ok(),
-            // A busy etcd is no reason to move the home.
-            Err(_) => self.siblings.election_problem.lock().is_none(),
-        };
-        has_quorum && !self.siblings.is_stopping()
+        match timeout(PROBE_TIMEOUT / 2, read).await {
+            _ if self.siblings.is_stopping() => Intention::Stops,
+            Ok(Ok(_)) => Intention::Stays,
+            Err(_) if self.siblings.election_problem.lock().is_none() => Intention::StaysButIsSlow,
+            Ok(Err(_)) | Err(_) => Intention::StaysWithoutQuorum,
+        }
     }
 }
 

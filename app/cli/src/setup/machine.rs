@@ -132,9 +132,8 @@ pub(crate) enum Prepared {
 }
 
 impl Start {
-    /// The ids of the options that have no effect without a token.
-    pub(crate) const NEED_TOKEN: [&str; 11] = [
-        "hub",
+    /// The ids of the options that have no effect without a token. `MERIDIAN_HUB` may stay set when the token is deleted.
+    pub(crate) const NEED_TOKEN: [&str; 10] = [
         "name",
         "address",
         "port",
@@ -158,7 +157,8 @@ impl Start {
 
     /// Joins with `token` unless the directory is set up. It never founds an installation, and needs no hub to resume.
     pub(crate) fn prepare(&self, path: &Path, token: &str) -> Result<Prepared> {
-        let (dir, options) = (&Directory::new(path)?, &self.machine);
+        let dir = &Directory::new(path)?;
+        let options = &self.machine;
         let token = self.hubs.add_to(token.parse()?);
         check_root(dir, &token.root)?;
         dir.clear_if_surplus()?;
@@ -357,7 +357,8 @@ pub(super) fn join(
         "-" => std::io::read_to_string(std::io::stdin())?.parse()?,
         text => text.parse()?,
     };
-    let (token, options) = (join.hubs.add_to(token), &join.machine);
+    let token = join.hubs.add_to(token);
+    let options = &join.machine;
     check_root(dir, &token.root)?;
     if let Some(done) = finished(dir, (token.role, &token.region), options)? {
         become_owner()?;
