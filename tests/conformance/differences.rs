@@ -10,7 +10,7 @@ pub(crate) struct Difference {
 }
 
 pub(crate) fn find(target: &str, case: &str) -> Option<&'static Difference> {
-    KNOWN.iter().find(|known| {
+    KNOWN.iter().chain(RACES).find(|known| {
         known.cases.contains(&case)
             && known
                 .targets
@@ -18,6 +18,19 @@ pub(crate) fn find(target: &str, case: &str) -> Option<&'static Difference> {
                 .any(|prefix| target.starts_with(prefix))
     })
 }
+
+/// Whether the target fails the case only sometimes.
+pub(crate) fn is_race(case: &str) -> bool {
+    RACES.iter().any(|race| race.cases.contains(&case))
+}
+
+/// Bugs of etcd itself that depend on timing. No target with a gateway belongs here.
+const RACES: &[Difference] = &[Difference {
+    targets: ETCD_3_4,
+    cases: &["watch_progress::progress_never_overtakes_events"],
+    error: "but events only to",
+    reason: "a progress notification can overtake events before 3.4.31 and 3.5.13",
+}];
 
 const ETCD_3_4: &[&str] = &["etcd-3.4"];
 

@@ -191,6 +191,7 @@ async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
             let label = label(kind, case);
             match (result, differences::find(&name, case.name)) {
                 (Ok(()), None) => passed += 1,
+                (Ok(()), Some(_)) if differences::is_race(case.name) => passed += 1,
                 (Ok(()), Some(_)) => failures.push(format!(
                     "{label}: passes now. Remove it from differences.rs."
                 )),
