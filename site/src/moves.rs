@@ -3,6 +3,7 @@
 pub(crate) mod accepted_loss;
 pub(crate) mod adopt;
 pub(crate) mod checks;
+pub(crate) mod compaction;
 pub(crate) mod comparison;
 pub(crate) mod drain;
 pub(crate) mod leases;

@@ -8,7 +8,7 @@ use meridian_standby::leases;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    moves::leases::finish,
+    moves::{compaction, leases::finish},
     role::{
         context::{Context, DrainEvent, Input},
         record,
@@ -29,6 +29,7 @@ impl Drain {
         deadline: Instant,
         to: String,
         changed: Option<ChangedLeases>,
+        compacted: Revision,
     ) {
         let drain = async {
             let at = self.drain_writes(deadline).await?;
@@ -42,6 +43,9 @@ impl Drain {
                     format!("{to} did not store the newest leases within the pause")
                 })?;
             }
+            let copied = timeout_at(deadline, compaction::copy(&self.cx, &to, compacted)).await;
+            copied
+                .map_err(|_| format!("{to} did not repeat the last compaction within the pause"))?;
             self.send(DrainEvent::Drained(at)).await;
             Err::<std::convert::Infallible, _>(self.track_standby(deadline, &to, at).await)
         };

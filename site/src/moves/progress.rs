@@ -160,6 +160,8 @@ pub(crate) struct Move {
     pub(crate) shared_revision: Option<Revision>,
     /// The leases that the target of a switchover lacks. `None` if it runs release 0.3, which copies them by itself.
     pub(crate) changed_leases: Option<ChangedLeases>,
+    /// The revision up to which the target of a switchover is known to be compacted.
+    pub(crate) compacted: Revision,
     requested: Instant,
     paused_since: Option<Instant>,
     output: mpsc::Sender<Progress>,
@@ -185,6 +187,7 @@ impl Move {
             claimed_epoch: None,
             shared_revision: None,
             changed_leases: None,
+            compacted: Revision::ZERO,
             requested: now,
             paused_since: None,
             output,

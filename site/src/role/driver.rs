@@ -425,7 +425,12 @@ impl Driver {
         let task = match (self.machine.stage(), &mut self.last_move) {
             (Stage::Draining, Some(last)) => {
                 let changed = last.changed_leases.take();
-                let run = drain.run_switchover(last.pause_ends, last.status.to.clone(), changed);
+                let run = drain.run_switchover(
+                    last.pause_ends,
+                    last.status.to.clone(),
+                    changed,
+                    last.compacted,
+                );
                 self.cx.spawn("drain", run)
             }
             _ => self.cx.spawn("drain", drain.run_demotion()),

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use meridian_delegate::StandbyPosition;
 use meridian_home::{authority::Deadline, cluster::Cluster};
+use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{Source, Standby, leases, status::StatusTracker};
 use parking_lot::Mutex;
@@ -236,10 +237,15 @@ impl SiteHandle {
                 sleep_until(cx.tenure.started + cx.parts.config.timeouts.late_write()).await;
                 // An error is ignored here: if etcd does not respond, writing the fence fails too.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
-                if let Err(Refusal { reason, fix }) = moves::leases::prepare(&cx, &mut report).await
-                {
+                let to = report.status.to.clone();
+                let (leases, compacted) = tokio::join!(
+                    moves::leases::prepare(&cx, &mut report),
+                    moves::compaction::prepare(&cx, &to),
+                );
+                if let Err(Refusal { reason, fix }) = leases {
                     return report.fail(format!("refused: {reason}"), fix);
                 }
+                report.compacted = compacted;
                 cx.parts.gate.expect_pause(pause);
             } else if report.shared_revision.is_some() {
                 if let Err(Refusal { reason, fix }) = adopt::prepare(&cx, &mut report).await {
@@ -308,6 +314,10 @@ impl SiteHandle {
                 *cx.leases_copied_for.lock() = switchover;
                 Some(peers::encode(&()))
             }
+            Request::Compact { epoch, revision } if users::is_from_home(cx, region, epoch) => {
+                let is_compacted = moves::compaction::apply(cx, Revision::new(revision)).await;
+                is_compacted.then(|| peers::encode(&()))
+            }
             Request::Pause(setting) => {
                 cx.parts.config.sites.get(region)?;
                 let later = cx.parts.pause.merge(setting);
@@ -331,7 +341,10 @@ impl SiteHandle {
             Request::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
                 Some(peers::encode(&users::jwt::check(cx, &token).await?))
             }
-            Request::Users(_) | Request::Logins { .. } | Request::CheckToken { .. } => None,
+            Request::Compact { .. }
+            | Request::Users(_)
+            | Request::Logins { .. }
+            | Request::CheckToken { .. } => None,
         }
     }
 

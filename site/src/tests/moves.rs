@@ -1,6 +1,6 @@
 //! Switchovers, failovers and restarts that a seed is unlikely to produce, or whose result needs a closer look.
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
 use meridian_engine::{Level, Reader};
 use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
@@ -984,6 +984,47 @@ fn a_pause_works_without_the_home_and_outlasts_restarts() {
         let has_home = || world.home().is_some();
         world.until("a standby takes over", has_home).await?;
         *world.rebuilds.lock() = true;
+        Ok(())
+    });
+}
+
+#[test]
+fn switchover_keeps_the_compacted_revision() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(SA));
+        for (from, to) in [(US, EU), (EU, US)] {
+            let compact_newest = async || {
+                let revision = client.put("secret").await.unwrap().revision;
+                let compacted = client.engine().cluster().compact(revision, false).await;
+                compacted.map(|_| revision)
+            };
+            let mut compacted = compact_newest().await.unwrap();
+            // Some of these come after the preparation, and before the pause.
+            let is_done = Cell::new(false);
+            let compacting = async {
+                while !is_done.get() && world.home() == Some(from) {
+                    let old_home = world.etcd[from].direct().unwrap();
+                    let revision = History::of(world, from).last().previous();
+                    if world
+                        .status(from)
+                        .is_some_and(|it| it.stage == Stage::Leading)
+                        && old_home.compact(revision, false).await.is_ok()
+                    {
+                        compacted = revision;
+                    }
+                    let _ = world.client(world.hub(from)).put("secret").await;
+                }
+            };
+            let moving = async {
+                let result = world.switch_over(from, to).await;
+                is_done.set(true);
+                result
+            };
+            tokio::join!(moving, compacting).0?;
+            let new_home = world.etcd[to].direct().unwrap();
+            assert_eq!(new_home.compacted_revision().await.unwrap(), compacted);
+            world.settle().await?;
+        }
         Ok(())
     });
 }

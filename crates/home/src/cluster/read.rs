@@ -232,6 +232,18 @@ impl Cluster {
         self.compacted_revision_by(UNUSED_KEY).await
     }
 
+    /// Returns whether the cluster is compacted beyond `revision`. This takes one linearizable read.
+    pub async fn is_compacted_past(&self, revision: Revision) -> Result<bool, CallError> {
+        let read = RangeRead {
+            at: Some(revision.max(FIRST_REVISION)),
+            ..RangeRead::of(KeyRange::single(UNUSED_KEY))
+        };
+        match self.range(read).await {
+            Err(error) if is_compacted(&error) => Ok(true),
+            result => result.map(|_| false),
+        }
+    }
+
     /// Like [`Cluster::compacted_revision`], for a login that may read `key`.
     pub async fn compacted_revision_by(&self, key: &[u8]) -> Result<Revision, CallError> {
         let result = timeout(COMPACTED_TIMEOUT, self.find_compacted_revision(key)).await;
