@@ -3,10 +3,11 @@
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use meridian_etcd_api::fields::Fields;
-use meridian_home::{EtcdError, Method};
+use meridian_etcd_api::{etcdserverpb::LeaseGrantRequest, fields::Fields};
+use meridian_home::{Call, EtcdError, Method};
 use meridian_keyspace::LeaseId;
 use meridian_standby::leases::{MARKER, extension, override_id};
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -314,6 +315,40 @@ fn takeover_does_not_wait_for_the_ttl_of_a_lease_at_the_lost_home() {
         let _lost = Fault::Isolate.inject(world, US).await;
         sleep(setup.home_lease + ms(1_000)).await;
         assert_eq!(world.home(), Some(EU));
+        Ok(())
+    });
+}
+
+#[test]
+fn storm_of_expiries_does_not_delay_another_clients_lease() {
+    const STORM: i64 = 2000;
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(US));
+        let grant = async |id: i64, ttl: i64, connection: u32| {
+            let request = LeaseGrantRequest { id, ttl }.encode_to_vec();
+            let mut call = Call::new(Method::LeaseGrant, request.into());
+            call.origin.connection = connection;
+            client.engine().home().unary(call).await.unwrap();
+        };
+        let started = Instant::now();
+        let storm = stream::iter(1..=STORM);
+        storm.for_each_concurrent(256, |id| grant(id, 10, 1)).await;
+        sleep(ms(1_000)).await;
+        let granted = Instant::now();
+        grant(STORM + 1, 10, 2).await;
+        client
+            .attach("leader", LeaseId::new(STORM + 1))
+            .await
+            .unwrap();
+        // The storm then takes several seconds.
+        let _slow = world.etcd[US].slow_down(ms(100));
+        expires(world, "leader", granted + TTL, granted + TTL + ms(1_000)).await?;
+        let (_, left) = world.etcd[US].direct().unwrap().leases().await.unwrap();
+        assert!(
+            left.len() > 100,
+            "the storm was over after {:?}",
+            started.elapsed()
+        );
         Ok(())
     });
 }

@@ -4,6 +4,8 @@
 //! not touch it. The gate shows clients the original TTL, and [`Gate::expire_leases`] revokes a lease when that has
 //! run out. etcd still records the time of the last renewal. The table here only says when to look.
 
+mod overdue;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Weak},
@@ -23,7 +25,7 @@ use meridian_home::{
     keepalive::Renewal,
 };
 use meridian_keyspace::LeaseId;
-use meridian_runtime::ticker;
+use meridian_runtime::{limits::Origin, ticker};
 use meridian_standby::leases::{TTL_MAX_S, extension, override_id, override_ttl, renew_leases};
 use parking_lot::Mutex;
 use prost::Message;
@@ -32,6 +34,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use self::overdue::Overdue;
 use super::{Checks, Condition, Gate, Request, Route};
 use crate::{role::record::with_timeout, serve::changed_leases::ChangedLeases};
 
@@ -79,6 +82,7 @@ struct Table {
     since: Option<Instant>,
     entries: HashMap<LeaseId, Entry>,
     checks: BTreeSet<(Instant, LeaseId)>,
+    overdue: Overdue,
     /// The TTLs of leases that a mirror has granted with a wrong one. See [`override_id`].
     overrides: BTreeMap<LeaseId, i64>,
     /// Why etcd has last rejected a search or check, and when.
@@ -88,8 +92,10 @@ struct Table {
 struct Entry {
     /// The latest expiry that this hub has promised.
     promised: Instant,
-    /// Its place in [`Table::checks`]. It is not there while it is being checked.
+    /// Its place in [`Table::checks`]. It is not there while it is overdue or being checked.
     check_at: Instant,
+    /// Who has granted it through this hub.
+    owner: Origin,
     /// A client has granted it directly at etcd, which therefore expires it.
     expires_in_etcd: bool,
     /// It has expired. No renewal succeeds any more.
@@ -110,6 +116,7 @@ impl Table {
             Entry {
                 promised: Instant::now(),
                 check_at,
+                owner: Origin::default(),
                 expires_in_etcd: false,
                 is_revoking: false,
             }
@@ -158,15 +165,18 @@ impl Table {
 
     /// Takes the next lease that is due for a check.
     fn pop_due(&mut self, now: Instant) -> Option<LeaseId> {
-        while self.checks.first()?.0 <= now {
-            let (_, id) = self.checks.pop_first()?;
-            match self.entries[&id].promised {
+        while let Some(&(at, id)) = self.checks.first()
+            && at <= now
+        {
+            self.checks.pop_first();
+            let entry = &self.entries[&id];
+            match entry.promised {
                 // Leases with very long TTLs are looked up all the same.
                 end if end > now && end - now < CHECK_INTERVAL_MAX => self.schedule(id, end),
-                _ => return Some(id),
+                _ => self.overdue.push(entry.owner, id),
             }
         }
-        None
+        std::iter::from_fn(|| self.overdue.pop()).find(|id| self.entries.contains_key(id))
     }
 
     /// Schedules the next check of a lease, or marks it as expired and returns true.
@@ -263,6 +273,7 @@ impl Leases {
                     table.entry(override_id(id), Instant::now()).is_revoking = true;
                 }
                 granted.ttl = table.promise(id, granted.ttl);
+                table.entry(id, Instant::now()).owner = call.origin;
             }),
             Method::LeaseRevoke => {
                 if let Ok(LeaseRevokeRequest { id }) = Message::decode(&call.message[..]) {
