@@ -324,6 +324,40 @@ async fn first_write_after_a_restart_in_a_cut_sees_the_regions_changes() -> Resu
     Ok(())
 }
 
+#[tokio::test]
+async fn consistent_discovery_needs_a_majority_of_the_region_and_not_the_home() -> Result<()> {
+    const CONSISTENT: &str = "/v1/health/state/any?consistent";
+    let (_regions, [_us, one, mut two]) = three_gateways().await?;
+    one.node.wan().gate_uplink(Gate::Blackhole);
+    two.node.wan().gate_uplink(Gate::Blackhole);
+    for (n, (writer, reader)) in [(&one, &two), (&two, &one)]
+        .repeat(10)
+        .into_iter()
+        .enumerate()
+    {
+        let service = json!({"Name": format!("web{n}"), "Check": {"TTL": "10m"}});
+        writer.consul.put(REGISTER, &service.to_string()).await?;
+        let checks = reader.consul.get(CONSISTENT).await?.to_string();
+        ensure!(
+            checks.contains(&format!("\"service:web{n}\"")),
+            "{n}: {checks}"
+        );
+    }
+
+    two.node.process.kill();
+    let refused = one.consul.request(Method::GET, CONSISTENT, "").await?;
+    expect::same("status", refused.status, StatusCode::INTERNAL_SERVER_ERROR)?;
+    ensure!(
+        refused.body.starts_with(b"No cluster leader"),
+        "{refused:?}"
+    );
+    one.consul.get("/v1/health/state/any").await?;
+
+    two.node.process.launch()?;
+    eventually(TIMEOUT, "a majority again", || two.consul.get(CONSISTENT)).await?;
+    one.consul.get(CONSISTENT).await.map(drop)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
     Absent,

@@ -2,9 +2,12 @@
 //!
 //! Each gateway has a key on a lease. While a gateway is cut off from the home, those keys stand still, so it and its
 //! neighbours send heartbeats to each other.
+//!
+//! A heartbeat can be a *question*, which every gateway answers at once with a heartbeat of its own. Heartbeats follow
+//! the catalog's changes on each channel, so an answer proves that all earlier changes of its sender have arrived.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     time::{Duration, Instant},
 };
 
@@ -24,6 +27,9 @@ const GATEWAYS_MAX: usize = 8192;
 const NAME_BYTES_MAX: usize = 256;
 const MESSAGE_HEARTBEATS_MAX: usize = 64;
 
+/// Keeps a message with the most heartbeats below 400 KiB.
+const ANSWERS_MAX: usize = 128;
+
 /// A gateway's sign of life.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,6 +44,10 @@ pub(crate) struct Heartbeat {
     pub(crate) is_with_all: bool,
     /// The revision of the last grant of a lock that it has made or seen. The maximum if one may have been made.
     pub(crate) last_grant: u64,
+    /// The number of its last heartbeat that was a question, or zero.
+    pub(crate) question: u64,
+    /// The last questions that it has received, by the hash of their sender's name.
+    pub(crate) answers: BTreeMap<u64, u64>,
 }
 
 /// The last heartbeat of each gateway, including this one.
@@ -46,6 +56,10 @@ pub(crate) struct Presence {
     /// With the time of its arrival and its position in the order of arrival.
     heartbeats: HashMap<String, (Heartbeat, Instant, u64)>,
     last_sequence: u64,
+    /// Whether this gateway's next heartbeat must be a question.
+    has_question: bool,
+    /// Whether a question has arrived since this gateway's last heartbeat.
+    owes_answer: bool,
 }
 
 impl Presence {
@@ -57,7 +71,12 @@ impl Presence {
                 Some((known, at, _)) => heartbeat.number > known.number || at.elapsed() > RETENTION,
                 None => self.heartbeats.len() < GATEWAYS_MAX,
             };
-            if is_new && heartbeat.name.len().max(heartbeat.node.len()) <= NAME_BYTES_MAX {
+            if is_new
+                && heartbeat.name.len().max(heartbeat.node.len()) <= NAME_BYTES_MAX
+                && heartbeat.answers.len() <= ANSWERS_MAX
+            {
+                let known = self.heartbeats.get(&heartbeat.name);
+                self.owes_answer |= heartbeat.question > known.map_or(0, |(it, ..)| it.question);
                 self.last_sequence += 1;
                 self.heartbeats.insert(
                     heartbeat.name.clone(),
@@ -72,22 +91,56 @@ impl Presence {
     pub(crate) fn send(&mut self, own: Heartbeat) {
         self.heartbeats
             .retain(|_, (_, at, _)| at.elapsed() <= RETENTION);
-        let previous = self
-            .heartbeats
-            .remove(&own.name)
-            .map_or(0, |(last, ..)| last.number);
-        let number = (unix_time().as_nanos() as u64).max(previous.saturating_add(1));
-        self.accept(vec![Heartbeat { number, ..own }]);
+        let previous = self.heartbeats.remove(&own.name);
+        let previous = previous.map(|(last, ..)| last).unwrap_or_default();
+        let number = (unix_time().as_nanos() as u64).max(previous.number.saturating_add(1));
+        let mut askers = Vec::from_iter(self.alive().filter(|other| other.question > 0));
+        askers.sort_by_key(|other| other.number.saturating_sub(other.question));
+        let answers = askers.into_iter().take(ANSWERS_MAX);
+        let heartbeat = Heartbeat {
+            number,
+            question: if self.has_question {
+                number
+            } else {
+                previous.question
+            },
+            answers: answers
+                .map(|other| (fnv1a(other.name.as_bytes()), other.question))
+                .collect(),
+            ..own
+        };
+        self.accept(vec![heartbeat]);
+        self.has_question = false;
+        self.owes_answer = false;
+    }
+
+    /// Makes the next heartbeat of this gateway, `name`, a question. Returns a number below that of the question.
+    pub(crate) fn ask(&mut self, name: &str) -> u64 {
+        self.has_question = true;
+        let last = self.heartbeats.get(name).map(|(last, ..)| last.number);
+        // Answers to an earlier process with this name must not count.
+        last.unwrap_or_else(|| unix_time().as_nanos() as u64 - 1)
+    }
+
+    /// Whether the gateway `other` has answered a question of the gateway `name` with a number above `after`.
+    pub(crate) fn has_answered(&self, other: &str, name: &str, after: u64) -> bool {
+        let answer = self
+            .of(other)
+            .and_then(|it| it.answers.get(&fnv1a(name.as_bytes())));
+        other == name || answer.is_some_and(|question| *question > after)
+    }
+
+    /// Whether the next heartbeat has a question or an answer, and so must not wait.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.has_question || self.owes_answer
     }
 
     /// Whether the gateway `name` must send its next heartbeat.
     pub(crate) fn is_due(&self, name: &str, is_cut_off: bool) -> bool {
         let is_needed = is_cut_off || self.alive().any(|heartbeat| heartbeat.is_cut_off);
-        is_needed
-            && self
-                .heartbeats
-                .get(name)
-                .is_none_or(|(_, at, _)| at.elapsed() >= HEARTBEAT_INTERVAL)
+        let last = self.heartbeats.get(name);
+        self.is_urgent()
+            || (is_needed && last.is_none_or(|(_, at, _)| at.elapsed() >= HEARTBEAT_INTERVAL))
     }
 
     /// Returns the heartbeats that have just arrived and follow `sequence`, and advances that.

@@ -35,6 +35,10 @@ use crate::{
 /// How long a change may take to reach the log before it is shown anyway.
 const SHOW_DELAY: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The least time between two heartbeats, however many reads ask a question.
+const HEARTBEAT_PAUSE: Duration = Duration::from_millis(10);
+
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long a gateway that has loaded its replica waits for the region's changes. It may have no neighbour to send them.
@@ -119,9 +123,6 @@ pub(crate) async fn exchange(store: Arc<Store>, neighbour: Neighbour) {
 }
 
 fn accept(store: &Store, mut message: Message, channel: u64) {
-    if store.presence.lock().accept(message.heartbeats) {
-        store.catalog.wake(Topic::Pending);
-    }
     message.changes.retain(|change| {
         let (key, value) = (
             change.key.as_bytes(),
@@ -144,6 +145,13 @@ fn accept(store: &Store, mut message: Message, channel: u64) {
                 index.add_pending(message.changes, Some(channel), message.show);
             }
         });
+    }
+    // After the changes, for which an answer vouches.
+    if store.presence.lock().accept(message.heartbeats) {
+        store.catalog.wake(Topic::Pending);
+    }
+    if store.presence.lock().is_urgent() {
+        store.heartbeat_wanted.notify_one();
     }
     if message.is_complete {
         finish_first_exchange(store);
@@ -190,7 +198,8 @@ pub(crate) async fn monitor(store: Arc<Store>) {
     let mut outage = store.outage();
     let mut loaded_at = None;
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(HEARTBEAT_PAUSE).await;
+        let _ = timeout(POLL_INTERVAL, store.heartbeat_wanted.notified()).await;
         if store.engine.is_readable_by(Reader::Node) {
             loaded_at.get_or_insert_with(Instant::now);
         }

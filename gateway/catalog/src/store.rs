@@ -16,7 +16,7 @@ use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::{Backoff, limits};
 use parking_lot::Mutex;
 use tokio::{
-    sync::SetOnce,
+    sync::{Notify, SetOnce},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -47,6 +47,10 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The memory of pending changes beyond which clients can register nothing more. One client may use a quarter.
 pub(crate) const PENDING_BYTES_MAX: usize = 256 << 20;
+
+/// How long a consistent read without the home waits for every gateway that seems alive, and for a majority.
+const ALL_GATEWAYS_TIMEOUT: Duration = Duration::from_millis(250);
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -112,6 +116,8 @@ pub struct Store {
     /// Set once a neighbour has sent the pending changes from before this gateway's start, or none did in time.
     pub(crate) has_region_changes: SetOnce<()>,
     pub(crate) presence: Mutex<Presence>,
+    /// Notified when the next heartbeat must not wait.
+    pub(crate) heartbeat_wanted: Notify,
     /// The revision of the last lock that this gateway has granted.
     last_grant: AtomicU64,
     /// When it sent each grant of a global lock whose outcome it does not know.
@@ -149,6 +155,7 @@ impl Store {
             registration_attempted: SetOnce::new(),
             has_region_changes: SetOnce::new(),
             presence: Mutex::default(),
+            heartbeat_wanted: Notify::new(),
             last_grant: AtomicU64::new(0),
             unknown_grants: Mutex::default(),
             last_region_cut: Mutex::default(),
@@ -194,6 +201,56 @@ impl Store {
             *self.last_timeout.lock() = Some(started);
         }
         matches!(admitted, Ok(Ok(_)))
+    }
+
+    /// Waits until this gateway shows every change of its region's catalog that a majority of the region's gateways
+    /// had before this call. That needs no home.
+    pub async fn catch_up_with_region(&self) -> Result<()> {
+        if self.is_linked {
+            self.wait_for_region_changes().await?;
+        }
+        let waiter = self.catalog.waiter([Topic::Pending]);
+        let started = Instant::now();
+        let after = self.presence.lock().ask(&self.name);
+        self.heartbeat_wanted.notify_one();
+        loop {
+            let mut all = self.catalog.read(|index| {
+                BTreeSet::from_iter(
+                    index
+                        .gateways(&self.region)
+                        .map(|(name, _)| name.to_owned()),
+                )
+            });
+            all.insert(self.name.clone());
+            let (answered, is_anyone_late) = {
+                let presence = self.presence.lock();
+                all.extend(presence.alive().map(|other| other.name.clone()));
+                let has_answered = |other: &str| presence.has_answered(other, &self.name, after);
+                let answered = all.iter().filter(|other| has_answered(other)).count();
+                (
+                    answered,
+                    presence.alive().any(|other| !has_answered(&other.name)),
+                )
+            };
+            let waited = started.elapsed();
+            if 2 * answered > all.len() && (!is_anyone_late || waited >= ALL_GATEWAYS_TIMEOUT) {
+                break;
+            }
+            ensure!(
+                waited < MAJORITY_TIMEOUT,
+                "No cluster leader (this gateway reaches neither the home nor a majority of its region's gateways: \
+                 {answered} of {})",
+                all.len()
+            );
+            let _ = timeout(ALL_GATEWAYS_TIMEOUT, waiter.changed()).await;
+        }
+        if self
+            .catalog
+            .read(|index| index.pending.hidden().next().is_some())
+        {
+            self.catalog.update(|index| index.show_pending());
+        }
+        Ok(())
     }
 
     /// Awaits `work`, or returns `None` as soon as this gateway is cut off from the home.
@@ -598,10 +655,10 @@ impl Store {
             let heartbeat = Heartbeat {
                 name: self.name.clone(),
                 node: self.config.agent.to_lowercase(),
-                number: 0,
                 is_cut_off,
                 is_with_all: self.are_all_cut_off(|_| true),
                 last_grant: self.last_grant(),
+                ..Heartbeat::default()
             };
             self.presence.lock().send(heartbeat);
         }

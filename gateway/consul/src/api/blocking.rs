@@ -96,9 +96,7 @@ impl<'a> ReadOptions<'a> {
             .unwrap_or_else(|_| request.store.region.clone());
         Ok(Self {
             store: &request.store,
-            is_regional: region == request.store.region
-                && request.is_discovery()
-                && !request.has("consistent"),
+            is_regional: region == request.store.region && request.is_discovery(),
             region,
             level,
             consistency,
@@ -112,8 +110,13 @@ impl<'a> ReadOptions<'a> {
     pub(super) async fn admit(&mut self) -> Result<View> {
         self.check_region()?;
         if self.is_regional && self.level != Level::Serializable {
-            if !self.store.try_catch_up(self.level).await {
-                self.accept_stale();
+            match self.store.try_catch_up(self.level).await {
+                true => {}
+                // As in Consul, this needs a majority in the datacenter, and not the WAN.
+                false if self.consistency == "consistent" => {
+                    self.store.catch_up_with_region().await?
+                }
+                false => self.accept_stale(),
             }
             return self.store.admit(Level::Serializable).await;
         }
