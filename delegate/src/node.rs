@@ -1,6 +1,7 @@
 //! A node behind a hub. It receives the log, relays it while it is the delegate, and sends calls to the hub.
 
 mod driver;
+mod history;
 mod rtt;
 mod session;
 mod snapshot;

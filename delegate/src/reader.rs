@@ -1,13 +1,14 @@
 //! Decodes the relay's window for local readers. Older revisions come from the log's origin.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 
-use meridian_keyspace::{Commit, Revision};
+use meridian_keyspace::{Commit, KeyRange, Revision};
 use meridian_revlog::{
-    Commits, DecodeError, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
+    Commits, DecodeError, Decoder, Epoch, Log, LogError, LogSnapshot, NearbyHistory, Position,
+    SeekError,
 };
 use tokio::sync::watch;
 
@@ -26,6 +27,16 @@ pub(crate) trait LogOrigin: Send + Sync + 'static {
 
     /// Called when a reader needs revision `from` and the window has no position yet.
     fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError>;
+
+    /// See [`Log::nearby_history`].
+    async fn nearby_history(
+        &self,
+        _range: &KeyRange,
+        _revisions: RangeInclusive<Revision>,
+        _epoch: Epoch,
+    ) -> Option<NearbyHistory> {
+        None
+    }
 }
 
 #[async_trait]
@@ -102,6 +113,15 @@ impl Log for RelayLog {
             Ok(Some((reader.next().await?, reader)))
         });
         Ok(commits.boxed())
+    }
+
+    async fn nearby_history(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<Revision>,
+        epoch: Epoch,
+    ) -> Option<NearbyHistory> {
+        self.origin.nearby_history(range, revisions, epoch).await
     }
 }
 

@@ -46,6 +46,36 @@ pub(crate) async fn wait_for_link(regions: &Installation) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_resumes_in_a_cut_from_a_neighbours_history() -> Result<()> {
+    let mut regions = Installation::start(&Plan::one_site(&[("eu", 2)])?).await?;
+    let client = regions.gateways[0].connect()?;
+    let first = client.write("key", "1").await?;
+    // These need several responses.
+    for _ in 0..8 {
+        client.write("other", vec![0; 400_000]).await?;
+    }
+    client.write("key", "2").await?;
+    let last = client.remove("key").await?;
+    regions.wait_for_replica(1, last, TIMEOUT).await?;
+    wait_for_link(&regions).await?;
+    (regions.gateways.iter()).for_each(|node| node.wan().gate_uplink(Gate::Cut));
+    regions.gateways[0].process.kill();
+    regions.gateways[0].process.launch()?;
+    eventually(TIMEOUT, "a stale read", || stale_read(&regions, 0)).await?;
+
+    let request = WatchCreateRequest {
+        start_revision: first + 1,
+        prev_kv: true,
+        ..of_key("key")
+    };
+    let (mut watch, _) = WatchStream::start(&regions.gateways[0].connect()?, request).await?;
+    let events = watch.events(2).await?.into_iter();
+    let previous = Vec::from_iter(events.filter_map(|event| Some(event.prev_kv?.value)));
+    ensure!(previous == ["1", "2"], "{previous:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateways_start_in_a_cut_at_their_old_address_and_at_a_new_one() -> Result<()> {
     let mut regions = Installation::start(&Plan::one_site(&[("eu", 2)])?).await?;
     let home = regions.home()?;

@@ -275,6 +275,33 @@ impl Keyspace {
         self.history.iter_from(from.max(self.first_change()))
     }
 
+    /// Returns the revisions from `from` on that have changed a key in `span`, in order. The work does not depend on
+    /// the changes to other keys.
+    ///
+    /// Returns `None` if that takes more than `visits_max` keys and versions, or if `from` is not above [`Self::floor`].
+    pub fn revisions_in(
+        &self,
+        span: KeySpan<'_>,
+        from: Revision,
+        visits_max: usize,
+    ) -> Option<Vec<Revision>> {
+        if from <= self.floor() {
+            return None;
+        }
+        let mut visits_left = visits_max;
+        let mut revisions = Vec::new();
+        for entry in self.index.entries(span) {
+            visits_left = visits_left.checked_sub(1)?;
+            for revision in entry.revisions().take_while(|revision| *revision >= from) {
+                visits_left = visits_left.checked_sub(1)?;
+                revisions.push(revision);
+            }
+        }
+        revisions.sort_unstable();
+        revisions.dedup();
+        Some(revisions)
+    }
+
     /// Returns the change at `revision`, if it is still available.
     pub fn change(&self, revision: Revision) -> Option<&Arc<Change>> {
         self.history

@@ -25,7 +25,8 @@ pub use codec::{BATCH_RAW_BYTES, Decoder, Encoder, EncoderConfig, next_batch_len
 pub use epoch::{EPOCHS_MAX, Epoch, EpochStart, Epochs, Position};
 pub use frame::{CHUNK_BYTES_MAX, DecodeError, FRAME_BYTES_MAX};
 pub use log::{
-    Commits, Continuity, Gap, Log, LogError, LogSnapshot, Provenance, RevisionOrder, SnapshotPages,
+    Commits, Continuity, Gap, Log, LogError, LogSnapshot, NearbyHistory, Provenance, RevisionOrder,
+    SnapshotPages,
 };
 pub use reader::{BatchReader, ChunkReader};
 pub use window::{Cursor, CursorEvicted, PushError, PushOutcome, SeekError, Window};

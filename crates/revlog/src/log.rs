@@ -1,10 +1,10 @@
 //! The [`Log`] trait and the check for gaps in what it delivers.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use meridian_keyspace::{Commit, Fingerprint, Record, Revision};
+use meridian_keyspace::{Change, Commit, Fingerprint, KeyRange, Record, Revision};
 
 use crate::Epoch;
 
@@ -28,6 +28,26 @@ pub trait Log: Send + Sync + 'static {
     async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, LogError> {
         Ok(false)
     }
+
+    /// Copies changes of `range` from the replica of another node in this region, which must be in `epoch`. They start
+    /// at the first of `revisions` that the replica has. Returns `None` if no such node has any of them.
+    async fn nearby_history(
+        &self,
+        _range: &KeyRange,
+        _revisions: RangeInclusive<Revision>,
+        _epoch: Epoch,
+    ) -> Option<NearbyHistory> {
+        None
+    }
+}
+
+/// About a megabyte of another replica's history.
+#[derive(Clone, Debug)]
+pub struct NearbyHistory {
+    /// The revisions that it covers. Not empty, and within those requested.
+    pub revisions: RangeInclusive<Revision>,
+    /// Those that have changed the range, in order and with previous values.
+    pub changes: Vec<Change>,
 }
 
 /// Commits in revision order, in non-empty batches. The stream ends only with an error.

@@ -81,6 +81,8 @@ pub enum StreamKind {
     Floors = 41,
     /// The same, requested with the hub's login.
     NodeFloors = 42,
+    /// A part of a neighbour's history.
+    History = 43,
 }
 
 impl StreamKind {
@@ -95,7 +97,7 @@ impl StreamKind {
             | Self::Floors
             | Self::NodeFloors
             | Self::RegionReadIndex => 3,
-            Self::Log | Self::WatchRange | Self::Snapshot => 1,
+            Self::Log | Self::WatchRange | Self::History | Self::Snapshot => 1,
             Self::Spool => 0,
             _ => 2,
         }
@@ -115,7 +117,9 @@ impl StreamKind {
     fn frame_bytes_max(self) -> usize {
         match self {
             Self::UnaryCall | Self::StreamingCall | Self::WatchRange => i32::MAX as usize,
-            Self::AuthPolicy | Self::Stamps | Self::StatusAll | Self::Sibling => 16 << 20,
+            Self::AuthPolicy | Self::Stamps | Self::StatusAll | Self::Sibling | Self::History => {
+                16 << 20
+            }
             Self::Status | Self::Channel => 1 << 20,
             Self::Tunnel => PACKET_BYTES_MAX,
             _ => self.message_bytes_max(),
@@ -346,7 +350,9 @@ impl RecvStream {
     ) -> Result<Self, QuotaExceeded> {
         let slot = match kind {
             StreamKind::Log => Some(quotas.subscriptions.reserve_one()?),
-            StreamKind::Snapshot | StreamKind::Spool => Some(quotas.snapshots.reserve_one()?),
+            StreamKind::Snapshot | StreamKind::Spool | StreamKind::History => {
+                Some(quotas.snapshots.reserve_one()?)
+            }
             StreamKind::Tunnel => Some(quotas.tunnels.reserve_one()?),
             _ => None,
         };

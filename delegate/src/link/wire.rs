@@ -759,6 +759,30 @@ pub enum ResponseBody {
     Description(HomeDescription),
 }
 
+/// Asks a neighbour for the changes of a key range, in the revisions from `first` to `last`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HistoryRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub range_end: Bytes,
+    #[prost(int64, tag = "3")]
+    pub first: i64,
+    #[prost(int64, tag = "4")]
+    pub last: i64,
+    #[prost(fixed64, tag = "5")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "6")]
+    pub epoch: u64,
+}
+
+/// The reply to a [`HistoryRequest`]. One frame follows, with the changes from `first` on.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HistoryHead {
+    #[prost(int64, tag = "1")]
+    pub first: i64,
+}
+
 /// Starts a watch on a key range.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct WatchRangeHead {

@@ -400,6 +400,7 @@ async fn serve_stream(
         (StreamKind::Site, send, recv) => {
             site::serve(node.local.host.site(), &link, send, recv).await
         }
+        (StreamKind::History, send, recv) => super::history::serve(&node, &link, send, recv).await,
         (StreamKind::Neighbour | StreamKind::Channel | StreamKind::Tunnel, ..) => {
             node.neighbours.serve(&link, accepted).await;
             Ok(())

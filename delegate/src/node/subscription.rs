@@ -2,17 +2,20 @@
 
 use std::{
     convert::Infallible,
+    ops::RangeInclusive,
     sync::{Arc, atomic::Ordering},
 };
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_keyspace::Revision;
-use meridian_revlog::{BatchReader, Commits, Decoder, Epoch, LogError, LogSnapshot, Position};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_revlog::{
+    BatchReader, Commits, Decoder, Epoch, LogError, LogSnapshot, NearbyHistory, Position,
+};
 use meridian_runtime::trace::Sender;
 
 use super::{
-    snapshot,
+    history, snapshot,
     state::{NodeState, Report, StreamEvent, TaskId},
 };
 use crate::{
@@ -276,6 +279,15 @@ impl LogOrigin for NodeOrigin {
 
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         snapshot::fetch(self.node.clone()).await
+    }
+
+    async fn nearby_history(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<Revision>,
+        epoch: Epoch,
+    ) -> Option<NearbyHistory> {
+        history::fetch(&self.node, range, revisions, epoch).await
     }
 
     fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError> {

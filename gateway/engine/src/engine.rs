@@ -20,7 +20,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{Fingerprint, HistoryLimits, KeyScope, LeaseId, Revision, SharedKeyspace};
 use meridian_revlog::{
-    Epoch, Position, Provenance,
+    Epoch, Log, Position, Provenance,
     topology::{Topology, Trust},
 };
 use meridian_runtime::{
@@ -149,7 +149,12 @@ pub fn member_id_of(node: &str) -> u64 {
 
 // Configuration and components.
 impl Engine {
-    pub(crate) fn new(config: EngineConfig, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
+    pub(crate) fn new(
+        config: EngineConfig,
+        home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
+        tasks: TaskGroup,
+    ) -> Self {
         let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
         let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
         let quotas = Quotas::new(&config.quotas, replica.clone(), auth.clone());
@@ -170,7 +175,14 @@ impl Engine {
             keepalives: KeepAlives::shared(&home, &health, &tasks),
             health,
             probes: ProbesByReader::default(),
-            watches: Arc::new(Watches::new(replica.clone(), home.clone(), tasks.clone())),
+            watches: Arc::new(Watches::new(
+                replica.clone(),
+                home.clone(),
+                log,
+                &config.scope,
+                config.history.bytes / 2,
+                tasks.clone(),
+            )),
             auth,
 
             writes: WriteRevisions::default(),
@@ -438,6 +450,15 @@ impl Engine {
 
     fn user(&self) -> Option<String> {
         Some(self.config.credentials.as_ref()?.user().to_owned())
+    }
+
+    /// Returns the oldest revision that is served from memory; `None` until the replica is loaded.
+    pub fn oldest_revision(&self) -> Option<Revision> {
+        let backfilled = self.watches.oldest_backfilled();
+        Some(self.replica()?.read(|keyspace| {
+            let floor = keyspace.floor();
+            backfilled.map_or(floor, |first| first.clamp(keyspace.compacted(), floor))
+        }))
     }
 
     /// Compacts the replica, because the home was compacted up to `revision`.

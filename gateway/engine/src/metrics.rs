@@ -21,6 +21,8 @@ meridian_runtime::declare_metrics! {
     Gauge BOOTSTRAP_SECONDS = "meridian_replica_bootstrap_seconds";
     /// Watches canceled because a failover lost a revision that they had delivered.
     Counter WATCHES_LOST = "meridian_watches_lost_total";
+    /// Watches opened at the home, for history that is older than the replica's.
+    Counter HISTORY_READS = "meridian_watch_history_reads_total";
     /// Successful probes of the home's revision.
     Counter PROBES = "meridian_read_index_probes_total";
     /// Failed probes of the home's revision.

@@ -54,7 +54,7 @@ impl Engine {
         derived: Vec<Arc<dyn DerivedState>>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
-        let engine = Arc::new(Self::new(config, home, tasks.child("engine")));
+        let engine = Arc::new(Self::new(config, home, log.clone(), tasks.child("engine")));
         let tasks = &engine.tasks;
         let replicator = Replicator::new(engine.clone(), log, derived);
         let installed = Arc::clone(&replicator.installed);

@@ -6,6 +6,7 @@
 //!
 //! Locks are taken in this order: a stream's watchers, the dispatcher, a stream's queue.
 
+mod backfill;
 mod catch_up;
 mod delivery;
 mod dispatcher;

@@ -88,6 +88,14 @@ impl Entry {
             .filter(|record| !record.is_tombstone())
     }
 
+    /// Returns the revision of each version, newest first.
+    pub(super) fn revisions(&self) -> impl Iterator<Item = Revision> {
+        let older = self.older.iter();
+        let older = older.flat_map(|older| older.rest.iter().rev().chain([&older.oldest]));
+        let versions = std::iter::once(&self.latest).chain(older);
+        versions.map(Record::mod_revision)
+    }
+
     /// Adds a version, replacing any other of the same revision. Returns the live version from
     /// before that revision, unless `record` creates the key.
     pub(super) fn put(&mut self, record: Record, revision: Revision) -> Option<Record> {

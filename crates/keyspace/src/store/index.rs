@@ -122,6 +122,19 @@ impl Index {
         }
     }
 
+    /// Returns the entries in `span`, including those of deleted keys.
+    pub(super) fn entries(&self, span: KeySpan<'_>) -> impl Iterator<Item = &Entry> {
+        let Position {
+            branch,
+            mut leaf,
+            mut entry,
+        } = self.seek(span.start);
+        let branches = self.branches()[branch..].iter();
+        let leaves = branches.flat_map(move |branch| &branch.items()[std::mem::take(&mut leaf)..]);
+        let entries = leaves.flat_map(move |leaf| &leaf.items()[std::mem::take(&mut entry)..]);
+        entries.take_while(move |entry| span.contains(entry.key()))
+    }
+
     fn end(&self) -> Position {
         Position {
             branch: self.branches().len(),

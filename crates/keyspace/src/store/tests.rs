@@ -529,7 +529,10 @@ proptest! {
         for action in &actions {
             match action {
                 Action::Txn(txn) => check_txn(&mut keyspace, &mut model, txn),
-                Action::Range(op) => check_range(&keyspace, &model, op),
+                Action::Range(op) => {
+                    check_range(&keyspace, &model, op);
+                    check_revisions_in(&keyspace, op.range.span());
+                }
                 Action::Compact(back) => keyspace.compact(rev((keyspace.revision().get() - back).max(0))),
             }
         }
@@ -554,6 +557,25 @@ proptest! {
             prop_assert_eq!(&restored.apply(Commit { revision: change.revision, records }).unwrap(), change);
         }
         check_history(&restored, &model, HistoryLimits::UNLIMITED, at + 1..=model.revision());
+    }
+}
+
+/// Compares the index with the history.
+fn check_revisions_in(keyspace: &Keyspace, span: KeySpan<'_>) {
+    let floor = keyspace.floor();
+    assert_eq!(keyspace.revisions_in(span, floor, usize::MAX), None);
+    for from in (floor.get() + 1..=keyspace.revision().get()).map(rev) {
+        let is_inside = |event: &Event| span.contains(event.record.key());
+        let changes = keyspace.changes(from);
+        let matching = changes.filter(|change| change.events.iter().any(is_inside));
+        let expected = Vec::from_iter(matching.map(|change| change.revision));
+        if !expected.is_empty() {
+            assert_eq!(keyspace.revisions_in(span, from, expected.len()), None);
+        }
+        assert_eq!(
+            keyspace.revisions_in(span, from, usize::MAX),
+            Some(expected)
+        );
     }
 }
 

@@ -189,6 +189,7 @@ fn stream_kind_numbers_are_stable() {
         (StreamKind::Stamps, 40),
         (StreamKind::Floors, 41),
         (StreamKind::NodeFloors, 42),
+        (StreamKind::History, 43),
     ];
     let kinds: Vec<_> = stream_kinds().map(|kind| (kind, kind as u8)).collect();
     assert_eq!(kinds, golden);

@@ -1,5 +1,9 @@
 //! Watches: live, from local history and from the home.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_keyspace::Change;
+
 use super::*;
 
 #[tokio::test]
@@ -339,7 +343,8 @@ async fn stalled_remote_watches_release_their_permits() {
     for _ in 0..3 {
         home.commit(&[("a", &"v".repeat(3 << 20))]);
     }
-    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    // Without room to share the history, each watch reads it by itself.
+    let (engine, _tasks) = ready_engine(&home, |it| it.history.bytes = 1000).await;
     let mut stalled = Vec::new();
     for _ in 0..64 {
         let stream = watch_from(&engine, 2).await;
@@ -452,4 +457,123 @@ async fn idle_watchers_of_a_stream_get_progress_together_every_five_seconds() {
             (WATCHERS, seconds)
         );
     }
+}
+
+/// Writes `keys` keys twice, beside another key with the value `bulk`. Returns a watch of each that starts after its first write.
+fn write_keys_twice(home: &ScriptedHome, keys: usize, bulk: &str) -> Vec<WatchSpec> {
+    let key = |n: usize| format!("key/{n:05}");
+    let watch = |n| WatchSpec {
+        range: KeyRange::single(key(n).as_bytes()),
+        ..prefix(home.commit(&[(&key(n), "1"), ("bulk", bulk)]).get() + 1)
+    };
+    let watches = Vec::from_iter((0..keys).map(watch));
+    // Most keys are quiet. The others are changed or deleted.
+    for n in (0..keys).step_by(10) {
+        home.commit(&[
+            (&key(n), if n % 20 == 0 { "2" } else { "" }),
+            ("bulk", bulk),
+        ]);
+    }
+    watches
+}
+
+/// Checks that the watchers get exactly the home's events, in order, and then those of a new revision.
+async fn assert_resumed(home: &ScriptedHome, engine: &Engine, watches: &[WatchSpec]) {
+    let streams = watches.chunks(100).map(|watches| async move {
+        let stream = engine.open_watch_stream(None);
+        for watch in watches {
+            stream.create(watch.clone(), Position::default()).await;
+        }
+        (stream, watches)
+    });
+    let streams = futures_util::future::join_all(streams).await;
+    let keys = watches.iter().map(|watch| watch.range.span().start);
+    let keys = BTreeSet::from_iter(keys.map(|key| str::from_utf8(key).unwrap()));
+    home.commit(&Vec::from_iter(keys.into_iter().map(|key| (key, "new"))));
+    let checks = streams.iter().map(|(stream, watches)| async move {
+        let mut expected = BTreeMap::<i64, Vec<Revision>>::new();
+        for (id, watch) in (0..).zip(*watches) {
+            let changes = home
+                .keyspace
+                .read(|it| Vec::from_iter(it.changes(watch.start).cloned()));
+            let matches = |change: &&Arc<Change>| change.events.iter().any(|it| watch.matches(it));
+            let revisions = changes.iter().filter(matches).map(|change| change.revision);
+            expected.insert(id, revisions.collect());
+        }
+        let count = |all: &BTreeMap<_, Vec<_>>| all.values().map(Vec::len).sum::<usize>();
+        let mut received = BTreeMap::<i64, Vec<Revision>>::new();
+        while count(&received) < count(&expected) {
+            for delivery in next_delivery(stream).await {
+                if let Events(id, _, changes) = delivery.kind {
+                    let revisions = changes.iter().map(|change| change.revision);
+                    received.entry(id.0).or_default().extend(revisions);
+                }
+            }
+        }
+        assert_eq!(received, expected);
+    });
+    futures_util::future::join_all(checks).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_resume_after_a_restart_share_the_reads_of_history() {
+    let home = ScriptedHome::new();
+    let mut watches = write_keys_twice(&home, 500, "old");
+    watches.push(WatchSpec {
+        range: KeyRange::prefix(b"key/"),
+        ..prefix(1)
+    });
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    assert_resumed(&home, &engine, &watches).await;
+    // The 550 revisions make three segments, and the oldest watchers may come after the first of those.
+    let reads = home.remote_watches.load(Ordering::SeqCst);
+    assert!((3..=4).contains(&reads), "{reads}");
+
+    // Clients that come later need no read at all.
+    assert_resumed(&home, &engine, &watches[..3]).await;
+    assert_eq!(home.remote_watches.load(Ordering::SeqCst), reads);
+    assert_eq!(engine.oldest_revision(), Some(rev(2)));
+    tokio::time::sleep(Duration::from_secs(61)).await;
+    assert_eq!(engine.oldest_revision(), Some(rev(551)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_resume_whatever_part_of_the_history_fits_into_memory() {
+    // Almost nothing fits; the index of one segment; the whole index and a few values.
+    for (history_bytes, reads_max) in [(1000, 1010), (100_000, 420), (400_000, 60)] {
+        let home = ScriptedHome::new();
+        let watches = write_keys_twice(&home, 500, &"v".repeat(10_000));
+        let (engine, _tasks) = ready_engine(&home, |it| it.history.bytes = history_bytes).await;
+        assert_resumed(&home, &engine, &watches).await;
+        let reads = home.remote_watches.load(Ordering::SeqCst);
+        assert!(reads <= reads_max, "{history_bytes}: {reads}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_resume_before_a_compaction_are_canceled_together() {
+    let home = ScriptedHome::new();
+    let watches = write_keys_twice(&home, 100, "old");
+    home.keyspace.compact(rev(53));
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = engine.open_watch_stream(None);
+    for watch in &watches {
+        stream.create(watch.clone(), Position::default()).await;
+    }
+    stream.request_progress();
+    let mut canceled = BTreeSet::new();
+    'receiving: loop {
+        for delivery in next_delivery(&stream).await {
+            match delivery.kind {
+                Canceled(id, reason) => {
+                    assert_eq!(reason, Cancellation::Compacted(rev(53)));
+                    canceled.insert(id.0);
+                }
+                Progress(None) => break 'receiving,
+                _ => {}
+            }
+        }
+    }
+    assert_eq!(canceled, BTreeSet::from_iter(0..50));
+    assert_eq!(home.remote_watches.load(Ordering::SeqCst), 2);
 }

@@ -1,27 +1,38 @@
-//! Brings a lagging watcher up to date: from the replica's history or, for older revisions, from the home.
+//! Brings a lagging watcher up to date: from the replica's history or, for older revisions, from a neighbour or the home. Many
+//! such watchers share one read, the [`Backfill`].
 
 use std::{
-    sync::{Arc, atomic::AtomicU64},
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
 use futures_util::StreamExt;
-use meridian_home::{CallError, Home, WatchError};
-use meridian_keyspace::{Change, Keyspace, Revision};
+use meridian_home::{CallError, Home, RangeChanges, WatchError};
+use meridian_keyspace::{Change, KeyRange, KeyScope, KeySpan, Keyspace, Revision, SharedKeyspace};
+use meridian_revlog::{Epoch, Log};
 use meridian_runtime::{
     Backoff, TaskGroup,
     limits::{self, ResponseKind},
 };
+use metrics::counter;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
 use super::{
+    backfill::{self, Backfill, Segment, Step},
     delivery::{Cancellation, Delivery, DeliveryKind},
     dispatcher::{CatchUpCursor, Dispatcher},
     queue::{StreamQueue, WatcherHandle},
 };
-use crate::replica::Replica;
+use crate::{metrics::HISTORY_READS, replica::Replica};
 
 /// Revisions examined in one step. Cloning their `Arc`s holds the replica's lock for about 20 µs.
 const STEP_REVISIONS: usize = 1000;
@@ -31,6 +42,15 @@ const STEP_BYTES: usize = 512 << 10;
 
 /// Events examined in one step, likewise.
 const STEP_EVENTS: usize = 8192;
+
+/// Keys and versions of a watcher's range that one step looks up, before it reads all changes instead.
+const STEP_VISITS: usize = 4096;
+
+/// How long a watcher that needs older history waits for others to share a read with.
+const GATHER_DELAY: Duration = Duration::from_millis(50);
+
+/// How long a watcher waits for the reads of others, before it reads its own range.
+const BACKFILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A new cluster starts at revision 1, which has no events.
 const FIRST_WRITE: Revision = Revision::new(2);
@@ -55,12 +75,15 @@ pub(crate) struct Watches {
     pub(crate) streams: AtomicU64,
     pub(super) replica: Arc<Replica>,
     home: Arc<dyn Home>,
+    log: Arc<dyn Log>,
     tasks: TaskGroup,
     remote_permits: Semaphore,
+    /// One for each prefix that this node may read.
+    backfills: Vec<Arc<Backfill>>,
 }
 
 enum History {
-    Changes(Vec<Arc<Change>>),
+    Available(Step),
     Compacted(Revision),
     /// The replica has evicted the revisions, but the home may still have them.
     Evicted,
@@ -79,12 +102,24 @@ enum RemoteEnd {
 }
 
 impl Watches {
-    pub(crate) fn new(replica: Arc<Replica>, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
+    /// `backfill_bytes` limits the memory for history from before the replica's.
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
+        scope: &KeyScope,
+        backfill_bytes: usize,
+        tasks: TaskGroup,
+    ) -> Self {
+        let bytes = backfill_bytes / scope.spans().count().max(1);
+        let backfill = |span: KeySpan<'_>| Arc::new(Backfill::new(span.to_owned(), bytes));
         Self {
+            backfills: scope.spans().map(backfill).collect(),
             dispatcher: Mutex::default(),
             streams: AtomicU64::new(0),
             replica,
             home,
+            log,
             tasks,
             remote_permits: Semaphore::new(REMOTE_WATCHES_MAX),
         }
@@ -103,8 +138,8 @@ impl Watches {
             return None;
         };
         drop(dispatcher);
-        match keyspace.read(|keyspace| read_history(keyspace, cursor.next)) {
-            History::Changes(changes) => return self.select_events(cursor, changes),
+        match self.history(&keyspace, &cursor) {
+            History::Available(step) => return self.select_events(cursor, step),
             History::Compacted(at) => {
                 queue.schedule_cancel(cursor.id, handle, Cancellation::Compacted(at))
             }
@@ -113,25 +148,46 @@ impl Watches {
         None
     }
 
-    fn select_events(
-        &self,
-        mut cursor: CatchUpCursor,
-        history: Vec<Arc<Change>>,
-    ) -> Option<Delivery> {
+    /// The oldest revision that watchers can get from before the replica's history.
+    pub(crate) fn oldest_backfilled(&self) -> Option<Revision> {
+        self.backfills.iter().filter_map(|it| it.first()).min()
+    }
+
+    fn backfill(&self, cursor: &CatchUpCursor) -> Option<&Arc<Backfill>> {
+        let start = cursor.spec.range.span().start;
+        self.backfills.iter().find(|it| it.range.contains(start))
+    }
+
+    /// Returns the watcher's next changes, as far as they are in memory.
+    fn history(&self, keyspace: &SharedKeyspace, cursor: &CatchUpCursor) -> History {
+        let span = cursor.spec.range.span();
+        let local = keyspace.read(|keyspace| read_history(keyspace, span, cursor.next));
+        let backfilled = || {
+            let next = cursor.next.max(FIRST_WRITE);
+            let rollbacks = self.replica.rollbacks.load(SeqCst);
+            let segment = self.backfill(cursor)?.segment(rollbacks, next)?;
+            segment.step(span, next, STEP_VISITS, STEP_REVISIONS)
+        };
+        match local {
+            History::Evicted => backfilled().map_or(History::Evicted, History::Available),
+            History::Available(_) | History::Compacted(_) => local,
+        }
+    }
+
+    fn select_events(&self, mut cursor: CatchUpCursor, step: Step) -> Option<Delivery> {
         let (mut changes, mut bytes, mut last) = (SmallVec::new(), 0, None);
         let mut events = 0;
-        cursor.next = cursor.next.max(FIRST_WRITE);
-        for change in history {
-            cursor.next = change.revision.next();
+        cursor.next = cursor.next.max(step.through.next());
+        for change in step.changes {
+            if bytes >= STEP_BYTES || events >= STEP_EVENTS {
+                cursor.next = change.revision;
+                break;
+            }
             events += change.events.len();
             if cursor.spec.matches_any(&change) {
                 bytes += change.bytes();
                 last = Some(change.revision);
                 changes.push(change);
-            }
-
-            if bytes >= STEP_BYTES || events >= STEP_EVENTS {
-                break;
             }
         }
         self.dispatcher
@@ -146,6 +202,9 @@ impl Watches {
         };
         let (watches, stop) = (Arc::clone(self), self.tasks.token());
         self.tasks.spawn("remote-watch", async move {
+            let _waiting = watches
+                .backfill(&cursor)
+                .map(|it| it.wait_for(cursor.next.max(FIRST_WRITE)));
             // Allocate the large future only when it is first polled. Most of these tasks are still
             // waiting for the client's limit on concurrent history reads.
             let serving = async { Box::pin(watches.run_remote(&queue, cursor)).await };
@@ -163,7 +222,11 @@ impl Watches {
         let mut oversize_attempts = 0;
         let reason = loop {
             let from = cursor.next;
-            let result = self.read_remote(queue, &mut cursor).await;
+            let result = match self.read_shared(&cursor).await {
+                Ok(true) => Ok(RemoteEnd::ResumeLocally),
+                Ok(false) => self.read_remote(queue, &mut cursor).await,
+                Err(error) => Err(error),
+            };
             if cursor.next > from {
                 backoff.reset();
                 oversize_attempts = 0;
@@ -207,20 +270,129 @@ impl Watches {
         queue.schedule_cancel(cursor.id, cursor.handle, reason);
     }
 
+    /// Extends the backfill to the watcher's next revision, if enough watchers need it. Returns whether the watcher
+    /// can continue from memory.
+    async fn read_shared(&self, cursor: &CatchUpCursor) -> Result<bool, WatchError> {
+        let Some(backfill) = self.backfill(cursor) else {
+            return Ok(false);
+        };
+        let is_in_memory = || {
+            let history = self.replica.keyspace().map(|it| self.history(&it, cursor));
+            matches!(history, Some(History::Available(_) | History::Compacted(_)))
+        };
+        if !is_in_memory() {
+            sleep(GATHER_DELAY).await;
+        }
+        let deadline = Instant::now() + BACKFILL_TIMEOUT;
+        while !is_in_memory() {
+            let Ok(_fetching) = timeout_at(deadline, backfill.fetching.lock()).await else {
+                break;
+            };
+            let rollbacks = self.replica.rollbacks.load(SeqCst);
+            let Some(keyspace) = self.replica.keyspace() else {
+                break;
+            };
+            let local = keyspace.read(Keyspace::first_change);
+            let compacted = keyspace.read(Keyspace::compacted);
+            let plan = backfill.plan(rollbacks, cursor.next.max(FIRST_WRITE), compacted, local);
+            let Some(plan) = plan.filter(|_| !is_in_memory()) else {
+                break;
+            };
+            let copying = timeout_at(deadline, self.copy_nearby(backfill, plan.nearby));
+            if let Ok(Some(segment)) = copying.await {
+                self.keep(backfill, rollbacks, segment);
+                continue;
+            }
+            let Some(revisions) = plan.from_home.filter(|_| fits(0)) else {
+                break;
+            };
+            let mut segment = backfill.new_segment(revisions);
+            match self.fill(backfill, &mut segment).await {
+                Ok(()) => self.keep(backfill, rollbacks, segment),
+                Err(WatchError::Compacted { compacted })
+                    if compacted > *segment.revisions.start()
+                        && rollbacks == self.replica.rollbacks.load(SeqCst) =>
+                {
+                    // This cancels the watchers of older revisions, without a read for each.
+                    self.replica.compact(compacted);
+                }
+                Err(WatchError::Compacted { .. }) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(is_in_memory())
+    }
+
+    /// Copies the newest of `revisions` from a neighbour, as far back as it has them.
+    async fn copy_nearby(
+        &self,
+        backfill: &Backfill,
+        revisions: RangeInclusive<Revision>,
+    ) -> Option<Segment> {
+        let epoch = Epoch::new(self.replica.state_epoch.load(SeqCst));
+        let last = *revisions.end();
+        let fetch = |revisions| self.log.nearby_history(&backfill.range, revisions, epoch);
+        let mut part = fetch(revisions).await?;
+        let mut segment = backfill.new_segment(*part.revisions.start()..=last);
+        loop {
+            let next = part.revisions.end().next();
+            if !part.changes.into_iter().all(|change| segment.push(change)) || next > last {
+                return Some(segment);
+            }
+            part = fetch(next..=last)
+                .await
+                .filter(|it| *it.revisions.start() == next)?;
+        }
+    }
+
+    async fn fill(&self, backfill: &Backfill, segment: &mut Segment) -> Result<(), WatchError> {
+        let (first, last) = segment.revisions.clone().into_inner();
+        let mut batches = self.watch_at_home(backfill.range.clone(), first).await?;
+        while let Ok(batch) = limits::meter_upstream(ResponseKind::Range, batches.next()).await {
+            let batch = batch.ok_or_else(CallError::connection_lost)??;
+            let mut changes = batch
+                .changes
+                .into_iter()
+                .take_while(|it| it.revision <= last);
+            if !changes.all(|change| segment.push(change)) || batch.complete_to >= last {
+                return Ok(());
+            }
+        }
+        segment.give_up();
+        Ok(())
+    }
+
+    async fn watch_at_home(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
+        counter!(HISTORY_READS).increment(1);
+        self.home.watch_range(range, from).await
+    }
+
+    fn keep(&self, backfill: &Arc<Backfill>, rollbacks: u64, segment: Segment) {
+        let first = *segment.revisions.start();
+        backfill.insert(rollbacks, segment);
+        let backfill = Arc::clone(backfill);
+        let stop = self.tasks.token();
+        self.tasks.spawn("backfill", async move {
+            stop.run_until_cancelled(sleep(backfill::LIFETIME)).await;
+            backfill.remove(first);
+        });
+    }
+
     /// Queues changes from the home. `cursor.next` is always the first revision that is not queued.
     async fn read_remote(
         &self,
         queue: &StreamQueue,
         cursor: &mut CatchUpCursor,
     ) -> Result<RemoteEnd, WatchError> {
-        let fits = |bytes: usize| {
-            limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok()
-        };
         if !fits(0) {
             return Ok(RemoteEnd::OverLimit);
         }
         let range = cursor.spec.range.clone();
-        let mut batches = self.home.watch_range(range, cursor.next).await?;
+        let mut batches = self.watch_at_home(range, cursor.next).await?;
         // etcd sends up to 1,000 revisions in one message, whatever their size.
         while let Ok(batch) = limits::meter_upstream(ResponseKind::Range, batches.next()).await {
             let mut batch = batch.ok_or_else(CallError::connection_lost)??;
@@ -269,7 +441,12 @@ impl Watches {
     }
 }
 
-fn read_history(keyspace: &Keyspace, from: Revision) -> History {
+/// Whether the client may have a stream from the home, with a batch of this size.
+fn fits(bytes: usize) -> bool {
+    limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok()
+}
+
+fn read_history(keyspace: &Keyspace, span: KeySpan<'_>, from: Revision) -> History {
     if from < keyspace.compacted() {
         return History::Compacted(keyspace.compacted());
     }
@@ -277,6 +454,18 @@ fn read_history(keyspace: &Keyspace, from: Revision) -> History {
     if from < keyspace.first_change() && from <= keyspace.revision() {
         return History::Evicted;
     }
-    let changes = keyspace.changes(from).take(STEP_REVISIONS);
-    History::Changes(changes.cloned().collect())
+    // A quiet range must not cost a look at every change, nor a large one a look at every key.
+    let unread = usize::try_from(keyspace.revision().get() - from.get()).unwrap_or(0);
+    let changes = match keyspace.revisions_in(span, from, STEP_VISITS.min(unread)) {
+        Some(revisions) => {
+            let changes = revisions.iter().filter_map(|at| keyspace.change(*at));
+            changes.take(STEP_REVISIONS).cloned().collect()
+        }
+        None => keyspace
+            .changes(from)
+            .take(STEP_REVISIONS)
+            .cloned()
+            .collect(),
+    };
+    History::Available(Step::of(changes, STEP_REVISIONS, keyspace.revision()))
 }
