@@ -8,10 +8,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     campaign::{Campaign, env_number},
     cluster::Cluster,
+    compactions::{self, Outcome},
     gateway::{Gateway, GatewayPlan},
     registers::{self, Histories, PREFIX, Registers},
     release::Release,
@@ -40,8 +41,33 @@ async fn histories_are_linearizable_under_faults() -> Result<()> {
         .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
 
-async fn run(campaign: Campaign) -> Result<()> {
-    let mut cluster = Cluster::triple(Release::newest()?).await?;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compactions_are_linearizable_under_faults() -> Result<()> {
+    let campaign = Campaign::from_env();
+    println!("MERIDIAN_SEED={}", campaign.seed);
+    let (mut cluster, mut gateways) = start().await?;
+    let urls = gateways.iter().map(Gateway::endpoint).collect();
+    let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
+    let writers = [0, 1, 2, 3].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
+    let clients = [0, 1, 2, 3].map(|n| tokio::spawn(compactions::run_client(registers.clone(), n)));
+
+    inject_faults(campaign, &mut cluster, &mut gateways).await?;
+    registers.stop();
+
+    for writer in writers {
+        writer.await??;
+    }
+    let mut history = Vec::new();
+    for client in clients {
+        history.extend(client.await??);
+    }
+    let refused = history.iter().filter(|it| it.outcome == Outcome::Compacted);
+    ensure!(refused.count() > 20, "too few operations met a compaction");
+    compactions::check(&history)
+}
+
+async fn start() -> Result<(Cluster, Vec<Gateway>)> {
+    let cluster = Cluster::triple(Release::newest()?).await?;
     let mut gateways = Vec::new();
     for node in ["gw-1", "gw-2"] {
         let plan = GatewayPlan {
@@ -50,6 +76,11 @@ async fn run(campaign: Campaign) -> Result<()> {
         };
         gateways.push(Gateway::start(&plan).await?);
     }
+    Ok((cluster, gateways))
+}
+
+async fn run(campaign: Campaign) -> Result<()> {
+    let (mut cluster, mut gateways) = start().await?;
     let urls: Vec<_> = gateways.iter().map(Gateway::endpoint).collect();
 
     let watchers = [0, 0, 1, 1].map(|n| Watcher::start(&urls[n], &urls[n], PREFIX, 1));

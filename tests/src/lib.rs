@@ -9,6 +9,7 @@ pub use meridian_testkit::{ports, prerequisite, process, release};
 pub mod campaign;
 pub mod client;
 pub mod cluster;
+pub mod compactions;
 pub mod consul;
 pub mod expect;
 pub mod gateway;

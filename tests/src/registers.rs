@@ -34,7 +34,7 @@ use crate::{
     request,
 };
 
-const OPERATION_INTERVAL: Duration = Duration::from_millis(12);
+pub(crate) const OPERATION_INTERVAL: Duration = Duration::from_millis(12);
 
 pub const PREFIX: &str = "register/";
 
@@ -80,7 +80,7 @@ impl Registers {
         })
     }
 
-    fn tick(&self) -> u64 {
+    pub(crate) fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
@@ -219,7 +219,7 @@ fn record_unknown(history: &mut Vec<(u64, Operation)>, register: u64, action: Ac
 }
 
 /// Whether this status is expected while members and gateways fail.
-fn is_transient(status: &Status) -> bool {
+pub(crate) fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable

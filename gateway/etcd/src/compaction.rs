@@ -12,10 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::join};
-use meridian_engine::Level;
+use meridian_engine::{Admission, Level};
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{CompactionRequest, RangeRequest, WatchRequest, watch_request::RequestUnion},
+    fields::header_revision,
 };
 use meridian_home::{Call as HomeCall, CallError, WatchError};
 use meridian_keyspace::{KeySpan, Revision};
@@ -25,8 +26,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
 
 use crate::{
+    admission::{ReadRequest, admit},
     body::Requests,
     call::{Call, Frontend, UnaryResult},
+    failure::Failure,
     forward,
 };
 
@@ -101,34 +104,40 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
     draining.run_until_cancelled(polling).await;
 }
 
-/// Runs a read of an explicit revision, and concurrently checks for a compaction with [`refresh`].
-/// Repeats a local read if the check found a new compaction.
-pub(crate) async fn read_and_refresh<F: Future<Output = UnaryResult>>(
+/// Admits a read of an explicit revision of `key`, and concurrently checks for a compaction.
+///
+/// Also returns the newest revision that a local response may report as current, if there is such a limit. A
+/// compaction may have preceded any later one, and would then have made the read fail.
+pub(crate) async fn admit_historical(
     call: &Call<'_>,
+    request: &impl ReadRequest,
     key: &Bytes,
-    serializable: bool,
-    read: impl Fn() -> F,
-) -> UnaryResult {
-    match join(refresh(call, key, serializable), read()).await {
-        (true, Ok(reply)) if reply.served_by.is_local() => read().await,
-        (_, result) => result,
+) -> Result<(Admission, Option<Revision>), Failure> {
+    let (level, _) = call
+        .options
+        .read_level(request.is_serializable(), Revision::ZERO);
+    let is_linearizable = level == Level::Linearizable;
+    if !is_linearizable && !claim_periodic_check(call.frontend()) {
+        return Ok((admit(call, request).await?, None));
     }
-}
-
-/// Checks for a compaction, and returns whether there was a new one. A linearizable read always checks.
-/// Any other read checks only if the periodic check is due and needs the client's credentials.
-pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) -> bool {
-    let (level, _) = call.options.read_level(serializable, Revision::ZERO);
-    let serializable = level != Level::Linearizable;
-    if serializable && !claim_periodic_check(call.frontend()) {
-        return false;
-    }
-    let checked = call.with_deadline(async {
+    let checking = call.with_deadline(async {
         let _slot = call.throttle().await;
-        let metadata = call.home_metadata();
-        check(call.frontend(), key, metadata, serializable).await
+        let run = || check(call.frontend(), key, call.home_metadata(), !is_linearizable);
+        match run().await {
+            // etcd's error has no revision.
+            Ok(None) if is_linearizable => run().await,
+            result => result,
+        }
     });
-    matches!(checked.await, Ok(Ok(true)))
+    let (checked, admission) = join(checking, admit(call, request)).await;
+    let admission = admission?;
+    Ok(match checked {
+        _ if !is_linearizable => (admission, None),
+        Ok(Ok(Some(confirmed))) => (admission, Some(confirmed)),
+        // The home would refuse the read too, as for a user that this gateway may not act for.
+        Ok(Err(error)) if !error.is_transient() => (admission, None),
+        Ok(Ok(None) | Err(_)) | Err(_) => (Admission::Forward, None),
+    })
 }
 
 /// Runs the periodic check, if it is due, before each watch that starts in the past.
@@ -153,18 +162,18 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
     checked.boxed()
 }
 
-/// Compacts the replica up to the home's compacted revision. Returns whether that removed any history.
+/// Compacts the replica up to the home's compacted revision. If there was nothing to remove, returns the home's
+/// revision at that time.
 async fn check(
     frontend: &Frontend,
     key: &Bytes,
     metadata: MetadataMap,
     serializable: bool,
-) -> Result<bool, CallError> {
+) -> Result<Option<Revision>, CallError> {
     let engine = &frontend.engine;
-    let Some(replica) = engine.replica() else {
-        return Ok(false);
+    let Some((replica, oldest)) = engine.replica().zip(engine.oldest_revision()) else {
+        return Ok(None);
     };
-    let oldest = replica.read(|keyspace| keyspace.floor());
     let history_id = || (engine.epoch(), *engine.home_replaced().borrow());
     let before = history_id();
     let read = RangeRequest {
@@ -182,7 +191,7 @@ async fn check(
     let checking = async {
         match engine.home().unary(read).await {
             Err(error) if is_compacted(&error) => {}
-            result => return result.map(drop).map_err(WatchError::Call),
+            result => return Ok(header_revision(&result?.message)),
         }
         lookup = Some(frontend.compaction.lookup.lock().await);
         let compacted = replica.read(|keyspace| keyspace.compacted());
@@ -193,15 +202,16 @@ async fn check(
         let range = KeySpan::single(key).to_owned();
         let mut changes = engine.home().watch_range(range, oldest).await?;
         while changes.try_next().await?.is_some() {}
-        Ok(())
+        Ok(None)
     };
     let checked = match timeout(CHECK_TIMEOUT, checking).await {
         Ok(Err(WatchError::Compacted { compacted })) if history_id() == before => {
             engine.note_compaction(compacted);
-            Ok(true)
+            Ok(None)
         }
+        Ok(Ok(confirmed)) => Ok(confirmed),
         Ok(Err(WatchError::Call(error))) => Err(error),
-        Ok(_) | Err(_) => Ok(false),
+        Ok(Err(WatchError::Compacted { .. })) | Err(_) => Ok(None),
     };
     drop(lookup);
     checked

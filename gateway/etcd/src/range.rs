@@ -12,7 +12,7 @@ use meridian_etcd_api::{
     etcdserverpb::{RangeRequest, RangeResponse, range_request::SortOrder, request_op::Request},
 };
 use meridian_keyspace::{
-    ReadError, RevisionFilter,
+    RangeSummary, ReadError, Revision, RevisionFilter,
     shared::{Scan, Step},
 };
 use meridian_runtime::limits::{self, ResponseKind};
@@ -64,17 +64,60 @@ pub(crate) fn get_now(call: &Call<'_>, message: &Bytes) -> Option<Reply> {
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let request = decode(&message)?;
     let hidden = reserved::check(call, &request.key, &request.range_end).await?;
-    let read = || serve(call, &request, hidden);
     if message.len() > MESSAGE_BYTES_MAX {
         // The home decides whether it accepts a request of this size.
         check_min_position(call).await?;
-        Box::pin(forward_range(call, &request, hidden)).await
-    } else if request.revision > 0 {
-        let checked = compaction::read_and_refresh(call, &request.key, request.serializable, read);
-        Box::pin(checked).await
-    } else {
-        read().await
+        return Box::pin(forward_range(call, &request, hidden)).await;
     }
+    let reply = match admit_range(call, &request, hidden).await? {
+        Some(local) if is_point(&request) => get(call, &local.view, &request.key),
+        Some(local) => {
+            let reading = Box::pin(read_range(call, &local, &request));
+            call.with_deadline(reading).await??
+        }
+        None => None,
+    };
+    match reply {
+        Some(reply) => Ok(reply),
+        None => Box::pin(forward_range(call, &request, hidden)).await,
+    }
+}
+
+/// What a read from the replica needs besides its request.
+#[derive(Clone)]
+struct LocalRead {
+    view: View,
+    hidden: HiddenKeys,
+    /// See [`compaction::admit_historical`].
+    newest: Option<Revision>,
+}
+
+impl LocalRead {
+    fn finish(&self, response: ResponseBuilder, mut summary: RangeSummary) -> Bytes {
+        summary.current = summary.current.min(self.newest.unwrap_or(summary.current));
+        response.finish_range(self.view.header, &summary)
+    }
+}
+
+async fn admit_range(
+    call: &Call<'_>,
+    request: &RangeRequest,
+    hidden: HiddenKeys,
+) -> Result<Option<LocalRead>, Failure> {
+    let (admission, newest) = match request.revision > 0 {
+        true => Box::pin(compaction::admit_historical(call, request, &request.key)).await?,
+        false => (admit(call, request).await?, None),
+    };
+    let Admission::Local(view) = admission else {
+        return Ok(None);
+    };
+    // A revision is not compacted while it is the current one.
+    let newest = newest.map(|newest| newest.max(Revision::new(request.revision)));
+    Ok(Some(LocalRead {
+        view,
+        hidden,
+        newest,
+    }))
 }
 
 fn decode(message: &Bytes) -> Result<RangeRequest, Failure> {
@@ -92,21 +135,6 @@ fn is_point(request: &RangeRequest) -> bool {
         && convert::filter(request) == RevisionFilter::default()
 }
 
-async fn serve(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKeys) -> UnaryResult {
-    let reply = match admit(call, request).await? {
-        Admission::Local(view) if is_point(request) => get(call, &view, &request.key),
-        Admission::Local(view) => {
-            let reading = Box::pin(read_range(call, &view, request, hidden));
-            call.with_deadline(reading).await??
-        }
-        Admission::Forward => None,
-    };
-    match reply {
-        Some(reply) => Ok(reply),
-        None => Box::pin(forward_range(call, request, hidden)).await,
-    }
-}
-
 fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
     let (mut response, mut header) = (None, view.header);
     header.revision = view.keyspace.get_into(key, |record| {
@@ -116,25 +144,23 @@ fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
 }
 
 fn start_scan<'a>(
-    view: &View,
+    local: &LocalRead,
     request: &'a RangeRequest,
-    hidden: HiddenKeys,
 ) -> Result<Option<Scan<'a>>, EtcdError> {
-    let mut scan = match view.keyspace.scan(convert::range_query(request)?) {
+    let mut scan = match local.view.keyspace.scan(convert::range_query(request)?) {
         Err(ReadError::Evicted { .. }) => return Ok(None),
         result => result?,
     };
-    scan.exclude(hidden);
+    scan.exclude(local.hidden);
     Ok(Some(scan))
 }
 
 async fn read_range(
     call: &Call<'_>,
-    view: &View,
+    local: &LocalRead,
     request: &RangeRequest,
-    hidden: HiddenKeys,
 ) -> Result<Option<Reply>, Failure> {
-    let attempt = || try_read_range(call, view, request, hidden);
+    let attempt = || try_read_range(call, local, request);
     match attempt().await {
         // The response exceeds the client's memory limit. Each client may read one such range at a time.
         Err(failure) if failure.is(EtcdError::TOO_MANY_REQUESTS) => {
@@ -149,11 +175,10 @@ async fn read_range(
 
 async fn try_read_range(
     call: &Call<'_>,
-    view: &View,
+    local: &LocalRead,
     request: &RangeRequest,
-    hidden: HiddenKeys,
 ) -> Result<Option<Reply>, Failure> {
-    let Some(mut scan) = start_scan(view, request, hidden)? else {
+    let Some(mut scan) = start_scan(local, request)? else {
         return Ok(None);
     };
     let mut response = ResponseBuilder::with_capacity(INITIAL_CAPACITY);
@@ -161,8 +186,8 @@ async fn try_read_range(
     loop {
         let step = scan.step(&mut |record| response.put_record(record, request.keys_only));
         if let Step::Done(summary) = step {
-            let frame = response.finish_range(view.header, &summary);
-            return Ok(call.local_reply(view, summary.current, frame));
+            let frame = local.finish(response, summary);
+            return Ok(call.local_reply(&local.view, summary.current, frame));
         }
         if request.sort_order() == SortOrder::Descend || request.sort_target != 0 {
             sort_bytes += SORT_STEP_BYTES;
@@ -204,14 +229,11 @@ pub(crate) async fn streaming(call: &Call<'_>, message: Bytes) -> StreamResult {
         return Err(Failure::new(Code::Unimplemented, text));
     }
     let hidden = reserved::check(call, &request.key, &request.range_end).await?;
-    if request.revision > 0 {
-        compaction::refresh(call, &request.key, request.serializable).await;
-    }
-    if let Admission::Local(view) = admit(call, &request).await? {
+    if let Some(local) = admit_range(call, &request, hidden).await? {
         limits::reserve_response((CHUNKS_AHEAD + 2) << 20, ResponseKind::Other)?;
-        let mut frames = spawn_scan(call, view.clone(), request.clone(), hidden);
+        let mut frames = spawn_scan(call, local.clone(), request.clone());
         if let Some(first) = frames.next().await.transpose()?
-            && let Some(reply) = call.local_reply(&view, view.header.revision, first)
+            && let Some(reply) = call.local_reply(&local.view, local.view.header.revision, first)
         {
             return Ok(reply.map(|first| stream::iter([Ok(first)]).chain(frames).boxed()));
         }
@@ -221,16 +243,11 @@ pub(crate) async fn streaming(call: &Call<'_>, message: Bytes) -> StreamResult {
 
 /// Scans in a separate task, so that the timeout also ends the scan of a client that stops reading.
 /// The stream is empty if the request must be forwarded.
-fn spawn_scan(
-    call: &Call<'_>,
-    view: View,
-    request: RangeRequest,
-    hidden: HiddenKeys,
-) -> body::Frames {
+fn spawn_scan(call: &Call<'_>, local: LocalRead, request: RangeRequest) -> body::Frames {
     let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
     let tasks = call.frontend().server.tasks();
     let scanning = async move {
-        let mut scan = match start_scan(&view, &request, hidden) {
+        let mut scan = match start_scan(&local, &request) {
             Ok(Some(scan)) => scan,
             Ok(None) => return,
             Err(error) => return drop(sender.try_send(Err(error.into()))),
@@ -242,7 +259,7 @@ fn spawn_scan(
                 match scan.step(&mut |record| chunk.put_record(record, request.keys_only)) {
                     Step::More => slot.send(Ok(wire::frame_range_chunk(chunk.body()))),
                     Step::Done(summary) => {
-                        let last = chunk.finish_range(view.header, &summary);
+                        let last = local.finish(chunk, summary);
                         return slot.send(Ok(wire::frame_range_chunk(&last[PREFIX_BYTES..])));
                     }
                 }
@@ -263,11 +280,11 @@ async fn forward_streaming(
     hidden: HiddenKeys,
 ) -> StreamResult {
     if hidden.is_none() && call.options.min_revision.is_none() {
-        // Only the last chunk has a revision, so a lagging member would be detected too late. Make the
-        // read linearizable instead, unless the home has no leader.
-        let mut request = request.clone();
-        request.serializable &= !call.engine().home_responds();
-        return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
+        match relay_stream(call, request.clone()).await {
+            // etcd before 3.7 has only `Range`.
+            Err(failure) if failure.code == Code::Unimplemented => {}
+            result => return result,
+        }
     }
     let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;
     let mut last: RangeResponse = reply.decode()?;
@@ -280,4 +297,15 @@ async fn forward_streaming(
         .chain(stream::iter([last]))
         .map(|response| Ok(wire::frame_range_chunk(&response.encode_to_vec())));
     Ok(reply.map(|_| frames.boxed()))
+}
+
+/// Opens a `RangeStream` at the home, and waits for its first chunk.
+async fn relay_stream(call: &Call<'_>, mut request: RangeRequest) -> StreamResult {
+    // Only the last chunk has a revision, so a lagging member would be detected too late. Make the
+    // read linearizable instead, unless the home has no leader.
+    request.serializable &= !call.engine().home_responds();
+    let requests = body::single_request(request.encode_to_vec().into());
+    let mut reply = forward::stream(call, requests).await?;
+    let first = reply.body.next().await.transpose()?;
+    Ok(reply.map(|rest| stream::iter(first.map(Ok)).chain(rest).boxed()))
 }

@@ -1,6 +1,6 @@
 //! `KV.Txn`: serves small read-only transactions locally and forwards the others.
 
-use meridian_engine::{Admission, View};
+use meridian_engine::Admission;
 use meridian_etcd_api::{
     EtcdError, convert,
     etcdserverpb::{
@@ -42,16 +42,6 @@ const LONG_RESPONSE_BYTES: usize = 2 << 20;
 
 /// Runs a transaction that has passed the check for reserved keys.
 pub(crate) async fn run(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
-    let attempt = || execute(call, request);
-    let Some(range) = historical_read(request) else {
-        return attempt().await;
-    };
-    let checked =
-        compaction::read_and_refresh(call, &range.key, request.is_serializable(), attempt);
-    Box::pin(checked).await
-}
-
-async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
     // Never forward the client's own bytes. Unlike prost, etcd treats a present but empty `range_end`
     // as "no end", and does not merge a `oneof` member that occurs twice.
     let message = request.encode_to_vec();
@@ -67,8 +57,7 @@ async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
             if is_cheap(request)
                 && message.len() <= MESSAGE_BYTES_MAX
                 && txn_items(&message) <= LOCAL_ITEMS_MAX
-                && let Admission::Local(view) = admit(call, request).await?
-                && let Some(reply) = evaluate(call, &view, &txn, request).await?
+                && let Some(reply) = evaluate(call, &txn, request).await?
             {
                 return Ok(reply);
             }
@@ -108,10 +97,16 @@ fn make_linearizable(request: &mut TxnRequest) {
 /// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.
 async fn evaluate(
     call: &Call<'_>,
-    view: &View,
     txn: &Txn,
     request: &TxnRequest,
 ) -> Result<Option<Reply>, Failure> {
+    let (admission, newest) = match historical_read(request) {
+        Some(range) => Box::pin(compaction::admit_historical(call, request, &range.key)).await?,
+        None => (admit(call, request).await?, None),
+    };
+    let Admission::Local(view) = &admission else {
+        return Ok(None);
+    };
     let mut header = view.header;
     let mut read = || {
         view.keyspace.read(|keyspace| {
@@ -130,6 +125,7 @@ async fn evaluate(
         result = read();
     }
     let result = match result {
+        _ if newest.is_some_and(|newest| header.revision > newest) => return Ok(None),
         Err(TxnError::Read(ReadError::Evicted { .. })) => return Ok(None),
         result => result.map_err(EtcdError::from)?,
     };

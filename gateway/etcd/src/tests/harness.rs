@@ -10,12 +10,14 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{StreamExt, stream};
 use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, TxnRequest, kv_client::KvClient,
 };
+use meridian_home::cluster::Cluster;
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
     Replies, Reply, ResponseHeader, StreamCall, WatchError,
@@ -76,6 +78,8 @@ impl TestGateway {
             auth: AtomicBool::new(false),
             lagging_member: parking_lot::Mutex::new(None),
             txn_error: parking_lot::Mutex::new(None),
+            has_range_stream: AtomicBool::new(true),
+            after_next_range: parking_lot::Mutex::new(None),
         });
         let home: Arc<dyn Home> = upstream.clone();
         let mut config = EngineConfig::new(NODE, "test");
@@ -172,6 +176,10 @@ pub(super) struct FaultyHome {
     auth: AtomicBool,
     lagging_member: parking_lot::Mutex<Option<Arc<dyn Home>>>,
     txn_error: parking_lot::Mutex<Option<EtcdError>>,
+    /// False imitates etcd before 3.7.
+    pub(super) has_range_stream: AtomicBool,
+    /// Runs after the home has executed the next linearizable `Range`, and before the gateway gets the response.
+    pub(super) after_next_range: parking_lot::Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
 impl FaultyHome {
@@ -186,6 +194,12 @@ impl FaultyHome {
         let reply = self.home.unary(call).await.unwrap();
         let response = PutResponse::decode(reply.message).unwrap();
         Revision::new(response.header.unwrap().revision)
+    }
+
+    /// Compacts the home directly.
+    pub(super) async fn compact(&self, revision: Revision) {
+        let cluster = Cluster::new(self.home.clone(), None);
+        cluster.compact(revision, false).await.unwrap();
     }
 
     pub(super) fn enable_auth(&self) {
@@ -280,9 +294,16 @@ impl Home for FaultyHome {
         if let Some(txn_error) = txn_error.filter(|_| call.method == Method::KvTxn) {
             return Err(CallError::rejected(txn_error.into()));
         }
-        self.member_for(call.method, &call.message)
-            .unary(call)
-            .await
+        let is_linearizable_range = call.method == Method::KvRange
+            && RangeRequest::decode(&call.message[..]).is_ok_and(|range| !range.serializable);
+        let member = self.member_for(call.method, &call.message);
+        let result = member.unary(call).await;
+        let hook = self
+            .after_next_range
+            .lock()
+            .take_if(|_| is_linearizable_range);
+        OptionFuture::from(hook).await;
+        result
     }
 
     async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
@@ -293,6 +314,10 @@ impl Home for FaultyHome {
             std::future::pending::<()>().await;
         }
         if call.method == Method::KvRangeStream {
+            if !self.has_range_stream.load(Ordering::SeqCst) {
+                let unknown = tonic::Status::unimplemented("unknown method RangeStream");
+                return Err(CallError::rejected(unknown));
+            }
             let request = call.requests.next().await.unwrap();
             let member = self.member_for(call.method, &request);
             call.requests = stream::iter([request]).boxed();

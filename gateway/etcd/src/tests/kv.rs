@@ -1,17 +1,23 @@
 //! Reads, writes and transactions.
 
+use std::sync::atomic::Ordering;
+
 use meridian_etcd_api::{
     EtcdError,
     etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, MemberListRequest, PutRequest,
-        RangeRequest, RequestOp, TxnRequest,
+        RangeRequest, RangeResponse, RequestOp, TxnRequest,
         cluster_client::ClusterClient,
         compare::{CompareTarget, TargetUnion},
+        kv_client::KvClient,
+        range_request::SortOrder,
         request_op::Request,
         response_op::Response,
     },
 };
-use tonic::{Code, Status, metadata::MetadataValue};
+use meridian_keyspace::Revision;
+use prost::Message;
+use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
 
 use super::harness::{ADVERTISED, NODE, TestGateway, get, put, with_timeout};
 
@@ -560,6 +566,107 @@ async fn reads_older_than_local_history_are_forwarded() {
         kv.range_stream(old(all())).await.unwrap().into_parts().0,
     ] {
         assert_eq!(metadata.get("meridian-served-by").unwrap(), "home");
+    }
+    gateway.stop().await;
+}
+
+/// Merges the chunks of a `RangeStream`.
+async fn merged_stream(
+    kv: &mut KvClient<Channel>,
+    request: RangeRequest,
+) -> Result<RangeResponse, Status> {
+    let mut chunks = kv.range_stream(request).await?.into_inner();
+    let mut merged = RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        let encoded = chunk.range_response.unwrap().encode_to_vec();
+        merged.merge(&encoded[..]).unwrap();
+    }
+    Ok(merged)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn range_stream_equals_range_for_every_option_revision_and_home() {
+    let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
+    let mut kv = gateway.kv().await;
+    let mut newest = 0;
+    for n in 0..150 {
+        let written = put(&mut kv, &format!("n/{}", n % 100), &n.to_string()).await;
+        newest = written.header.unwrap().revision;
+    }
+    gateway.upstream.compact(Revision::new(10)).await;
+    let prefix = RangeRequest {
+        range_end: "n0".into(),
+        ..get("n/")
+    };
+    let options: [fn(&mut RangeRequest); 6] = [
+        |_| {},
+        |read| read.limit = 70,
+        |read| read.keys_only = true,
+        |read| read.count_only = true,
+        |read| read.serializable = true,
+        |read| read.sort_order = SortOrder::Ascend.into(),
+    ];
+    for has_range_stream in [true, false] {
+        let home = &gateway.upstream;
+        home.has_range_stream
+            .store(has_range_stream, Ordering::SeqCst);
+        for keys in [get("n/1"), get("none"), prefix.clone(), all()] {
+            // The current one, a compacted one, one that only the home has, a local one, and a future one.
+            for revision in [0, -1, 5, 120, newest, newest + 1] {
+                for option in options {
+                    let mut read = RangeRequest {
+                        revision,
+                        ..keys.clone()
+                    };
+                    option(&mut read);
+                    let describe = |status: Status| (status.code(), status.message().to_owned());
+                    let range = kv.range(read.clone()).await.map(|it| it.into_inner());
+                    let stream = merged_stream(&mut kv, read.clone()).await;
+                    assert_eq!(
+                        stream.map_err(describe),
+                        range.map_err(describe),
+                        "{read:?}"
+                    );
+                }
+            }
+        }
+    }
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_that_overlaps_a_compaction_reports_no_revision_from_after_it() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
+    for method in ["range", "stream", "txn"] {
+        let old = gateway.upstream.put("k", "old".into()).await;
+        let compacted = gateway.upstream.put("k", "new".into()).await;
+        // The compaction comes just after the gateway's check, and the replica then gets a later revision.
+        let home = gateway.upstream.clone();
+        let engine = gateway.engine.clone();
+        let compacting = async move {
+            home.compact(compacted).await;
+            let later = home.put("k", "newer".into()).await;
+            engine.acknowledge(later, None).await;
+        };
+        *gateway.upstream.after_next_range.lock() = Some(Box::pin(compacting));
+        let read = RangeRequest {
+            revision: old.get(),
+            ..get("k")
+        };
+        let txn = TxnRequest {
+            success: vec![Request::RequestRange(read.clone()).into()],
+            ..Default::default()
+        };
+        let header = match method {
+            "range" => kv.range(read).await.map(|it| it.into_inner().header),
+            "stream" => merged_stream(&mut kv, read).await.map(|it| it.header),
+            _ => kv.txn(txn).await.map(|it| it.into_inner().header),
+        };
+        match header {
+            Ok(header) => assert_eq!(header.unwrap().revision, compacted.get(), "{method}"),
+            error => assert_error(error, EtcdError::COMPACTED),
+        }
     }
     gateway.stop().await;
 }
