@@ -22,6 +22,7 @@ mod relay;
 mod report;
 mod scale;
 mod servers;
+mod storm;
 mod workload;
 mod zookeeper;
 
@@ -81,6 +82,8 @@ enum Command {
     Hostile(hostile::Options),
     /// Compare the cost of an installation without clients with that of an etcd cluster.
     Idle,
+    /// Compare the recovery from restarts and bursts with that of etcd.
+    Storm,
     /// Measure the cost of an archive, and compare a restore with `etcdutl snapshot restore`.
     Archive(archive::Options),
     /// Count the instructions per operation of a gateway and of hubs, and compare them with the recorded counts.
@@ -111,6 +114,7 @@ fn main() -> Result<()> {
         | Command::Failover(_)
         | Command::Archive(_)
         | Command::Scale(_)
+        | Command::Storm
         | Command::Echo { .. } => Builder::new_multi_thread(),
     };
     let runtime = runtime.enable_all().build()?;
@@ -150,6 +154,7 @@ async fn run(cli: &Cli) -> Result<()> {
         }
         Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
         Command::Idle => idle::run(cli.quick, &launcher()?, report).await?,
+        Command::Storm => storm::run(cli.quick, &launcher()?, report).await?,
         Command::Archive(options) => archive::run(options, cli.quick, &launcher()?, report).await?,
         Command::Instructions(options) => instructions::run(options, &launcher()?, report).await?,
         Command::Scale(options) => scale::run(options, cli.quick, &launcher()?, report).await?,
