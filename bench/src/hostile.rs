@@ -32,8 +32,8 @@ use crate::{
 /// The well-behaved client's requests per second, and its timeout, which is etcdctl's.
 const RATE: f64 = 50.0;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// What `docs/limits.md` allows one address at a gateway.
-const MEMORY_MIB_MAX: f64 = 8.0 * 1024.0;
+/// The memory that each node is told it has, and must stay within.
+const MEMORY_MIB_MAX: u32 = 1024;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -123,7 +123,7 @@ pub(crate) async fn run(
                 format!("{}: memory", attack.name),
                 "MiB",
                 memory,
-                Goal::AtMost(MEMORY_MIB_MAX),
+                Goal::AtMost(MEMORY_MIB_MAX.into()),
             );
             report.value(
                 format!("{}: audit log", attack.name),
@@ -257,7 +257,9 @@ impl Deployment {
         keys: usize,
     ) -> Result<Self> {
         launcher.check_installation_binary()?;
-        let plan = Plan::new(&[Group::site("us", 1)]).set("audit.file = 'audit.log'");
+        let plan = Plan::new(&[Group::site("us", 1)])
+            .set("audit.file = 'audit.log'")
+            .set(&format!("node.memory_bytes = {}", MEMORY_MIB_MAX << 20));
         let mut installation = Installation::start(&plan).await?;
         let [http, dns, zookeeper] = ports::free()?;
         let consul = format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n");

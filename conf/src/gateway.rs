@@ -14,7 +14,6 @@ use crate::{
 };
 
 const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 
 tables! {
     /// The gateway role.
@@ -58,8 +57,6 @@ tables! {
 
     /// The in-memory copy of the keyspace.
     pub struct Replica {
-        /// Maximum size of the history. The home serves reads and watches of older revisions.
-        history_bytes: u64 = or(256 * MIB, number(2 * MIB..=1024 * GIB)),
         /// Maximum number of revisions in the history.
         history_revisions: u64 = or(1_000_000, number(1..=1_000_000_000)),
         /// `/serving` and `/readyz` fail if the replica is staler than this.
@@ -74,46 +71,42 @@ tables! {
         client_cert_auth: bool = or(false, boolean()),
     }
 
-    /// Limits on clients.
+    /// Limits on clients. By default they follow from `node.memory_bytes`.
     pub struct Limits {
         /// Maximum number of large DNS responses per second to one client network, over UDP. A response is large if it is
         /// over three times the size of its query. 0 disables the limit.
         dns_responses_per_second: u64 = or(1000, number(0..=1_000_000)),
         /// TCP connections on all client ports.
-        connections: Limit = table(limit(1, 10_240, 32_768)),
+        connections: Limit = table(limit(1)),
         /// Requests in progress, including open gRPC streams.
-        streams: Limit = table(limit(1, 16_384, 65_536)),
+        streams: Limit = table(limit(1)),
         /// Calls that stay open at the home: locks, elections and relayed streams.
-        home_streams: Limit = table(limit(1, 2048, 6144)),
+        home_streams: Limit = table(limit(1)),
         /// Watches and Consul blocking queries.
-        watches: Limit = table(limit(1, 262_144, 1_048_576)),
+        watches: Limit = table(limit(1)),
         /// Bytes of requests that are partly received or in progress.
-        request_bytes: Limit = table(limit(16 * MIB, 256 * MIB, GIB)),
+        request_bytes: Limit = table(limit(16 * MIB)),
         /// Bytes of responses that are being built or have not been read.
-        response_bytes: Limit = table(limit(16 * MIB, 512 * MIB, 2 * GIB)),
+        response_bytes: Limit = table(limit(16 * MIB)),
         /// Bytes of events queued for streams.
-        event_bytes: Limit = table(limit(16 * MIB, 256 * MIB, GIB)),
+        event_bytes: Limit = table(limit(16 * MIB)),
     }
 }
 
-/// The limit of one resource.
+/// The limit of one resource. The node derives a missing value from its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
     /// For one IPv4 address or IPv6 /64 network.
-    pub per_client: u64,
+    pub per_client: Option<u64>,
     /// For all clients together.
-    pub total: u64,
+    pub total: Option<u64>,
 }
 
-fn limit(min: u64, per_client: u64, total: u64) -> impl Read<Limit> {
+fn limit(min: u64) -> impl Read<Limit> {
     move |section: &mut Section<'_>| {
-        let mut read = |key, default, doc| section.key(key, doc).or(default, number(min..=1 << 40));
-        let per_client = read(
-            "per_client",
-            per_client,
-            "For one IPv4 address or IPv6 /64 network.",
-        );
-        let total = read("total", total, "For all clients together.");
+        let mut read = |key, doc| section.key(key, doc).optional(number(min..=1 << 40));
+        let per_client = read("per_client", "For one IPv4 address or IPv6 /64 network.");
+        let total = read("total", "For all clients together.");
         Some(Limit {
             per_client: per_client?,
             total: total?,

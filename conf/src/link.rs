@@ -7,7 +7,7 @@ use crate::{
     cluster::FilePair,
     listener::check_advertised,
     section::{Section, tables},
-    values::{address, check_name, duration, file, host_port, list, number, one_of, string},
+    values::{address, check_name, duration, file, host_port, list, one_of, string},
 };
 
 tables! {
@@ -36,17 +36,6 @@ tables! {
         /// WAN or the machines stall. With an arbiter, raise `move.home_lease` by as much.
         // The maximum is below QUIC's idle timeout.
         failure_grace: Duration = or("0s", duration("0s", "8s")),
-        /// The compressed log that is kept in memory for nodes that reconnect.
-        window: LinkWindow = table(LinkWindow::read),
-    }
-
-    /// The log that a node keeps in memory.
-    #[derive(Copy)]
-    pub struct LinkWindow {
-        /// Maximum size. A node that lags by more than this gets a snapshot.
-        // The log is compressed in groups of 4 MiB, and a reader can start only at the beginning of a group.
-        // The minimum fits the current group and the previous one.
-        bytes: u64 = or(64 << 20, number(8 << 20..=64 << 30)),
     }
 
     /// The keys of `[link]` that only nodes behind a hub have.

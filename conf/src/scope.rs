@@ -60,6 +60,7 @@ const SCOPES: &[(&str, Scope)] = &[
     ("move", Scope::Internal),
     ("node.drain_timeout", Scope::Region),
     ("node.installation", Scope::Internal),
+    ("node.memory_bytes", Scope::Region),
     ("node", Scope::Machine),
 ];
 

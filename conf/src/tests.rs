@@ -142,7 +142,6 @@ fn gateway_and_admin_keys_are_validated() {
         etcd.tls = { cert = FILE, key = FILE, client_crl = FILE } => etcd.tls.client_crl: has no effect
         etcd.allow_plaintext = 'true' => etcd.allow_plaintext: is a string
         replica.history_revisions = 0 => replica.history_revisions: 0 is out of range
-        replica.history_bytes = -1 => replica.history_bytes: -1 is out of range
         replica.history_revisions = '1' => replica.history_revisions: is a string");
     check(
         GATEWAY,
@@ -228,10 +227,9 @@ fn link_keys_are_validated() {
     check(
         REGION,
         "link",
-        "listen = '[::]:1', advertise = 'a:1', congestion = 'bbr', window.bytes = 8388608
+        "listen = '[::]:1', advertise = 'a:1', congestion = 'bbr'
         listen = '[::]:1' => advertise: is missing
-        hubs = '127.0.0.1:7380' => hubs: 127.0.0.1:7380 is this node's own address
-        window.bytes = 8388607 => window.bytes:",
+        hubs = '127.0.0.1:7380' => hubs: 127.0.0.1:7380 is this node's own address",
     );
     check(HUB, "link", "hubs = 'a:1' => hubs: is not allowed on a hub");
 }

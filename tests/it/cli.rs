@@ -154,7 +154,7 @@ endpoints = []
 listen = "nowhere"
 lisen = "127.0.0.1:1"
 [gateway.replica]
-history_bytes = -1
+history_revisions = -1
 [log]
 format = "xml"
 [nobody]
@@ -175,7 +175,7 @@ fn all_configuration_errors_are_reported_with_exit_code_2() -> Result<()> {
             "home.endpoints",
             "gateway.etcd.listen",
             "lisen",
-            "history_bytes",
+            "history_revisions",
             "log.format",
             "nobody",
         ] {

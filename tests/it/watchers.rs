@@ -165,8 +165,8 @@ pub(crate) fn resident(pid: u32) -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_watchers_use_limited_memory_and_do_not_delay_others() -> Result<()> {
-    // With 32 MiB of history, the slow watchers must catch up from the home.
-    let mut region = Region::start("history_bytes = 33554432").await?;
+    // With 32 revisions of history, the slow watchers must catch up from the home.
+    let mut region = Region::start("history_revisions = 32").await?;
     let client = region.gateway.connect()?;
     let mut slow = Vec::new();
     for _ in 0..40 {

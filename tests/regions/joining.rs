@@ -177,12 +177,12 @@ async fn node_becomes_ready_over_a_lossy_wan() -> Result<()> {
     Ok(())
 }
 
-/// The smallest allowed window.
-const WINDOW_BYTES: u64 = 8 << 20;
+/// Gives the smallest window, which has 8 MiB.
+const MEMORY_BYTES: u64 = 256 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
-    let plan = Plan::one_site(&[("eu", 2)])?.set(&format!("link.window.bytes = {WINDOW_BYTES}"));
+    let plan = Plan::one_site(&[("eu", 2)])?.set(&format!("node.memory_bytes = {MEMORY_BYTES}"));
     let mut regions = Installation::start(&plan).await?;
     let (delegate, member, head) = fall_behind(&regions).await?;
     // Remove all history: compact the home and restart the hub.

@@ -131,6 +131,8 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("meridian")
+        // Idle threads are woken in turn, so after a burst a little work would keep all of them, and their heaps.
+        .thread_keep_alive(Duration::from_secs(1))
         .build()
 }
 

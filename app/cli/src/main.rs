@@ -176,6 +176,7 @@ fn main() -> ExitCode {
         show_error(&format!("cannot run etcd: {error}"));
         return ExitCode::FAILURE;
     }
+    meridian_runtime::os::disable_huge_pages();
     meridian_runtime::tls::install_provider();
     let Arguments {
         command,

@@ -2,8 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use meridian_conf::{
-    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Replica, Roles,
-    Scheme,
+    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Roles, Scheme,
 };
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{
@@ -69,23 +68,43 @@ pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
     Ok(scope)
 }
 
+/// The replica's history takes at most this fraction of the node's memory, and so does the compressed log.
+const HISTORY_FRACTION: u64 = 8;
+const WINDOW_FRACTION: u64 = 32;
+
+/// The log is compressed in groups of 4 MiB, and a reader can start only at the beginning of a group. The minimum fits
+/// the current group and the previous one.
+const WINDOW_BYTES_MIN: u64 = 8 << 20;
+const WINDOW_BYTES_MAX: u64 = 64 << 20;
+
+/// The memory that the node may use.
+pub(super) fn memory_bytes(conf: &Conf) -> u64 {
+    let limit = conf
+        .node
+        .memory_bytes
+        .or_else(meridian_runtime::os::memory_limit);
+    limit.unwrap_or(u64::MAX)
+}
+
+/// The compressed log that is kept for nodes that reconnect. A node that lags by more may need a snapshot.
+pub(super) fn window_bytes(conf: &Conf) -> usize {
+    to_usize((memory_bytes(conf) / WINDOW_FRACTION).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
+}
+
 pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
-    let config = EngineConfig {
+    let mut config = EngineConfig {
         quotas: quota_configs(conf),
         ..EngineConfig::new(conf.node.name.clone(), conf.node.region.clone())
     };
+    config.history.bytes =
+        (config.history.bytes).min(to_usize(memory_bytes(conf) / HISTORY_FRACTION));
     let Some(gateway) = conf.roles.gateway() else {
         return config;
     };
-    let Replica {
-        history_bytes,
-        history_revisions,
-        ready_staleness: _,
-    } = gateway.replica;
     EngineConfig {
         history: HistoryLimits {
-            bytes: to_usize(history_bytes),
-            revisions: to_usize(history_revisions),
+            revisions: to_usize(gateway.replica.history_revisions),
+            ..config.history
         },
         auth: AuthConfig {
             max_age: gateway.auth.max_age,
@@ -147,7 +166,6 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
         identity: FilePair { cert, key },
         congestion,
         failure_grace,
-        window: _,
     } = link;
     LinkConfig {
         ca: ca.clone(),
@@ -175,7 +193,7 @@ pub fn trust(conf: &Conf) -> Result<Trust> {
 }
 
 pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
-    let mut limits = ClientLimits::default();
+    let mut limits = ClientLimits::for_memory(memory_bytes(conf));
     let Some(configured) = conf.roles.gateway().map(|gateway| &gateway.limits) else {
         return limits;
     };
@@ -189,7 +207,9 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
         (Resource::ResponseBytes, configured.response_bytes),
         (Resource::EventBytes, configured.event_bytes),
     ] {
-        let (per_client, total) = (to_usize(limit.per_client), to_usize(limit.total));
+        let derived = limits.get(resource);
+        let per_client = limit.per_client.map_or(derived.per_client, to_usize);
+        let total = limit.total.map_or(derived.total, to_usize);
         limits = limits.with(resource, Limit { per_client, total });
     }
     limits

@@ -36,9 +36,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 pub use archive::archive_owner;
-use config::{
-    engine_config, key_scope, link_config, node_name, remote_config, remote_tls, to_usize,
-};
+use config::{engine_config, key_scope, link_config, node_name, remote_config, remote_tls};
 pub use config::{home_login, trust};
 use frontends::{Opened, PROTOCOLS, Shared};
 pub use home_client::{HomeClient, peer_client};
@@ -210,7 +208,7 @@ async fn connect(conf: &Conf, recovery: Option<Recovery>, tasks: &TaskGroup) -> 
                 certificate_users: hub.certificate_users.clone(),
                 listen: hub.listen,
                 link: link_config(link),
-                window_bytes: to_usize(link.window.bytes),
+                window_bytes: config::window_bytes(conf),
             };
             Upstream::from_site(site::start(conf, config, home, recovery, tasks).await?)
         }
@@ -222,7 +220,7 @@ async fn connect(conf: &Conf, recovery: Option<Recovery>, tasks: &TaskGroup) -> 
                 listen: Some(uplink.listen),
                 advertise: uplink.advertise.as_ref().map(ToString::to_string),
                 link: link_config(link),
-                window_bytes: to_usize(link.window.bytes),
+                window_bytes: config::window_bytes(conf),
             };
             Upstream::from_node(
                 meridian_delegate::Node::start(config, tasks).context("cannot open the link")?,
@@ -297,6 +295,11 @@ impl Node {
             upstream.log.clone(),
             derived,
             &engine_tasks,
+        );
+        let memory_mib = config::memory_bytes(conf) >> 20;
+        tracing::info!(
+            memory_mib,
+            "history and client limits derived from the node's memory"
         );
         let limiter = Limiter::new(config::client_limits(conf).fit_to_process());
         let shared = Shared {

@@ -105,6 +105,12 @@ pub struct Limit {
     pub total: usize,
 }
 
+/// With this much memory, one client can take at most half of it under the default limits (`docs/limits.md`).
+const DEFAULTS_MEMORY_BYTES: u64 = 16 << 30;
+
+/// Every limit in bytes leaves room for the largest request that is allowed by default.
+const BYTES_MIN: usize = 16 << 20;
+
 /// The name and default limit of each resource, in the order of [`Resource`].
 const DEFAULTS: [(&str, usize, usize); RESOURCES] = [
     ("connections", 10_240, 32_768),
@@ -139,6 +145,29 @@ impl Default for ClientLimits {
 }
 
 impl ClientLimits {
+    /// Returns the limits for a process that may use `memory_bytes`: the defaults, or their share for less memory.
+    pub fn for_memory(memory_bytes: u64) -> Self {
+        let mebibytes = |bytes: u64| (bytes.min(DEFAULTS_MEMORY_BYTES) >> 20) as usize;
+        let share =
+            |limit: usize| limit * mebibytes(memory_bytes) / mebibytes(DEFAULTS_MEMORY_BYTES);
+        let mut limits = Self::default();
+        for (resource, min) in [
+            (Resource::Connections, 1),
+            (Resource::Streams, 1),
+            (Resource::Watches, 1),
+            (Resource::RequestBytes, BYTES_MIN),
+            (Resource::ResponseBytes, BYTES_MIN),
+            (Resource::EventBytes, BYTES_MIN),
+            // Each has a receive window of 16 MiB.
+            (Resource::Downloads, 2),
+        ] {
+            let limit = &mut limits.limits[resource as usize];
+            limit.per_client = share(limit.per_client).max(min);
+            limit.total = share(limit.total).max(2 * min);
+        }
+        limits
+    }
+
     /// Returns the limit of one resource.
     pub fn get(&self, resource: Resource) -> Limit {
         self.limits[resource as usize]
@@ -542,6 +571,25 @@ mod tests {
 
     fn limiter(resource: Resource, per_client: usize, total: usize) -> Arc<Limiter> {
         Limiter::new(ClientLimits::default().with(resource, Limit { per_client, total }))
+    }
+
+    #[test]
+    fn one_client_can_take_about_half_of_the_memory() {
+        // The formula of docs/limits.md.
+        let weights = [
+            (Resource::Connections, 256 << 10),
+            (Resource::Streams, 64 << 10),
+            (Resource::Watches, 2 << 10),
+            (Resource::RequestBytes, 3),
+            (Resource::ResponseBytes, 3),
+            (Resource::EventBytes, 3),
+        ];
+        for gibibytes in [1, 3, 16] {
+            let limits = ClientLimits::for_memory(gibibytes << 30);
+            let most = weights.map(|(resource, weight)| limits.get(resource).per_client * weight);
+            assert_eq!(most.iter().sum::<usize>() as u64, gibibytes * (448 << 20));
+        }
+        assert_eq!(ClientLimits::for_memory(u64::MAX), ClientLimits::default());
     }
 
     fn ip(text: &str) -> IpAddr {

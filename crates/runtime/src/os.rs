@@ -7,7 +7,7 @@ use std::{
     fs, io,
     net::UdpSocket,
     os::{fd::AsFd, unix::fs::MetadataExt},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -76,6 +76,45 @@ pub fn machine_memory() -> Option<MachineMemory> {
         total: total?,
         available: available?,
     })
+}
+
+/// Returns how many bytes this process may use, on Linux: the machine's RAM, or less if a cgroup says so.
+pub fn memory_limit() -> Option<u64> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit = cgroup_memory_limit(Path::new("/sys/fs/cgroup"), &groups);
+    limit
+        .into_iter()
+        .chain(machine_memory().map(|it| it.total))
+        .min()
+}
+
+/// Returns the lowest limit of the cgroups in `groups`, which has lines such as `0::/system.slice/a.service`, and of
+/// their ancestors. A container sees its own cgroup at `root`, whatever its path is.
+fn cgroup_memory_limit(root: &Path, groups: &str) -> Option<u64> {
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let (mount, names, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("", &["memory.max", "memory.high"][..], group),
+            [_, "memory", group] => ("memory", &["memory.limit_in_bytes"][..], group),
+            _ => continue,
+        };
+        for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.extend(
+                names
+                    .iter()
+                    .map(|name| root.join(mount).join(ancestor).join(name)),
+            );
+        }
+    }
+    // Without a limit, a file says "max".
+    let read = |file| fs::read_to_string(file).ok()?.trim().parse().ok();
+    files.into_iter().filter_map(read).min()
+}
+
+/// Turns off transparent huge pages for this process and its children. With them, every partly used 2 MiB of the heap
+/// is resident, which more than doubles the memory of a node.
+pub fn disable_huge_pages() {
+    system::disable_huge_pages();
 }
 
 /// Returns the number of open file descriptors, and its limit.
@@ -153,6 +192,11 @@ mod system {
         Ok(thread::set_thread_uid(Uid::from_raw(user))?)
     }
 
+    pub(super) fn disable_huge_pages() {
+        // A sandbox may forbid this, which costs only memory.
+        let _ = thread::disable_transparent_huge_pages(true);
+    }
+
     pub(super) fn end_with_parent() -> io::Result<()> {
         Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
     }
@@ -179,6 +223,8 @@ mod system {
         Err(needs_linux())
     }
 
+    pub(super) fn disable_huge_pages() {}
+
     pub(super) fn end_with_parent() -> io::Result<()> {
         Err(needs_linux())
     }
@@ -193,5 +239,35 @@ mod system {
 
     fn needs_linux() -> io::Error {
         io::Error::new(io::ErrorKind::Unsupported, "this needs Linux")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_memory_limit_of_the_cgroups_applies() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, limit) in [
+            ("memory.max", "max"),
+            ("pods/memory.max", "3000"),
+            ("pods/a/memory.max", "4000"),
+            ("pods/b/memory.max", "max"),
+            ("pods/b/memory.high", "2000"),
+            ("memory/memory.limit_in_bytes", "1000"),
+        ] {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{limit}\n")).unwrap();
+        }
+        for (groups, limit) in [
+            ("0::/", None),
+            ("0::/pods/a", Some(3000)),
+            ("0::/pods/b", Some(2000)),
+            ("5:cpu:/pods/a\n4:memory:/docker/hidden\n0::/", Some(1000)),
+        ] {
+            assert_eq!(cgroup_memory_limit(root.path(), groups), limit, "{groups}");
+        }
     }
 }

@@ -4,6 +4,5 @@ etcd:
   endpoints: [http://etcd.us.example.org:2379]
 gateway:
   config:
-    gateway:
-      replica:
-        history_bytes: 134217728
+    node:
+      memory_bytes: 1073741824
