@@ -32,7 +32,7 @@ use crate::{
 /// The well-behaved client's requests per second, and its timeout, which is etcdctl's.
 const RATE: f64 = 50.0;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The memory that each node is told it has, and must stay within.
+/// Each node's `node.memory_bytes`, which it must stay within.
 const MEMORY_MIB_MAX: u32 = 1024;
 
 #[derive(clap::Args)]

@@ -567,7 +567,7 @@ impl LocalRecord {
     ) -> Result<Record, Refusal> {
         let durability = match commit {
             Commit::DryRun | Commit::Normal => Durability::Standby,
-            Commit::WithoutStandby => Durability::Home,
+            Commit::WithoutStandby => Durability::Unreplicated,
         };
         let attempts = async {
             let _lock = self.changing.lock().await;

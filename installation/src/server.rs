@@ -340,10 +340,17 @@ impl Server {
         known.revoke_tokens(&local.missed_revocations());
         let old = known.predecessor(machine, token, local.now());
         // A stranger must not cause requests to etcd or to DNS. A machine with a predecessor has a valid token.
-        if let Some(old) = old {
-            self.machine.check_replacement(old, &known).await?;
-        }
+        let needed = match old {
+            Some(old) => self.machine.check_replacement(old, &known).await?,
+            None => Commit::Normal,
+        };
         admit(&mut known.clone(), false, old).map_err(Refusal::rejected)?;
+        let commit = match (commit, needed) {
+            // Even the read of the record may be waiting for that standby.
+            (Commit::DryRun, Commit::WithoutStandby) => return Ok(Reply::default()),
+            (Commit::DryRun, _) => Commit::DryRun,
+            (_, needed) => needed,
+        };
         let is_unproven =
             machine.role != Role::Site && !local.is_address_of(&machine.host, source).await;
         let record = local

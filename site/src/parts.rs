@@ -6,10 +6,11 @@ use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenE
 use meridian_home::{
     Home,
     audit::WriteAudit,
+    authority::History,
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
 };
-use meridian_revlog::Log;
+use meridian_revlog::{Epoch, Log};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{Source, Standby};
 use parking_lot::Mutex;
@@ -78,6 +79,8 @@ pub(crate) struct Parts {
     pub(crate) config: CurrentConfig,
     /// The configuration and the arbiter's members that apply when the driver has stopped.
     pub(crate) next_config: Mutex<Option<(SiteConfig, Vec<Cluster>)>>,
+    /// What the driver that was stopped for that had checked, while this hub has stayed elected.
+    pub(crate) kept_history: Mutex<Option<(Epoch, History)>>,
     /// The recovery that the process has started with.
     pub(crate) initial_recovery: Option<crate::config::Recovery>,
     /// The current members of the arbiter. `clusters` has those at the start.
@@ -172,6 +175,7 @@ impl Parts {
             initial_recovery: config.recovery.clone(),
             config,
             next_config: Mutex::default(),
+            kept_history: Mutex::default(),
             arbiter: Mutex::new(clusters.arbiter.clone()),
             clusters,
             threads,

@@ -177,7 +177,7 @@ async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_standby_that_writes_wait_for_joins_again_after_the_advised_command() -> Result<()> {
+async fn only_standby_that_writes_wait_for_joins_again() -> Result<()> {
     let groups = [
         Group::site("us", 1),
         Group::site("eu", 1),
@@ -188,18 +188,18 @@ async fn only_standby_that_writes_wait_for_joins_again_after_the_advised_command
         sites.machine(HOME[0]).run(&command).await?;
         sites.fully_ready().await?;
         sites.machine(STANDBY).wait_for_stage("following").await?;
+        sites.machine(STANDBY).write("kept", "").await?;
         sites.machine_mut(STANDBY).wipe().await?;
-        sites.machine_mut(STANDBY).start()?;
-        let command = ["config", "set", "move.on_standby_loss=continue"];
-        poll("the machine advises a command", || async {
-            let log = sites.machine(STANDBY).log();
-            ensure!(log.contains(&command.join(" ")), "{log}");
-            Ok(())
-        })
-        .await?;
-        sites.machine(HOME[0]).run(&command).await?;
-        sites.fully_ready().await?;
-        sites.machine(STANDBY).write("again", "").await.map(drop)
+        // Like a write that was in flight, this one holds up every read until a standby has it.
+        sites
+            .machine(HOME[0])
+            .site_etcd()?
+            .write("unconfirmed", "")
+            .await?;
+        start(sites, &[STANDBY]).await?;
+        let revision = sites.machine(STANDBY).write("again", "").await?;
+        let [home, standby] = [HOME[0], STANDBY].map(|id| sites.machine(id).site_etcd());
+        crate::assert_equal(&standby?, &home?, revision).await
     })
     .await
 }

@@ -28,6 +28,9 @@ pub enum Durability {
     Home,
     /// Also in the standbys that the home requires.
     Standby,
+    /// In the home cluster, even in synchronous mode. For a hub's own writes without which a standby cannot return.
+    /// Unless the call [is ungated](Call::is_ungated), this is the same as [`Self::Home`].
+    Unreplicated,
 }
 
 /// One unary call.
@@ -87,6 +90,11 @@ impl Call {
             early_reply: None,
             spares_reserved_keys: false,
         }
+    }
+
+    /// Whether no standby has to store this write, or to be connected.
+    pub fn is_unreplicated(&self) -> bool {
+        self.is_ungated && self.durability == Durability::Unreplicated
     }
 
     /// Checks that the call may go to etcd now.

@@ -74,6 +74,7 @@ impl CallHead {
         Self {
             needs_standby: call.durability == Durability::Standby,
             is_ungated: call.is_ungated,
+            is_unreplicated: call.is_unreplicated(),
             user: call.origin.user,
             address: call.origin.address,
             connection: call.origin.connection,
@@ -100,6 +101,7 @@ impl CallHead {
             deadline: remaining.and_then(|remaining| Instant::now().checked_add(remaining)),
             durability: match self.needs_standby {
                 true => Durability::Standby,
+                false if self.is_unreplicated => Durability::Unreplicated,
                 false => Durability::Home,
             },
             is_ungated: self.is_ungated,

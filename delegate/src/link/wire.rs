@@ -658,6 +658,9 @@ pub struct CallHead {
     /// The [`GatedChunk::history`] of the sender's log, if it accepts [`Success::unreleased`].
     #[prost(fixed64, tag = "17")]
     pub history: u64,
+    /// See [`Call::is_unreplicated`](meridian_home::Call::is_unreplicated).
+    #[prost(bool, tag = "18")]
+    pub is_unreplicated: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -1,25 +1,23 @@
 //! What a hub checks before a machine that has lost its disk takes the place of its former self (decision 0043).
 
-use std::collections::BTreeSet;
-
-use futures_util::future::join_all;
-
 use super::HubMachine;
 use crate::{
     etcd::Kind,
+    local::Commit,
     protocol::Refusal,
     record::{Machine, Record, Role},
 };
 
 impl HubMachine {
-    /// Fails unless `old` is gone, as far as this hub and the members of its clusters can tell.
+    /// Fails unless `old` is gone, as far as this hub and the members of its clusters can tell. Returns how to
+    /// commit the replacement.
     pub(crate) async fn check_replacement(
         &self,
         old: &Machine,
         record: &Record,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Commit, Refusal> {
         let id = old.id();
-        planted!(ReplacesARunningMachine, return Ok(()));
+        planted!(ReplacesARunningMachine, return Ok(Commit::Normal));
         let responds = async {
             old.key == self.local.me.key || old.role == Role::Site && self.local.responds(old).await
         };
@@ -50,15 +48,12 @@ impl HubMachine {
                 "{id} was the home's only machine. It joins again when another site is the home"
             )));
         }
-        let regions = BTreeSet::from_iter(record.hubs().into_iter().map(|hub| &hub.region));
-        // Only that standby could have confirmed that the home has lost no write.
-        if is_whole_site && regions.len() <= 2 && self.home_waits_for_standby(record).await {
-            return Err(Refusal::Unavailable(format!(
-                "{id} was the only standby, and the home waits for it. Run `meridian config set move.on_standby_loss=continue`, \
-                 and set that back to `wait` when this machine is ready"
-            )));
-        }
-        Ok(())
+        // The home may be waiting for this very standby.
+        Ok(if is_whole_site {
+            Commit::WithoutStandby
+        } else {
+            Commit::Normal
+        })
     }
 
     /// Whether the member of `old` in that cluster responds. `None` if it does not, but the cluster has a quorum that
@@ -78,11 +73,5 @@ impl HubMachine {
             .first()
             .is_some_and(|(_, view)| others.len() * 2 <= view.voters().count());
         (responds || !lacks_votes).then_some(responds)
-    }
-
-    async fn home_waits_for_standby(&self, record: &Record) -> bool {
-        let home = self.home().unwrap_or_default();
-        let outlooks = join_all(record.site(&home).map(|hub| self.outlook_of(hub))).await;
-        outlooks.iter().flatten().any(|it| it.requires_standby)
     }
 }

@@ -91,6 +91,15 @@ impl SiteHub {
         }
     }
 
+    fn ungated(&self, durability: Durability) -> Cluster {
+        // The link to the home does not need this site's etcd, but the hub that serves has none.
+        if self.site.is_home() {
+            self.writer.with_durability(durability)
+        } else {
+            self.site.ungated_home_client().with_durability(durability)
+        }
+    }
+
     fn remote(&self) -> Result<RemoteSite> {
         let tasks = self.tasks.child("repair");
         let guard = tasks.token().drop_guard();
@@ -187,7 +196,7 @@ impl Hub for SiteHub {
     async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>> {
         let home = match durability {
             Durability::Standby => &self.home,
-            Durability::Home => &self.site.ungated_home_client(),
+            Durability::Home | Durability::Unreplicated => &self.ungated(durability),
         };
         let (_, stored) = home.get(KEY).await?;
         Ok(stored.map(|stored| (stored.fields().value.to_vec(), stored.mod_revision())))
@@ -210,7 +219,7 @@ impl Hub for SiteHub {
         };
         let home = match durability {
             Durability::Standby => &self.writer,
-            Durability::Home => &self.site.ungated_home_client(),
+            Durability::Home | Durability::Unreplicated => &self.ungated(durability),
         };
         Ok(home.transact(&[guard], &[put]).await?.succeeded)
     }

@@ -131,6 +131,10 @@ impl Supervisor {
                 last_read = Instant::now();
             }
             let role = self.election.role();
+            if role != ElectionRole::Elected {
+                // Another hub may acknowledge writes that this one has not read.
+                *self.parts.kept_history.lock() = None;
+            }
             let is_replacing = was_waiting && role == ElectionRole::Candidate;
             if candidacy.deposes && is_replacing && self.siblings.elected().is_some() {
                 tracing::warn!(
@@ -177,7 +181,12 @@ impl Supervisor {
         let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
             return;
         };
+        let history = self
+            .driver
+            .as_ref()
+            .and_then(|(tenure, ..)| tenure.read(|it| it.history));
         self.drain_driver().await;
+        *self.parts.kept_history.lock() = history;
         tracing::info!(
             sites = config.sites.len(),
             arbiter_members = arbiter.len(),

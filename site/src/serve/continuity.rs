@@ -75,7 +75,11 @@ async fn check_home(cx: &Context, epoch: Epoch) {
     // An asynchronous home without an arbiter promises nothing about its standbys.
     let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter);
     // No standby can be ahead in an epoch that this hub has only just started.
-    let mut doubt = (is_enforced && *cx.started_epoch.lock() != Some(epoch)).then(Instant::now);
+    let is_new = *cx.started_epoch.lock() == Some(epoch);
+    // A change of the sites may have replaced the only standby that could confirm the history once more.
+    let checked = History::CheckedAt(cx.parts.authority.connections());
+    let is_checked = cx.parts.kept_history.lock().take() == Some((epoch, checked));
+    let mut doubt = (is_enforced && !is_new && !is_checked).then(Instant::now);
 
     loop {
         let connections = cx.parts.authority.connections();

@@ -215,7 +215,7 @@ impl Gate {
             },
             standbys: match call.durability {
                 Durability::Standby if self.standbys.exist() => Some(Condition::STANDBY),
-                _ => is_write.then_some(Condition::Writable),
+                _ => (is_write && !call.is_unreplicated()).then_some(Condition::Writable),
             },
             call: Some(&call),
             deadline: call.deadline,

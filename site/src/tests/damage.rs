@@ -1,7 +1,7 @@
 //! Sites whose state file, topology record or data is damaged.
 
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
-use meridian_home::{Method, cluster::WriteOp};
+use meridian_home::{Method, authority, cluster::WriteOp};
 use meridian_keyspace::LeaseId;
 use meridian_revlog::{Epoch, topology::KEY};
 use prost::Message;
@@ -16,7 +16,7 @@ use super::{
     ms,
     network::Heal,
     scenario, simulate,
-    world::{EU, REGIONS, Setup, US, World},
+    world::{EU, Mode, REGIONS, Setup, US, World},
 };
 use crate::{Recovery, maintenance::verification::verify_if_due, role::state};
 
@@ -177,6 +177,32 @@ fn recovery_from_an_unsigned_record_keeps_the_cluster_id() {
         ended.clone()
     });
     assert_eq!(run.result, ended, "{}", run.log);
+}
+
+#[test]
+fn home_needs_no_standby_after_a_change_of_the_sites_unless_its_etcd_has_restarted() {
+    let setup = Setup {
+        mode: Mode::Wait,
+        ..SMALL
+    };
+    for has_restarted in [false, true] {
+        scenario(setup, async |world| {
+            let _down = Fault::CrashSite.inject(world, EU).await;
+            let site = world.hub(US).site().unwrap();
+            site.reconfigure(site.config().clone(), Vec::new());
+            let has_driver = || world.hub(US).driver().is_some();
+            world.until("the driver stops", || !has_driver()).await?;
+            if has_restarted {
+                drop(world.etcd[US].crash());
+            }
+            world.until("the next one starts", has_driver).await?;
+            sleep(ms(10_000)).await;
+            assert!(site.authority().epoch().is_some());
+            let history = site.authority().validity().history;
+            assert_eq!(history == authority::History::Unchecked, has_restarted);
+            Ok(())
+        });
+    }
 }
 
 #[test]

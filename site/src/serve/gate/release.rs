@@ -58,6 +58,7 @@ impl Exchange<'_> {
         let standbys = &gate.standbys;
         let responded = Instant::now();
         let (revealed, lease) = match response {
+            _ if call.is_unreplicated() => (Some(Revision::ZERO), None),
             _ if checks == Checks::REPLICATION || !(needs_standby || standbys.is_gated()) => {
                 (Some(Revision::ZERO), None)
             }
