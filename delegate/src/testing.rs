@@ -12,7 +12,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_home::{Call, Home, Method};
 use meridian_runtime::TaskGroup;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -72,15 +71,6 @@ impl Recorder for MetricNames {
 
 pub(crate) fn stream_kinds() -> impl Iterator<Item = StreamKind> {
     (0..256).filter_map(|byte: i32| StreamKind::try_from(byte).ok())
-}
-
-pub(crate) fn embedded_home(dir: &TempDir, tasks: &TaskGroup) -> Arc<EmbeddedHome> {
-    let config = EmbeddedConfig {
-        dir: dir.path().to_owned(),
-        name: "home".to_owned(),
-        client_urls: Vec::new(),
-    };
-    EmbeddedHome::open(config, tasks).unwrap()
 }
 
 pub(crate) async fn put_key(home: &dyn Home, key: impl Into<Bytes>, value: impl Into<Bytes>) {

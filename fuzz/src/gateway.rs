@@ -18,7 +18,7 @@ use meridian_catalog::{
     regions::{Regions, RegionsConfig, StalePolicy},
     rtt::NoRttSource,
 };
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_embedded::EmbeddedHome;
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
@@ -182,20 +182,14 @@ struct Gateway {
     zone: Zone,
     tasks: TaskGroup,
     _frontends: (etcd::FrontendHandle, consul::FrontendHandle),
-    _dir: tempfile::TempDir,
 }
 
 impl Gateway {
     async fn start() -> FuzzResult<Self> {
         // libFuzzer replaces Rust's `main`, which would ignore SIGPIPE. The handler stays installed.
         drop(signal(SignalKind::pipe())?);
-        let (dir, tasks) = (tempfile::tempdir()?, TaskGroup::root("fuzz"));
-        let config = EmbeddedConfig {
-            dir: dir.path().to_owned(),
-            name: "home".to_owned(),
-            client_urls: Vec::new(),
-        };
-        let home = EmbeddedHome::open(config, &tasks)?;
+        let tasks = TaskGroup::root("fuzz");
+        let home = EmbeddedHome::start(&tasks);
         let catalog = Catalog::new(KV_PREFIX.as_bytes(), None);
         let log = home.clone();
         let config = EngineConfig::new("gateway", "us");
@@ -278,7 +272,6 @@ impl Gateway {
             zone,
             tasks,
             _frontends: (etcd_frontend, consul_frontend),
-            _dir: dir,
         })
     }
 

@@ -155,7 +155,7 @@ const KNOWN: &[Difference] = &[
         targets: DEV,
         cases: &["maintenance::snapshot_is_complete"],
         error: "implemented",
-        reason: "the embedded home has no etcd snapshots; copy its directory instead",
+        reason: "the embedded home has no etcd snapshots",
     },
     Difference {
         targets: DEV,

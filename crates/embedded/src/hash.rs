@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_home::ResponseHeader;
-use meridian_keyspace::{Commit, Record, Revision};
+use meridian_keyspace::{Record, Revision};
 
-use super::disk::Disk;
+use super::disk::Contents;
 
 const TABLE: &[u8] = b"key";
 
@@ -20,17 +20,17 @@ type RowKey = (i64, u32);
 
 /// Hashes the keyspace up to `revision`. Zero means the current revision, `header.revision`.
 pub(super) fn hash_kv(
-    disk: &Disk,
+    disk: &Contents,
     revision: i64,
     header: ResponseHeader,
-) -> Result<Result<pb::HashKvResponse, EtcdError>, redb::Error> {
+) -> Result<pb::HashKvResponse, EtcdError> {
     let current = header.revision;
-    let compacted = disk.compacted;
+    let compacted = disk.compacted();
     if revision > 0 && revision < compacted {
-        return Ok(Err(EtcdError::COMPACTED));
+        return Err(EtcdError::COMPACTED);
     }
     if revision > current.get() {
-        return Ok(Err(EtcdError::FUTURE_REVISION));
+        return Err(EtcdError::FUTURE_REVISION);
     }
     let hash_revision = if revision == 0 {
         current.get()
@@ -42,14 +42,15 @@ pub(super) fn hash_kv(
         until: hash_revision,
         ..History::default()
     };
-    disk.base_records(&mut |sub_revision, record| history.put(sub_revision, record))?;
-    disk.log_commits(&mut |commit| history.commit(commit))?;
-    Ok(Ok(pb::HashKvResponse {
+    for (sub_revision, record) in disk.records() {
+        history.put(sub_revision, record.clone());
+    }
+    Ok(pb::HashKvResponse {
         header: header.to_etcd(),
         hash: history.hash(),
         compact_revision: compacted,
         hash_revision,
-    }))
+    })
 }
 
 #[derive(Default)]
@@ -66,12 +67,6 @@ struct History {
 }
 
 impl History {
-    fn commit(&mut self, commit: Commit) {
-        for (sub_revision, record) in (0u32..).zip(commit.records) {
-            self.put(sub_revision, record);
-        }
-    }
-
     fn put(&mut self, sub_revision: u32, record: Record) {
         let at = (record.mod_revision().get(), sub_revision);
         if at.0 > self.until {

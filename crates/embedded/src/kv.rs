@@ -134,8 +134,8 @@ pub(super) async fn txn(node: &Node, message: Bytes) -> Result<Bytes, CallError>
 }
 
 pub(super) async fn compact(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
-    let pb::CompactionRequest { revision, physical } = decode(message)?;
-    let revision = node.compact(revision, physical).await?;
+    let pb::CompactionRequest { revision, .. } = decode(message)?;
+    let revision = node.write(1, move |state| state.compact(revision)).await?;
     Ok(encode(&pb::CompactionResponse {
         header: node.header_at(revision),
     }))

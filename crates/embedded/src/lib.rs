@@ -1,6 +1,4 @@
-//! A single durable etcd-compatible node inside this process, for `meridian dev`. It is not replicated.
-//!
-//! One writer evaluates changes, syncs them to disk and only then makes them visible and acknowledges them.
+//! A single etcd-compatible node in the memory of this process, for `meridian dev` and for tests. It is not replicated.
 
 mod disk;
 mod election;
@@ -11,80 +9,70 @@ mod lease;
 mod maintenance;
 mod node;
 mod services;
-#[cfg(feature = "simulation")]
-pub mod simulation;
 mod state;
 #[cfg(test)]
 mod tests;
 mod watch;
 mod writer;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-pub use disk::OpenError;
+pub use disk::MemoryDisk;
 use meridian_etcd_api::EtcdError;
 use meridian_home::{
     Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies,
     Reply, ResponseHeader, StreamCall, WatchError,
 };
-use meridian_keyspace::{
-    HistoryLimits, KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases,
-};
+use meridian_keyspace::{KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 
 use self::{
-    disk::{Disk, Recovered},
     node::{Node, QUEUE_BYTES},
     state::{CommittedState, PendingState},
-    writer::Storage,
 };
 
-/// Settings of an [`EmbeddedHome`].
-#[derive(Clone, Debug)]
-pub struct EmbeddedConfig {
-    /// The data directory. It is created if necessary.
-    pub dir: PathBuf,
-    /// The name of its one member.
-    pub name: String,
-    /// The URLs for the member list.
-    pub client_urls: Vec<String>,
-}
-
-/// One durable node for development.
+/// One node for development.
 pub struct EmbeddedHome {
     node: Arc<Node>,
-    dir: PathBuf,
 }
 
 impl EmbeddedHome {
-    /// Loads the data directory, which blocks, and starts the writer. Leases get their full TTL again.
-    pub fn open(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Arc<Self>, OpenError> {
-        let Recovered {
-            disk,
-            identity,
-            index,
-            leases,
-        } = Disk::open(&config.dir)?;
-        let keyspaces = load(&disk)
-            .map_err(|error| OpenError::Storage(disk::file_in(&config.dir), error.into()))?;
-        tracing::info!(
-            dir = %config.dir.display(),
-            revision = %keyspaces[0].revision(),
-            keys = keyspaces[0].len(),
-            "embedded home started; it is NOT replicated and only for development"
-        );
-        let state = InitialState {
-            identity,
-            index,
-            keyspaces,
-            leases,
-            compacted: disk.compacted,
-        };
-        Ok(start(config, state, Storage::File(disk), tasks))
+    /// Starts a home without data.
+    pub fn start(tasks: &TaskGroup) -> Arc<Self> {
+        Self::open(&MemoryDisk::default(), Vec::new(), tasks)
+    }
+
+    /// Starts a home on `disk`, whose previous home must have stopped. Leases get their full TTL again. The member list
+    /// shows `client_urls`.
+    pub fn open(disk: &MemoryDisk, client_urls: Vec<String>, tasks: &TaskGroup) -> Arc<Self> {
+        let mut contents = disk.lock();
+        let identity = &mut contents.identity;
+        if identity.cluster_id == 0 {
+            identity.cluster_id = fastrand::u64(1..);
+            identity.member_id = fastrand::u64(1..);
+        }
+        identity.raft_term += 1;
+        // The writer and the readers each have a keyspace. The two share their records.
+        let keyspace = contents.keyspace();
+        let leases = recover_leases(contents.leases(), &keyspace);
+        let pending = PendingState::new(contents.keyspace(), leases.clone(), contents.compacted());
+        let keyspace = Arc::new(SharedKeyspace::new(keyspace));
+        let committed = Arc::new(CommittedState::new(contents.identity, keyspace, leases));
+        drop(contents);
+        let node = Arc::new(Node {
+            client_urls,
+            disk: disk.clone(),
+            jobs: writer::start(pending, disk.clone(), Arc::clone(&committed), tasks),
+            committed,
+            tasks: tasks.clone(),
+            queue_bytes: Arc::new(Semaphore::new(QUEUE_BYTES)),
+        });
+        tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
+        Arc::new(Self { node })
     }
 }
 
@@ -97,7 +85,7 @@ impl Home for EmbeddedHome {
             replicated: false,
             version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
             endpoints: vec![EndpointStatus {
-                url: format!("embedded:{}", self.dir.display()),
+                url: "embedded".to_owned(),
                 version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
                 revision: None,
                 healthy: !stopped,
@@ -158,71 +146,10 @@ impl Log for EmbeddedHome {
     }
 }
 
-struct InitialState {
-    identity: ResponseHeader,
-    index: u64,
-    /// One for the writer and one for readers.
-    keyspaces: [Keyspace; 2],
-    /// Lease ids with their TTLs in seconds.
-    leases: Vec<(i64, i64)>,
-    compacted: i64,
-}
-
-fn start(
-    config: EmbeddedConfig,
-    state: InitialState,
-    storage: Storage,
-    tasks: &TaskGroup,
-) -> Arc<EmbeddedHome> {
-    let [pending, keyspace] = state.keyspaces;
-    let leases = recover_leases(&state.leases, &keyspace);
-    let pending = PendingState::new(pending, leases.clone(), state.compacted);
-    let committed = Arc::new(CommittedState::new(
-        state.identity,
-        Arc::new(SharedKeyspace::new(keyspace)),
-        leases,
-        state.index,
-    ));
-    let node = Arc::new(Node {
-        name: config.name,
-        client_urls: config.client_urls,
-        jobs: writer::start(pending, storage, Arc::clone(&committed), tasks),
-        committed,
-        tasks: tasks.clone(),
-        queue_bytes: Arc::new(Semaphore::new(QUEUE_BYTES)),
-    });
-    tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
-    Arc::new(EmbeddedHome {
-        node,
-        dir: config.dir,
-    })
-}
-
-/// Loads the keyspace twice, for the writer and for readers. The two share their records.
-fn load(disk: &Disk) -> Result<[Keyspace; 2], redb::Error> {
-    let mut records = Vec::new();
-    disk.base_records(&mut |_, record| records.push(record))?;
-    let restore =
-        |records| Keyspace::restore(HistoryLimits::UNLIMITED, Revision::new(disk.base), records);
-    let mut keyspaces = [records.clone(), records].map(restore);
-    let mut gap = None;
-    disk.log_commits(&mut |commit| {
-        keyspaces
-            .iter_mut()
-            .for_each(|keyspace| gap = gap.or(keyspace.apply(commit.clone()).err()));
-    })?;
-    for keyspace in &mut keyspaces {
-        keyspace.compact(Revision::new(disk.compacted));
-    }
-    gap.map_or(Ok(keyspaces), |gap| {
-        Err(redb::Error::Corrupted(gap.to_string()))
-    })
-}
-
-fn recover_leases(granted: &[(i64, i64)], keyspace: &Keyspace) -> Leases {
+fn recover_leases(granted: BTreeMap<LeaseId, i64>, keyspace: &Keyspace) -> Leases {
     let mut leases = Leases::new();
     for (id, ttl_secs) in granted {
-        let granted = leases.grant(LeaseId::new(*id), *ttl_secs, Duration::ZERO);
+        let granted = leases.grant(id, ttl_secs, Duration::ZERO);
         granted.expect("a table has each id once");
     }
     let all = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);

@@ -1,7 +1,5 @@
 //! The Maintenance, Cluster and Auth services of a single node without authentication.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_home::CallError;
@@ -19,23 +17,30 @@ pub(super) const COMPATIBLE_VERSION: &str = "3.6.16";
 
 const STORAGE_VERSION: &str = "3.6.0";
 
+/// The size of an empty etcd's database. Tools divide by the size.
+const EMPTY_BYTES: i64 = 20 << 10;
+
 pub(super) fn status(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::StatusRequest {} = decode(message)?;
     let committed = &node.committed;
-    let index = committed.index.load(Ordering::Acquire);
-    let bytes = |counter: &std::sync::atomic::AtomicU64| {
-        i64::try_from(counter.load(Ordering::Relaxed)).unwrap_or(i64::MAX)
-    };
+    let index = node.disk.index() as u64;
+    let record_bytes: usize = node
+        .disk
+        .lock()
+        .records()
+        .map(|(_, it)| it.encoded().len())
+        .sum();
+    let db_size = EMPTY_BYTES + record_bytes as i64;
     Ok(encode(&pb::StatusResponse {
         header: node.header(),
         version: COMPATIBLE_VERSION.to_owned(),
-        db_size: bytes(&committed.file_bytes),
+        db_size,
         leader: committed.identity.member_id,
         raft_index: index,
         raft_term: committed.identity.raft_term,
         raft_applied_index: index,
         errors: Vec::new(),
-        db_size_in_use: bytes(&committed.stored_bytes),
+        db_size_in_use: db_size,
         is_learner: false,
         storage_version: STORAGE_VERSION.to_owned(),
         // No quota.
@@ -60,28 +65,28 @@ pub(super) fn alarm(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     }
 }
 
-pub(super) async fn defragment(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
+/// Memory has no fragments.
+pub(super) fn defragment(message: Bytes) -> Result<Bytes, CallError> {
     let pb::DefragmentRequest {} = decode(message)?;
-    node.with_disk(|disk, _| disk.defragment().map(Ok)).await?;
     // etcd sends no header.
     Ok(encode(&pb::DefragmentResponse { header: None }))
 }
 
-pub(super) async fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
+/// etcd hashes its whole file, so this value can be compared only with others from this node.
+pub(super) fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashRequest {} = decode(message)?;
-    let (hash, header) = node
-        .with_disk(|disk, header| Ok(Ok((disk.checksum()?, header.to_etcd()))))
-        .await?;
+    let pb::HashKvResponse { header, hash, .. } = hash_up_to(node, 0)?;
     Ok(encode(&pb::HashResponse { header, hash }))
 }
 
-pub(super) async fn hash_kv(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
+pub(super) fn hash_kv(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashKvRequest { revision } = decode(message)?;
-    Ok(encode(
-        &node
-            .with_disk(move |disk, header| hash::hash_kv(disk, revision, header))
-            .await?,
-    ))
+    Ok(encode(&hash_up_to(node, revision)?))
+}
+
+fn hash_up_to(node: &Node, revision: i64) -> Result<pb::HashKvResponse, EtcdError> {
+    let contents = node.disk.lock();
+    hash::hash_kv(&contents, revision, node.committed.header())
 }
 
 pub(super) fn move_leader(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
@@ -107,7 +112,7 @@ pub(super) fn member_list(node: &Node, message: Bytes) -> Result<Bytes, CallErro
     let pb::MemberListRequest { linearizable: _ } = decode(message)?;
     let member = pb::Member {
         id: node.committed.identity.member_id,
-        name: node.name.clone(),
+        name: "dev".to_owned(),
         peer_ur_ls: Vec::new(),
         client_ur_ls: node.client_urls.clone(),
         is_learner: false,

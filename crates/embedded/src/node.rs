@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
-use meridian_home::{CallError, Outcome, ResponseHeader};
+use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
 use prost::Message;
@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::Code;
 
 use super::{
-    disk::Disk,
+    disk::MemoryDisk,
     state::{CommittedState, PendingState},
-    writer::{Job, Responder, Writer},
+    writer::Job,
 };
 
 /// etcd's default for `--max-request-bytes`.
@@ -30,7 +30,7 @@ const PROPOSAL_OVERHEAD_BYTES: usize = 18;
 pub(super) const QUEUE_BYTES: usize = 48 * REQUEST_BYTES_MAX;
 
 pub(super) struct Node {
-    pub(super) name: String,
+    pub(super) disk: MemoryDisk,
     pub(super) client_urls: Vec<String>,
     pub(super) committed: Arc<CommittedState>,
     pub(super) tasks: TaskGroup,
@@ -39,68 +39,20 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Applies a change with a payload of `bytes`, and returns once it is durable. Not cancel-safe.
+    /// Applies a change with a payload of `bytes`, and returns once readers see it. Not cancel-safe.
     pub(super) async fn write<T: Send + 'static>(
         &self,
         bytes: usize,
         change: impl FnOnce(&mut PendingState) -> Result<T, EtcdError> + Send + 'static,
     ) -> Result<T, CallError> {
-        let job = |writer: &mut Writer, reply| {
-            let result = change(&mut writer.pending);
-            writer.defer_reply(reply, result);
-            Ok(())
-        };
-        self.submit(bytes, job).await
-    }
-
-    /// Flushes all earlier changes, then gives `work` exclusive access to the file.
-    pub(super) async fn with_disk<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut Disk, ResponseHeader) -> Result<Result<T, EtcdError>, redb::Error>
-        + Send
-        + 'static,
-    ) -> Result<T, CallError> {
-        let job = |writer: &mut Writer, reply| {
-            writer.flush()?;
-            let result = match writer.storage.file() {
-                Some(disk) => work(disk, writer.committed.header())?,
-                None => Err(EtcdError::NOT_CAPABLE),
-            };
-            writer.defer_reply(reply, result);
-            Ok(())
-        };
-        self.submit(1, job).await
-    }
-
-    /// Compacts the history and returns the current revision. With `physical`, waits until the history is
-    /// deleted from the file.
-    pub(super) async fn compact(
-        &self,
-        revision: i64,
-        physical: bool,
-    ) -> Result<Revision, CallError> {
-        let job = move |writer: &mut Writer, reply| {
-            match writer.pending.compact(revision) {
-                Ok(_) if physical => writer.compactions.push((revision, reply)),
-                result => writer.defer_reply(reply, result),
-            }
-            Ok(())
-        };
-        self.submit(1, job).await
-    }
-
-    async fn submit<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        job: impl FnOnce(&mut Writer, Responder<T>) -> Result<(), redb::Error> + Send + 'static,
-    ) -> Result<T, CallError> {
         let (reply, result) = oneshot::channel();
         let permit = Arc::clone(&self.queue_bytes)
             .acquire_many_owned(bytes.clamp(1, QUEUE_BYTES) as u32)
             .await;
-        let job: Job = Box::new(move |writer| {
+        let job: Job = Box::new(move |state| {
             drop(permit);
-            job(writer, reply)
+            let changed = change(state);
+            Box::new(move || _ = reply.send(changed))
         });
         self.jobs
             .send(job)

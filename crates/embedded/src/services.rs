@@ -52,9 +52,9 @@ pub(super) async fn unary(
         )),
         Method::MaintenanceAlarm => maintenance::alarm(node, message),
         Method::MaintenanceStatus => maintenance::status(node, message),
-        Method::MaintenanceDefragment => maintenance::defragment(node, message).await,
-        Method::MaintenanceHash => maintenance::hash(node, message).await,
-        Method::MaintenanceHashKv => maintenance::hash_kv(node, message).await,
+        Method::MaintenanceDefragment => maintenance::defragment(message),
+        Method::MaintenanceHash => maintenance::hash(node, message),
+        Method::MaintenanceHashKv => maintenance::hash_kv(node, message),
         Method::MaintenanceMoveLeader => maintenance::move_leader(node, message),
         Method::MaintenanceDowngrade => maintenance::downgrade(message),
         Method::AuthStatus => Ok(encode(&pb::AuthStatusResponse {

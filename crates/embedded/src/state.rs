@@ -1,12 +1,6 @@
-//! The keyspace and leases in memory: the durable state that readers see, and the writer's pending state.
+//! The keyspace and leases in memory: the state that readers see, and the writer's pending state.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use meridian_etcd_api::EtcdError;
 use meridian_home::ResponseHeader;
@@ -27,23 +21,16 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const TTL_SECS_MIN: i64 = 2;
 const TTL_SECS_MAX: i64 = 9_000_000_000;
 
-/// The durable state. A write is acknowledged only after it appears here, so all reads are linearizable.
+/// The stored state. A write is acknowledged only after it appears here, so all reads are linearizable.
 pub(super) struct CommittedState {
     pub(super) identity: ResponseHeader,
     pub(super) keyspace: Arc<SharedKeyspace>,
     pub(super) leases: Mutex<Leases>,
     /// The revision of `keyspace`, to wait on.
     pub(super) watermark: Watermark,
-    /// The number of mutations so far.
-    pub(super) index: AtomicU64,
-    pub(super) file_bytes: AtomicU64,
-    pub(super) stored_bytes: AtomicU64,
     /// Wakes the expiry task.
     pub(super) lease_granted: Notify,
     started: Instant,
-    /// The number of disk transactions.
-    #[cfg(test)]
-    pub(super) commits: AtomicU64,
 }
 
 impl CommittedState {
@@ -51,7 +38,6 @@ impl CommittedState {
         identity: ResponseHeader,
         keyspace: Arc<SharedKeyspace>,
         leases: Leases,
-        index: u64,
     ) -> Self {
         let watermark = Watermark::new(keyspace.revision().get());
         Self {
@@ -59,13 +45,8 @@ impl CommittedState {
             keyspace,
             leases: Mutex::new(leases),
             watermark,
-            index: AtomicU64::new(index),
-            file_bytes: AtomicU64::new(0),
-            stored_bytes: AtomicU64::new(0),
             lease_granted: Notify::new(),
             started: Instant::now(),
-            #[cfg(test)]
-            commits: AtomicU64::new(0),
         }
     }
 
@@ -90,8 +71,8 @@ impl CommittedState {
         }
     }
 
-    /// Applies mutations that have become durable.
-    pub(super) fn publish(&self, mutations: &[Mutation], index: u64) {
+    /// Applies mutations that the disk has.
+    pub(super) fn publish(&self, mutations: &[Mutation]) {
         for mutation in mutations {
             match mutation {
                 Mutation::Commit(change) => {
@@ -112,9 +93,6 @@ impl CommittedState {
                 Mutation::Compact(revision) => self.keyspace.compact(Revision::new(*revision)),
             }
         }
-        self.index.store(index, Ordering::Release);
-        #[cfg(test)]
-        self.commits.fetch_add(1, Ordering::Relaxed);
         self.watermark.advance(self.keyspace.revision().get());
     }
 
@@ -152,7 +130,7 @@ pub(super) struct TxnOutput {
     pub(super) revision: Revision,
 }
 
-/// The writer's state, including changes that are not durable yet. It does not track lease expiry.
+/// The writer's state, including changes that are not stored yet. It does not track lease expiry.
 pub(super) struct PendingState {
     keyspace: Keyspace,
     leases: Leases,

@@ -1,10 +1,9 @@
-//! Tests the embedded home through the `Home` trait, with etcd's messages.
+//! Tests the embedded home through the `Home` trait, with etcd's messages, as far as conformance cannot.
 
-mod durability;
 mod election;
 mod kv;
-mod lease;
 mod maintenance;
+mod restart;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -14,35 +13,34 @@ use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_home::{Call, CallError, Home, Method, Outcome, StreamCall};
 use meridian_runtime::TaskGroup;
 use prost::Message;
-use tempfile::TempDir;
 
-use super::{EmbeddedConfig, EmbeddedHome};
+use super::{EmbeddedHome, MemoryDisk};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Fixture {
     home: Arc<EmbeddedHome>,
     tasks: TaskGroup,
-    dir: TempDir,
+    disk: MemoryDisk,
 }
 
 impl Fixture {
     fn new() -> Self {
-        Self::in_dir(tempfile::tempdir().unwrap())
+        Self::on(MemoryDisk::default())
     }
 
-    fn in_dir(dir: TempDir) -> Self {
+    fn on(disk: MemoryDisk) -> Self {
         let tasks = TaskGroup::root("test");
-        let home = EmbeddedHome::open(config(&dir), &tasks).unwrap();
-        Self { home, tasks, dir }
+        let home = EmbeddedHome::open(&disk, Vec::new(), &tasks);
+        Self { home, tasks, disk }
     }
 
-    /// Shuts down cleanly and reopens the directory.
+    /// Shuts down cleanly and starts again.
     async fn restart(self) -> Self {
-        let Self { home, tasks, dir } = self;
+        let Self { home, tasks, disk } = self;
         drop(home);
         assert!(tasks.stop(TIMEOUT).await.is_clean());
-        Self::in_dir(dir)
+        Self::on(disk)
     }
 
     async fn call<A: Message + Default>(
@@ -154,14 +152,6 @@ impl Fixture {
 
     fn revision(&self) -> i64 {
         self.home.node.committed.keyspace.revision().get()
-    }
-}
-
-fn config(dir: &TempDir) -> EmbeddedConfig {
-    EmbeddedConfig {
-        dir: dir.path().to_owned(),
-        name: "dev".to_owned(),
-        client_urls: vec!["http://127.0.0.1:2379".to_owned()],
     }
 }
 

@@ -10,7 +10,6 @@ use futures_util::StreamExt;
 use meridian_home::{Call, CallError, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
-use tempfile::TempDir;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, metadata::MetadataValue};
 
@@ -21,7 +20,7 @@ use crate::{
         FrameBuffer, StreamKind, WINDOW_BYTES,
         wire::{CallHead, CallResponse, ResponseBody},
     },
-    testing::{TIMEOUT, embedded_home, eventually, mutate, noise, put_key, stream_kinds},
+    testing::{TIMEOUT, eventually, mutate, noise, put_key, stream_kinds},
 };
 
 #[tokio::test]
@@ -373,8 +372,7 @@ async fn mutated_calls_do_not_affect_other_calls() {
 
 #[tokio::test]
 async fn range_changes_are_forwarded() {
-    let dir = TempDir::new().unwrap();
-    let embedded = embedded_home(&dir, &TaskGroup::root("home"));
+    let embedded = meridian_embedded::EmbeddedHome::start(&TaskGroup::root("home"));
     let (_pair, _, home, _) = connect(embedded, WINDOW_BYTES).await;
     let from = home
         .read_index(ReadIndex::Anonymous)

@@ -14,7 +14,6 @@ use meridian_keyspace::{HistoryLimits, Revision};
 use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use prost::Message;
-use tempfile::TempDir;
 use tokio::sync::watch;
 
 use super::replica::{Replica, records};
@@ -23,7 +22,7 @@ use crate::{
     node::NodeConfig,
     replica::ReplicaSource,
     status::LinkStatus,
-    testing::{Authority, CertKind, TIMEOUT, embedded_home, noise, put_key, serving},
+    testing::{Authority, CertKind, TIMEOUT, noise, put_key, serving},
 };
 
 pub(crate) struct Setup {
@@ -43,7 +42,6 @@ pub(crate) struct Fixture {
     setup: Setup,
     tasks: TaskGroup,
     home_tasks: TaskGroup,
-    _dir: TempDir,
 }
 
 pub(crate) struct RunningHub {
@@ -70,15 +68,14 @@ impl Fixture {
     }
 
     pub(crate) async fn with(setup: Setup) -> Self {
-        let (dir, home_tasks) = (TempDir::new().unwrap(), TaskGroup::root("home"));
-        let home = embedded_home(&dir, &home_tasks);
+        let home_tasks = TaskGroup::root("home");
+        let home = EmbeddedHome::start(&home_tasks);
         let fixture = Self {
             pki: Authority::new(),
             home,
             setup,
             tasks: TaskGroup::root("test"),
             home_tasks,
-            _dir: dir,
         };
         fixture.write(3).await;
         fixture

@@ -300,35 +300,26 @@ pub(crate) async fn with_timeout<T, E: From<CallError>>(
 mod tests {
     use std::collections::BTreeMap;
 
-    use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+    use meridian_embedded::EmbeddedHome;
     use meridian_keyspace::{Commit, Record, record::Fields};
 
     use meridian_revlog::topology::Phase;
     use meridian_runtime::TaskGroup;
-    use tempfile::TempDir;
 
     use super::*;
 
     struct Fixture {
         cluster: Cluster,
         tasks: TaskGroup,
-        _dir: TempDir,
     }
 
     impl Fixture {
         fn new() -> Self {
             let tasks = TaskGroup::root("own");
-            let dir = TempDir::new().unwrap();
-            let config = EmbeddedConfig {
-                dir: dir.path().to_owned(),
-                name: "m".to_owned(),
-                client_urls: Vec::new(),
-            };
-            let home = EmbeddedHome::open(config, &tasks).unwrap();
+            let home = EmbeddedHome::start(&tasks);
             Self {
                 cluster: Cluster::new(home, None),
                 tasks,
-                _dir: dir,
             }
         }
 

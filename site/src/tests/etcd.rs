@@ -16,7 +16,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream, stream::BoxStream};
-use meridian_embedded::{EmbeddedHome, simulation::MemoryDisk};
+use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_etcd_api::Latency;
 use meridian_etcd_client::SEND_DELAY_MAX;
 use meridian_home::{
@@ -92,7 +92,7 @@ impl Etcd {
             name,
             address: SocketAddr::new(address(region, 100), 2379),
             network: network.clone(),
-            disk: Mutex::default(),
+            disk: Mutex::new(MemoryDisk::with_full_history()),
             server: watch::Sender::default(),
             has_auth: Mutex::default(),
             outages: Rules::default(),
@@ -127,7 +127,8 @@ impl Etcd {
                     TaskGroup::root("etcd"),
                 );
                 process.set_frozen(self.is_stalled());
-                let home = process.enter(|| self.disk.lock().open(&tasks));
+                let home =
+                    process.enter(|| EmbeddedHome::open(&self.disk.lock(), Vec::new(), &tasks));
                 self.server.send_replace(Some(Arc::new(Server {
                     home,
                     process,

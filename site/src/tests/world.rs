@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_embedded::simulation::MemoryDisk;
+use meridian_embedded::MemoryDisk;
 use meridian_engine::{DerivedState, Engine};
 use meridian_home::{Durability, cluster::Cluster};
 use meridian_revlog::Epoch;
@@ -369,7 +369,7 @@ impl World {
                     let _hubs =
                         Vec::from_iter(self.hubs_of(site).filter(|_| has_mirror).map(Node::crash));
                     let _down = self.etcd[site].crash();
-                    *self.etcd[site].disk.lock() = MemoryDisk::default();
+                    *self.etcd[site].disk.lock() = MemoryDisk::with_full_history();
                     self.etcd[site].delayed.lock().clear();
                     *count = -8;
                 }

@@ -133,7 +133,7 @@ async fn kill_home(
     ))
     .await;
 
-    demo.sites[home].start_cluster().await?;
+    demo.sites[home].start_cluster()?;
     demo.start_hub(home).await?;
     let has_rejoined = |status: &SiteStatus| {
         is_following(status)

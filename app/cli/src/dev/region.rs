@@ -2,15 +2,13 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener},
-    path::{Path, PathBuf},
-    sync::Arc,
+    path::Path,
     time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use meridian_conf::{AdminAddress, Conf, Environment, Roles};
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_node::{Node, Ports, Upstream};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
@@ -213,23 +211,4 @@ impl Region {
     pub(super) fn port(&self, protocol: &str, name: &str) -> SocketAddr {
         self.node.status().frontends[protocol].ports[name]
     }
-}
-
-pub(super) async fn open_home(
-    dir: PathBuf,
-    client_urls: Vec<String>,
-    tasks: &TaskGroup,
-) -> Result<Arc<EmbeddedHome>> {
-    let config = EmbeddedConfig {
-        dir,
-        name: "dev".to_owned(),
-        client_urls,
-    };
-    let tasks = tasks.clone();
-    let opened = tokio::task::spawn_blocking(move || EmbeddedHome::open(config, &tasks)).await;
-    // The error's message already includes its source, so `context` would print the source twice.
-    let home = opened
-        .context("cannot open the home")?
-        .map_err(|error| anyhow!("--dir: {error}"))?;
-    Ok(home)
 }

@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     net::{SocketAddr, UdpSocket},
     os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
@@ -13,6 +12,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use meridian_conf::{Conf, Environment};
 use meridian_delegate::LinkConfig;
+use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
@@ -29,7 +29,6 @@ use tokio::net::TcpSocket;
 use super::{
     Options,
     links::Links,
-    region::open_home,
     wan::{self, ANY_PORT},
 };
 
@@ -64,6 +63,7 @@ pub(super) struct Site {
     pub(super) admin_address: SocketAddr,
     /// Sockets that occupy this site's addresses while it is down. An outgoing connection could otherwise take one.
     placeholders: BTreeMap<SocketAddr, OwnedFd>,
+    disk: MemoryDisk,
     cluster: Option<(FrontendHandle, TaskGroup)>,
     hub: Option<Node>,
     client_tasks: TaskGroup,
@@ -81,7 +81,7 @@ impl Demo {
         let grace_ms = lease_ms.saturating_sub(2000).min(8000) as u64;
         let links = Links::new(dir, Duration::from_millis(grace_ms), root.child("links"))?;
         let (address, _reserved) = reserve_tcp(ANY_PORT)?;
-        let arbiter = Some(start_cluster("arbiter", dir.join("arbiter"), address).await?);
+        let arbiter = Some(start_cluster("arbiter", &MemoryDisk::default(), address)?);
         let mut addresses = Vec::new();
         let mut shared_toml = format!(
             "durability = \"standby\"\nhome_lease = \"{lease_ms}ms\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n[move.sites]\n"
@@ -112,7 +112,7 @@ impl Demo {
             root: root.clone(),
         };
         for site in &mut demo.sites {
-            site.start_cluster().await?;
+            site.start_cluster()?;
         }
         for site in 0..REGIONS.len() {
             demo.start_hub(site).await?;
@@ -190,6 +190,7 @@ impl Site {
             cluster_address,
             admin_address,
             placeholders: ports.into(),
+            disk: MemoryDisk::default(),
             cluster: None,
             hub: None,
             client_tasks: root.child("calls"),
@@ -223,10 +224,13 @@ impl Site {
         )?)
     }
 
-    pub(super) async fn start_cluster(&mut self) -> Result<()> {
+    pub(super) fn start_cluster(&mut self) -> Result<()> {
         self.placeholders.remove(&self.cluster_address);
-        self.cluster =
-            Some(start_cluster(self.region, self.dir.join("cluster"), self.cluster_address).await?);
+        self.cluster = Some(start_cluster(
+            self.region,
+            &self.disk,
+            self.cluster_address,
+        )?);
         Ok(())
     }
 
@@ -283,8 +287,8 @@ impl Site {
     pub(super) async fn reset_cluster(&mut self) -> Result<()> {
         self.stop_hub().await;
         stop_cluster(self.cluster.take(), DRAIN_TIMEOUT).await;
-        fs::remove_dir_all(self.dir.join("cluster")).context("cannot remove a cluster's data")?;
-        self.start_cluster().await
+        self.disk = MemoryDisk::default();
+        self.start_cluster()
     }
 
     pub(super) fn client(&self, at: SocketAddr) -> Result<Cluster> {
@@ -302,14 +306,14 @@ pub(super) fn is_following(status: &SiteStatus) -> bool {
         && status.position > 0
 }
 
-async fn start_cluster(
+fn start_cluster(
     region: &str,
-    dir: PathBuf,
+    disk: &MemoryDisk,
     address: SocketAddr,
 ) -> Result<(FrontendHandle, TaskGroup)> {
     let tasks = TaskGroup::root(format!("cluster-{region}"));
     let url = format!("http://{address}");
-    let home = open_home(dir, vec![url.clone()], &tasks).await?;
+    let home = EmbeddedHome::open(disk, vec![url.clone()], &tasks);
     let engine = Engine::start(
         EngineConfig::new(format!("cluster-{region}"), region),
         home.clone(),

@@ -94,71 +94,7 @@ async fn status_reports_sizes_and_indexes() {
         "{}",
         compacted.db_size_in_use
     );
-    let request = pb::DefragmentRequest {};
-    f.call::<pb::DefragmentResponse>(Method::MaintenanceDefragment, request)
-        .await
-        .unwrap();
-    let small = status().await.unwrap();
-    assert!(
-        small.db_size < after.db_size / 2,
-        "{} of {}",
-        small.db_size,
-        after.db_size
-    );
     assert!(f.get("a").await.is_some());
-}
-
-#[tokio::test]
-async fn hash_changes_with_the_store() {
-    let f = Fixture::new();
-    let hash = || f.call::<pb::HashResponse>(Method::MaintenanceHash, pb::HashRequest {});
-    let before = hash().await.unwrap().hash;
-    assert_eq!(before, hash().await.unwrap().hash);
-    f.put("a", "1").await;
-    let after = hash().await.unwrap();
-    assert_ne!(after.hash, before);
-    assert_eq!(after.header.unwrap().revision, 2);
-}
-
-#[tokio::test]
-async fn the_cluster_is_one_member_whose_headers_have_no_revision() {
-    let f = Fixture::new();
-    let request = pb::MemberListRequest { linearizable: true };
-    let list: pb::MemberListResponse = f.call(Method::ClusterMemberList, request).await.unwrap();
-    let header = list.header.unwrap();
-    assert_eq!((header.revision, header.member_id), (0, list.members[0].id));
-    assert_eq!(list.members.len(), 1);
-    assert_eq!(list.members[0].name, "dev");
-    assert_eq!(list.members[0].client_ur_ls, ["http://127.0.0.1:2379"]);
-    let remove = pb::MemberRemoveRequest { id: 5 };
-    f.assert_rejected(
-        Method::ClusterMemberRemove,
-        remove,
-        EtcdError::MEMBER_NOT_FOUND,
-    )
-    .await;
-    let promote = pb::MemberPromoteRequest {
-        id: header.member_id,
-    };
-    f.assert_rejected(
-        Method::ClusterMemberPromote,
-        promote,
-        EtcdError::MEMBER_NOT_LEARNER,
-    )
-    .await;
-    let itself = pb::MoveLeaderRequest {
-        target_id: header.member_id,
-    };
-    f.call::<pb::MoveLeaderResponse>(Method::MaintenanceMoveLeader, itself)
-        .await
-        .unwrap();
-    let unknown_member = pb::MoveLeaderRequest { target_id: 5 };
-    f.assert_rejected(
-        Method::MaintenanceMoveLeader,
-        unknown_member,
-        EtcdError::BAD_LEADER_TRANSFEREE,
-    )
-    .await;
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Typed reads.
 
 use bytes::Bytes;
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_embedded::EmbeddedHome;
 use meridian_etcd_api::Method;
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_home::cluster::Cluster;
@@ -27,14 +27,8 @@ async fn compact(cluster: &Cluster, revision: i64) {
 
 #[tokio::test]
 async fn compacted_revision_reports_the_last_compaction() {
-    let dir = tempfile::tempdir().unwrap();
     let tasks = TaskGroup::root("test");
-    let config = EmbeddedConfig {
-        dir: dir.path().to_owned(),
-        name: "test".to_owned(),
-        client_urls: Vec::new(),
-    };
-    let home = EmbeddedHome::open(config, &tasks).unwrap();
+    let home = EmbeddedHome::start(&tasks);
     let cluster = Cluster::new(home, None);
     let compacted = async || cluster.compacted_revision().await.unwrap().get();
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_embedded::EmbeddedHome;
 use meridian_etcd_api::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use meridian_home::{Call, CallError, Method, StreamCall, scoped::restrict};
 use meridian_keyspace::{KeyRange, KeyScope, Revision};
@@ -12,14 +12,9 @@ use tonic::Code;
 
 #[tokio::test]
 async fn no_kind_of_call_reaches_keys_outside_the_scope() {
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
-    let config = EmbeddedConfig {
-        dir: dir.path().to_owned(),
-        name: "home".to_owned(),
-        client_urls: Vec::new(),
-    };
+    let tasks = TaskGroup::root("test");
     let home = restrict(
-        EmbeddedHome::open(config, &tasks).unwrap(),
+        EmbeddedHome::start(&tasks),
         &KeyScope::of_prefixes([b"eu/".to_vec()]),
     );
     let first_reply = async |method, message: Vec<u8>| {

@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{StreamExt, stream};
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, TxnRequest, kv_client::KvClient,
@@ -47,7 +47,6 @@ pub(super) struct TestGateway {
     pub(super) frontend: FrontendHandle,
     pub(super) upstream: Arc<FaultyHome>,
     tasks: TaskGroup,
-    _dir: tempfile::TempDir,
 }
 
 impl TestGateway {
@@ -60,14 +59,9 @@ impl TestGateway {
         tls: Option<Arc<ReloadableServer>>,
         configure: impl FnOnce(&mut EngineConfig),
     ) -> Self {
-        let dir = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::root("test");
-        let config = EmbeddedConfig {
-            dir: dir.path().to_owned(),
-            name: "home".to_owned(),
-            client_urls: vec!["http://home.example:2379".to_owned()],
-        };
-        let home = EmbeddedHome::open(config, &tasks).unwrap();
+        let urls = vec!["http://home.example:2379".to_owned()];
+        let home = EmbeddedHome::open(&MemoryDisk::default(), urls, &tasks);
         let upstream = Arc::new(FaultyHome {
             home,
             disconnected: AtomicBool::new(false),
@@ -106,7 +100,6 @@ impl TestGateway {
             frontend,
             upstream,
             tasks,
-            _dir: dir,
         };
         gateway.wait_for_mode(Mode::Local).await;
         gateway

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::StreamExt;
-use meridian_embedded::{EmbeddedHome, simulation::MemoryDisk};
+use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_etcd_api::{Method, etcdserverpb::AuthStatusResponse};
 use meridian_history::{NOW, Stamp, Stamps};
 use meridian_home::{
@@ -47,12 +47,12 @@ pub(super) struct Etcd {
 
 impl Etcd {
     pub(super) async fn start() -> Arc<Self> {
-        let disk = MemoryDisk::default();
+        let disk = MemoryDisk::with_full_history();
         let tasks = TaskGroup::root("etcd");
         let sites =
             BTreeMap::from(["eu", "us"].map(|site| (site.to_owned(), vec![format!("{site}:1")])));
         let this = Arc::new(Self {
-            server: Mutex::new((disk.open(&tasks), tasks)),
+            server: Mutex::new((EmbeddedHome::open(&disk, Vec::new(), &tasks), tasks)),
             disk,
             topology: Mutex::new(Topology::first("us", Revision::new(2), 1, sites)),
             model: Mutex::default(),
@@ -160,7 +160,7 @@ impl Etcd {
         self.server.lock().1.token().cancel();
         self.disk.roll_back(index);
         let tasks = TaskGroup::root("etcd");
-        *self.server.lock() = (self.disk.open(&tasks), tasks);
+        *self.server.lock() = (EmbeddedHome::open(&self.disk, Vec::new(), &tasks), tasks);
         let next = self
             .topology
             .lock()

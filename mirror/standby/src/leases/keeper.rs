@@ -745,23 +745,14 @@ fn next_renewal(ttl: i64, hold: Hold) -> Instant {
 
 #[cfg(test)]
 mod tests {
-    use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+    use meridian_embedded::EmbeddedHome;
 
     use super::*;
 
-    fn embedded(dir: &tempfile::TempDir, tasks: &TaskGroup) -> Cluster {
-        let config = EmbeddedConfig {
-            dir: dir.path().to_owned(),
-            name: "m".into(),
-            client_urls: vec![],
-        };
-        Cluster::new(EmbeddedHome::open(config, tasks).unwrap(), None)
-    }
-
     #[tokio::test]
     async fn keeper_uses_the_hold_of_a_replaced_marker() {
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
-        let cluster = embedded(&dir, &tasks);
+        let tasks = TaskGroup::root("test");
+        let cluster = Cluster::new(EmbeddedHome::start(&tasks), None);
         // The standby stays unchecked, so the keeper does not sync in the background.
         let configured = Duration::from_secs(100);
         let keeper = LeaseKeeper::start(Some("one"), &cluster, &cluster, configured, &tasks);
@@ -777,8 +768,8 @@ mod tests {
 
     #[tokio::test]
     async fn foreign_lease_is_not_queried_again() {
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
-        let cluster = embedded(&dir, &tasks);
+        let tasks = TaskGroup::root("test");
+        let cluster = Cluster::new(EmbeddedHome::start(&tasks), None);
         let (foreign, hold) = (LeaseId::new(7), Duration::from_secs(100));
         for (id, ttl) in [(foreign, 600), (LOGICAL_MARKER, marker_ttl(Hold::of(hold)))] {
             cluster.lease_grant(id, ttl).await.unwrap();
@@ -796,8 +787,8 @@ mod tests {
     #[tokio::test]
     async fn one_comparison_finds_all_leases_that_etcd_can_expire_between_two() {
         const EXPIRIES_PER_SECOND: usize = 1000;
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::root("test"));
-        let cluster = embedded(&dir, &tasks);
+        let tasks = TaskGroup::root("test");
+        let cluster = Cluster::new(EmbeddedHome::start(&tasks), None);
         let hold = Duration::from_secs(100);
         let keeper = LeaseKeeper::start(Some("one"), &cluster, &cluster, hold, &tasks);
         let ended = EXPIRIES_PER_SECOND * SYNC_INTERVAL.as_secs() as usize;

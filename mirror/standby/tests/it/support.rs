@@ -2,7 +2,7 @@
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
-use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_home::cluster::{Cluster, Credentials, LeaseState, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
@@ -14,7 +14,6 @@ use meridian_standby::{
     reserved,
 };
 use meridian_testkit::{Etcd, EtcdConfig, Release};
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +44,7 @@ pub(crate) struct TestCluster {
     pub(crate) cluster: Cluster,
     pub(crate) tasks: TaskGroup,
     pub(crate) etcd: Option<Etcd>,
-    dir: Option<TempDir>,
+    disk: Option<MemoryDisk>,
 }
 
 impl Deref for TestCluster {
@@ -87,42 +86,28 @@ impl TestCluster {
             cluster: connect(RemoteConfig::of(etcd.endpoints()), None, &tasks).await,
             tasks,
             etcd: Some(etcd),
-            dir: None,
+            disk: None,
         }
     }
 
     pub(crate) fn embedded() -> Self {
-        let dir = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new());
-        Self::embedded_in(dir.unwrap())
+        Self::embedded_on(MemoryDisk::default())
     }
 
-    pub(crate) fn embedded_in(dir: TempDir) -> Self {
+    pub(crate) fn embedded_on(disk: MemoryDisk) -> Self {
         let tasks = TaskGroup::root("test");
-        let config = EmbeddedConfig {
-            dir: dir.path().to_owned(),
-            name: "m".into(),
-            client_urls: vec![],
-        };
-        let home = EmbeddedHome::open(config, &tasks).unwrap();
+        let home = EmbeddedHome::open(&disk, Vec::new(), &tasks);
         Self {
             etcd: None,
             cluster: Cluster::new(home, None),
             tasks,
-            dir: Some(dir),
+            disk: Some(disk),
         }
     }
 
-    /// Restarts an embedded home, and returns a backup of its directory.
-    pub(crate) async fn backed_up(mut self) -> (Self, TempDir) {
-        let dir = self.dir.take().unwrap();
-        drop(self.cluster);
-        assert!(self.tasks.stop(TIMEOUT).await.is_clean());
-        let backup = TempDir::new().unwrap();
-        for file in std::fs::read_dir(dir.path()).unwrap() {
-            let file = file.unwrap();
-            std::fs::copy(file.path(), backup.path().join(file.file_name())).unwrap();
-        }
-        (Self::embedded_in(dir), backup)
+    /// Copies the data of an embedded home.
+    pub(crate) fn backup(&self) -> MemoryDisk {
+        self.disk.as_ref().unwrap().backup()
     }
 
     pub(crate) async fn stop(self) {

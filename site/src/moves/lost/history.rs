@@ -379,7 +379,7 @@ impl FileReader {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use meridian_embedded::{EmbeddedConfig, EmbeddedHome};
+    use meridian_embedded::EmbeddedHome;
     use meridian_home::cluster::{Cluster, WriteOp};
     use meridian_keyspace::LeaseId;
     use meridian_runtime::TaskGroup;
@@ -390,13 +390,8 @@ mod tests {
     /// The number of lost revisions: more than a page.
     const WRITES: usize = PAGE_REVISIONS + 20;
 
-    async fn cluster(dir: &Path, tasks: &TaskGroup) -> (Cluster, Revision, Revision) {
-        let config = EmbeddedConfig {
-            dir: dir.join("home"),
-            name: "m".to_owned(),
-            client_urls: Vec::new(),
-        };
-        let home: Arc<_> = EmbeddedHome::open(config, tasks).unwrap();
+    async fn cluster(tasks: &TaskGroup) -> (Cluster, Revision, Revision) {
+        let home = EmbeddedHome::start(tasks);
         let cluster = Cluster::new(home, None);
         let mut revisions = Vec::new();
         for n in 0..WRITES {
@@ -424,7 +419,7 @@ mod tests {
     async fn the_file_is_bounded_and_is_continued_after_a_torn_write() {
         let dir = TempDir::new().unwrap();
         let tasks = TaskGroup::root("reader");
-        let (cluster, base, last) = cluster(dir.path(), &tasks).await;
+        let (cluster, base, last) = cluster(&tasks).await;
         let start = Cursor::start(dir.path(), base);
         let mut end = start.clone().seek_end().await.unwrap();
         end.append(&cluster, last, 1).await.unwrap();

@@ -335,13 +335,12 @@ async fn with_restored_home(rules: &Rules, first: Option<&Topology>) -> Clusters
         write_topology(&clusters.home, record).await;
     }
     write(&clusters.home, 0, 5).await;
-    let (home, backup) = clusters.home.backed_up().await;
-    clusters.home = home;
+    let backup = clusters.home.backup();
     write(&clusters.home, 5, 10).await;
     let mirror = clusters.mirror("one", rules.clone());
     clusters.assert_mirrored(&mirror, rules, &[]).await;
     mirror.kill().await;
-    let lost = std::mem::replace(&mut clusters.home, TestCluster::embedded_in(backup));
+    let lost = std::mem::replace(&mut clusters.home, TestCluster::embedded_on(backup));
     lost.stop().await;
     write(&clusters.home, 20, 40).await;
     clusters
