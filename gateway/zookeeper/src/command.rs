@@ -1,7 +1,7 @@
 //! The commands in the journal, and the rules for sessions.
 //!
 //! Every gateway executes every command, so the result may depend only on the command and the
-//! store. A change of behaviour here or in `tree` needs new [`Rules`] (decision 0029).
+//! store. A change of behaviour here or in `tree` needs a new format (decision 0029).
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::{
     store::{
         DATA, EPHEMERALS, PURGED_TIME, PURGED_ZXID, SESSIONS, TOMBSTONES, Writes, ZXID_GAPS, id_key,
     },
-    tree::{Rules, Transaction},
+    tree::Transaction,
 };
 
 /// Data gets a key of its own if it has this size plus eight times that of its path. The key then adds
@@ -28,8 +28,6 @@ tagged! {
         Resume { caller: Caller, last_zxid: i64 } = 2,
         /// Ends a session, unless it has moved to another connection.
         Expire { id: i64, connection: i64 } = 3,
-        /// Deletes the record of a session without ephemeral nodes. Only format 1 has it.
-        Unregister { id: i64, connection: i64 } = 4,
         /// Deletes the tombstone of a session.
         Purge { id: i64 } = 5,
         /// Deletes a container or TTL node if it is still expired.
@@ -124,22 +122,15 @@ impl Command {
                 owned(*id, *connection).ok_or(Error::SessionMoved)?;
                 close(txn, *id);
             }
-            Self::Unregister { id, connection } => {
-                if owned(*id, *connection).is_some_and(|session| session.ephemerals == 0) {
-                    txn.writes.delete(id_key(SESSIONS, *id));
-                }
-            }
             Self::Purge { id } => {
                 if let Some(tombstone) = tombstone(txn, *id) {
                     txn.writes
                         .put(PURGED_ZXID.to_owned(), purged_zxid(txn).max(tombstone.zxid));
                     txn.writes.delete(id_key(TOMBSTONES, *id));
-                    if txn.rules != Rules::Format1 {
-                        let purged = txn.load(PURGED_TIME).unwrap_or(0);
-                        // The next purge corrects a time that a wrong clock has put into the future.
-                        let purged = tombstone.time_ms.max(purged).min(txn.time_ms);
-                        txn.writes.put(PURGED_TIME.to_owned(), purged);
-                    }
+                    let purged = txn.load(PURGED_TIME).unwrap_or(0);
+                    // The next purge corrects a time that a wrong clock has put into the future.
+                    let purged = tombstone.time_ms.max(purged).min(txn.time_ms);
+                    txn.writes.put(PURGED_TIME.to_owned(), purged);
                 }
             }
             Self::DeleteExpired { path } => {

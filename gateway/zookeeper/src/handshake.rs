@@ -21,7 +21,7 @@ use crate::{
     sessions::{hash_password, new_password, opened_ms, random_id},
     state::{EXPIRY_DELAY, State},
     store::{PURGED_TIME, TOMBSTONES, Writes, id_key},
-    tree::{Rules, Transaction},
+    tree::Transaction,
     writer::POLL_INTERVAL,
 };
 
@@ -227,12 +227,7 @@ fn attach_locally(
     }
     if !is_new {
         command::resume(
-            &mut Transaction::new(
-                store,
-                zxid.saturating_add(1),
-                0,
-                Rules::Format2 { bytes: 0 },
-            ),
+            &mut Transaction::new(store, zxid.saturating_add(1), 0, 0),
             caller,
             last_zxid,
         )?;

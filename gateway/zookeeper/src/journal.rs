@@ -18,10 +18,10 @@ use crate::{
     jute::{decode, records},
     proto::{Error, Reply},
     store::{
-        CHECKPOINT, DATA, FAILOVER, GATEWAYS, JOURNAL, OLD_JOURNAL, PROBE, SESSIONS, Store, UNDO,
-        Writes, ZXID_GAPS, id_key, is_entry_key, is_value_key, parse_id, value_of,
+        CHECKPOINT, DATA, FAILOVER, GATEWAYS, JOURNAL, SESSIONS, Store, UNDO, Writes, ZXID_GAPS,
+        id_key, is_value_key, parse_id, value_of,
     },
-    tree::{AMPLIFICATION_MAX, EXCESS_BYTES_MAX, Event, Rules, Transaction},
+    tree::{AMPLIFICATION_MAX, EXCESS_BYTES_MAX, Event, Transaction},
 };
 
 /// The memory of a [`Step`] without its writes.
@@ -153,17 +153,14 @@ impl Journal {
 
     /// Executes all entries. The next checkpoint deletes the `invalid` keys.
     fn replay(mut store: Store, invalid: &[String]) -> Self {
-        let mut txn = Transaction::new(&store, 0, 0, Rules::Format1);
+        let mut txn = Transaction::new(&store, 0, 0, 0);
         txn.create_built_in_nodes();
         let mut initial = txn.writes;
         invalid.iter().for_each(|key| initial.delete(key.clone()));
         store.write(0, &initial);
-        let mut entries = Vec::new();
-        for directory in [OLD_JOURNAL, JOURNAL] {
-            let names = store.names(directory);
-            let keys = names.iter().map(|name| [directory, name].concat());
-            entries.extend(keys.filter_map(|key| store.stored(&key).filter(|_| key != PROBE)));
-        }
+        let names = store.names(JOURNAL);
+        let keys = names.iter().map(|name| [JOURNAL, name].concat());
+        let mut entries: Vec<_> = keys.filter_map(|key| store.stored(&key)).collect();
         entries.sort_by_key(Record::mod_revision);
         let mut journal = Self {
             position: store.load(CHECKPOINT).unwrap_or_default(),
@@ -213,13 +210,13 @@ impl Journal {
         let is_new = |event: &meridian_keyspace::Event| event.record.fields().version == 1;
         let changes: Vec<KeyChange<'_>> = (change.events.iter())
             .filter_map(|event| Some((self.store.relative_key(&event.record)?, event)))
-            .filter(|(key, _)| !key.starts_with(GATEWAYS) && ![FAILOVER, PROBE].contains(key))
+            .filter(|(key, _)| !key.starts_with(GATEWAYS) && *key != FAILOVER)
             .filter(|(key, event)| !(is_value_key(key) && is_new(event)))
             .collect();
         let part = (changes.iter()).find(|(key, event)| key.starts_with(UNDO) && is_new(event));
         match (&changes[..], part) {
             ([], _) => {}
-            ([(key, entry)], _) if is_entry_key(key) && is_new(entry) => {
+            ([(key, entry)], _) if key.starts_with(JOURNAL) && is_new(entry) => {
                 self.execute(&entry.record, observe)
             }
             (_, Some((key, _))) if self.accept_part(key, &changes) => {}
@@ -261,12 +258,7 @@ impl Journal {
                 &self.store,
                 self.position.zxid.saturating_add(1),
                 header.time_ms,
-                // The name of an entry in format 1 is `GATEWAY-ID`.
-                if key.contains('-') {
-                    Rules::Format1
-                } else {
-                    Rules::Format2 { bytes }
-                },
+                bytes,
             );
             txn.values = command.values();
             let mut reply = command.execute(&mut txn);
@@ -353,11 +345,6 @@ impl Journal {
             _ => own,
         };
         (self.store.load(FAILOVER).unwrap_or(0) < epoch).then_some(epoch)
-    }
-
-    /// Returns whether the last entry was executed or written by a gateway of an earlier release.
-    pub(crate) fn ends_in_old_format(&self) -> bool {
-        self.position.entry.starts_with(OLD_JOURNAL.as_bytes())
     }
 
     /// Returns the oldest position that no checkpoint covers.
@@ -491,7 +478,7 @@ impl Journal {
 
 /// Returns whether a part may contain the key. Entries and undo records are deleted last.
 fn is_divisible(key: &str) -> bool {
-    !is_entry_key(key) && !key.starts_with(UNDO)
+    !key.starts_with(JOURNAL) && !key.starts_with(UNDO)
 }
 
 /// Returns what an undo record keeps of a key. Commands never read data.

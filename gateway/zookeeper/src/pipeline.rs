@@ -31,7 +31,7 @@ use crate::{
     reads::{self, ReadExecutor},
     sasl::Exchange,
     store::Writes,
-    tree::{Rules, Transaction},
+    tree::Transaction,
     writer::BATCH_BYTES,
 };
 
@@ -275,7 +275,7 @@ impl<'a> Pipeline<'a> {
             }
             Ok(write) if write.is_write() => {
                 // A write that changes nothing is a linearizable read, and needs no journal entry.
-                let mut trial = Transaction::new(store, position.zxid, 0, Rules::Format2 { bytes });
+                let mut trial = Transaction::new(store, position.zxid, 0, bytes);
                 let reply = execute_request(&mut trial, &conn.caller.read(), write);
                 if !trial.writes.values.is_empty() {
                     let admitted = quotas.admit(write, &conn.caller.read());

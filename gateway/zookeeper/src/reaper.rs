@@ -16,17 +16,14 @@ use metrics::{counter, gauge};
 use crate::{
     command::{Command, Tombstone},
     connection_handle::{ConnectionHandle, Phase},
-    journal::{EntryHeader, Journal},
+    journal::Journal,
     jute::Encode,
     metrics::{EXPIRED, SESSIONS as SESSIONS_GAUGE},
     node::{Caller, Node, Session},
     proto::Request,
     sessions::Sessions,
     state::EXPIRY_DELAY,
-    store::{
-        CHECKPOINT, EXPIRING, GATEWAYS, PROBE, SESSIONS, Store, TOMBSTONES, Writes, id_key,
-        parse_id,
-    },
+    store::{EXPIRING, GATEWAYS, SESSIONS, Store, TOMBSTONES, Writes, id_key, parse_id},
     writer::{BATCH_BYTES, CUT_OFF_TIMEOUT, WriteError, Writer},
 };
 
@@ -50,9 +47,6 @@ const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
 
 /// After an outage, sessions have this long to get a record before tombstones are purged.
 const PURGE_DELAY: Duration = Duration::from_secs(60);
-
-/// How often an idle tree is probed for gateways of an earlier release that have started since the last write.
-const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The most sessions that get a record in one tick.
 const REGISTRATIONS_MAX: usize = 1000;
@@ -80,7 +74,6 @@ pub(crate) struct Reaper<'a> {
     /// Sessions that are stored as belonging to this gateway but have no connection here. Maps each session's
     /// stored connection id to the time at which its timeout starts.
     orphans: HashMap<i64, Instant>,
-    probed: Instant,
 }
 
 /// The writes of one tick.
@@ -91,8 +84,6 @@ struct TickWrites {
     /// sent no new heartbeat. Those under `None` are unconditional.
     commands: HashMap<Option<i64>, Vec<Command>>,
     unused_gateway: Option<i64>,
-    /// Writes the [`PROBE`], if the checkpoint still has this revision.
-    probe: Option<Revision>,
 }
 
 impl TickWrites {
@@ -114,7 +105,6 @@ impl<'a> Reaper<'a> {
             records: Default::default(),
             heartbeats: HashMap::new(),
             orphans: HashMap::new(),
-            probed: last_tick,
         };
         let mut last_full = last_tick;
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
@@ -124,8 +114,7 @@ impl<'a> Reaper<'a> {
             let available = writer.is_ready() && !writer.is_staler_than(CUT_OFF_TIMEOUT);
             let epoch = writer.entry_epoch();
             let has_moved = std::mem::replace(&mut reaper.epoch, epoch) != epoch;
-            let is_waiting = !available || writer.state.has_old_gateway();
-            if is_waiting || has_moved || last_tick.elapsed() > STALL_TIMEOUT {
+            if !available || has_moved || last_tick.elapsed() > STALL_TIMEOUT {
                 reaper.available_since = Instant::now();
             }
             last_tick = Instant::now();
@@ -270,13 +259,6 @@ impl<'a> Reaper<'a> {
             // An empty entry moves the zxid past those of the former home.
             work.commands.entry(None).or_default();
         }
-        let is_probe_due = journal.position.zxid > 0 && self.probed.elapsed() >= PROBE_INTERVAL;
-        if (is_probe_due || journal.ends_in_old_format())
-            && journal.oldest_pending().is_none()
-            && journal.store.stored(PROBE).is_none()
-        {
-            (work.probe, self.probed) = (Some(journal.checkpoint_revision), now);
-        }
         sessions.openings.retain(|_, full_at| *full_at > now);
         self.orphans = orphans;
         work
@@ -320,15 +302,6 @@ impl<'a> Reaper<'a> {
             with_stall_timeout(writer.commit(&[], writer.heartbeat()))
                 .await
                 .or(Err(WriteError::Failed))?;
-        }
-        if let Some(revision) = work.probe.filter(|_| !writer.is_full()) {
-            let mut writes = Writes::default();
-            writes.put(PROBE.to_owned(), EntryHeader::default());
-            let guards = [
-                writer.guard(CHECKPOINT, revision),
-                writer.guard(PROBE, Revision::ZERO),
-            ];
-            let _ = with_stall_timeout(writer.commit(&guards, writes)).await;
         }
         let same_epoch = || {
             writer

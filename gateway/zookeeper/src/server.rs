@@ -72,14 +72,10 @@ impl meridian_engine::Frontend for FrontendHandle {
             ("read_only", writer.is_read_only().into()),
         ];
         drop(journal);
-        let old_gateway = state.has_old_gateway().then(|| {
-            "a gateway of an earlier release has just used the ZooKeeper tree, so writes wait. Upgrade or stop all such gateways".to_owned()
-        });
         FrontendStatus {
             problem: writer
                 .recent_error()
-                .map(|error| format!("ZooKeeper writes fail at the home: {error}"))
-                .or(old_gateway),
+                .map(|error| format!("ZooKeeper writes fail at the home: {error}")),
             ..FrontendStatus::new(&self.server, [("listen", *address)], figures)
         }
     }

@@ -92,8 +92,6 @@ struct Simulation {
     unexpected_writes: usize,
     /// The large values of the next entry.
     values: Writes,
-    /// The character in the names of entries that selects their format.
-    separator: char,
 }
 
 impl Simulation {
@@ -103,7 +101,6 @@ impl Simulation {
             journal: Journal::load("zk/".to_owned(), replica),
             unexpected_writes: 0,
             values: Writes::default(),
-            separator: '.',
         }
     }
 
@@ -118,11 +115,7 @@ impl Simulation {
             .for_each(|command| command.encode(&mut entry));
         let mut writes = std::mem::take(&mut self.values);
         writes.set(
-            format!(
-                "{JOURNAL}0{}{}",
-                self.separator,
-                self.journal.store.replica.revision()
-            ),
+            format!("{JOURNAL}0.{}", self.journal.store.replica.revision()),
             Some(entry.into()),
         );
         self.commit(writes)

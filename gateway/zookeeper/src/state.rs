@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use meridian_engine::{DerivedState, quota::Quotas};
-use meridian_keyspace::{Change, HistoryLimits, Keyspace, Record, SharedKeyspace};
+use meridian_keyspace::{Change, HistoryLimits, Keyspace, SharedKeyspace};
 use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 
@@ -26,16 +26,13 @@ use crate::{
     node::node_key,
     proto::{Error, Request},
     sessions::{Sessions, random_id},
-    store::{GATEWAYS, PROBE, id_key, value_of},
+    store::{GATEWAYS, id_key, value_of},
     watches::Watches,
 };
 
 /// Other gateways expire a session when its gateway has sent no heartbeat for the session's
 /// timeout plus this long.
 pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(1500);
-
-/// No gateway of an earlier release runs if it leaves the [`PROBE`] for this long.
-const OLD_GATEWAY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The ZooKeeper tree of one gateway. The engine updates it as [`DerivedState`].
 pub struct State {
@@ -47,8 +44,6 @@ pub struct State {
     pub(crate) watches: Mutex<Watches>,
     /// Set when the frontend starts.
     pub(crate) quotas: OnceLock<Weak<Quotas>>,
-    /// When the last entry or the probe changed while the journal ended in the old format.
-    old_format_seen: Mutex<Option<Instant>>,
     started: Instant,
     heartbeat_key: Bytes,
     /// When this gateway sent the last heartbeat that has reached its replica, in milliseconds of uptime.
@@ -69,18 +64,9 @@ impl State {
             sessions: Mutex::default(),
             watches: Mutex::default(),
             quotas: OnceLock::new(),
-            old_format_seen: Mutex::default(),
             started: Instant::now(),
             heartbeat_ms: AtomicI64::new(0),
         })
-    }
-
-    /// Returns whether a gateway of an earlier release may be serving the tree. It would not see this one's writes.
-    pub(crate) fn has_old_gateway(&self) -> bool {
-        let journal = self.journal.read();
-        (journal.ends_in_old_format() && journal.store.stored(PROBE).is_none())
-            || (self.old_format_seen.lock())
-                .is_some_and(|seen| seen.elapsed() < OLD_GATEWAY_TIMEOUT)
     }
 
     pub(crate) fn uptime_ms(&self) -> i64 {
@@ -171,10 +157,7 @@ impl State {
                     counter!(EXPIRED).increment(1);
                 }
             }
-            Command::Register { .. }
-            | Command::Unregister { .. }
-            | Command::Purge { .. }
-            | Command::DeleteExpired { .. } => {}
+            Command::Register { .. } | Command::Purge { .. } | Command::DeleteExpired { .. } => {}
         }
     }
 }
@@ -182,7 +165,6 @@ impl State {
 impl DerivedState for State {
     fn rebuild(&self, replica: &Arc<SharedKeyspace>) {
         let loaded = Journal::load(self.prefix.clone(), Arc::clone(replica));
-        *self.old_format_seen.lock() = loaded.ends_in_old_format().then(Instant::now);
         let mut journal = self.journal.write();
         if loaded.position != journal.position {
             // Commands were skipped or lost. Clients revalidate their sessions and watches when they reconnect.
@@ -206,7 +188,6 @@ impl DerivedState for State {
         }
         let (now, mut triggered) = (Instant::now(), 0);
         let mut journal = self.journal.write();
-        let zxid = journal.position.zxid;
         let expected = journal.apply(change, &mut |mut executed| {
             if let Some(quotas) = self.quotas.get().and_then(Weak::upgrade)
                 && !quotas.is_empty()
@@ -222,12 +203,6 @@ impl DerivedState for State {
             }
             self.complete(executed);
         });
-        let is_probe = |record: &Record| journal.store.relative_key(record) == Some(PROBE);
-        if journal.ends_in_old_format()
-            && (journal.position.zxid != zxid || records.clone().any(is_probe))
-        {
-            *self.old_format_seen.lock() = Some(now);
-        }
         if let Some(heartbeat) = records.find(|record| record.key() == self.heartbeat_key)
             && let Ok(sent_ms) = decode::<i64>(&mut value_of(heartbeat))
         {

@@ -28,10 +28,6 @@ pub(crate) const ZXID_GAPS: &str = "gaps/";
 pub(crate) const FAILOVER: &str = "failover";
 pub(crate) const GATEWAYS: &str = "gateways/";
 pub(crate) const JOURNAL: &str = "log/";
-/// The journal of earlier releases. Their gateways would drop the newer commands of an entry, so they must not see any.
-pub(crate) const OLD_JOURNAL: &str = "journal/";
-/// An empty entry that only such a gateway executes. Its checkpoint reveals it within four seconds.
-pub(crate) const PROBE: &str = "journal/old-gateway-probe";
 pub(crate) const CHECKPOINT: &str = "checkpoint";
 
 /// What the parts of an unfinished checkpoint have overwritten.
@@ -46,10 +42,6 @@ pub(crate) const KEY_BYTES_MAX: usize = 129 << 10;
 /// Returns whether this is the key of a large value: `data/PATH//ID`. No path contains two slashes in a row.
 pub(crate) fn is_value_key(key: &str) -> bool {
     key.starts_with(DATA) && key.contains("//")
-}
-
-pub(crate) fn is_entry_key(key: &str) -> bool {
-    key.starts_with(JOURNAL) || key.starts_with(OLD_JOURNAL)
 }
 
 pub(crate) fn id_key(directory: &str, id: i64) -> String {

@@ -20,10 +20,6 @@ pub(crate) const EXCESS_BYTES_MAX: usize = 4 << 20;
 /// Limits the time and memory that one multi spends on searching and copying ACLs.
 const ACL_BYTES_MAX: usize = 8 << 20;
 
-/// The limits of [`Rules::Format1`].
-const FORMAT_1_WRITES_BYTES_MAX: usize = 1400 << 10;
-const FORMAT_1_PATH_BYTES_MAX: usize = 4096;
-
 const TTL_MAX_MS: i64 = (1 << 40) - 1;
 
 /// The nodes of an empty tree: path, number of children, and the permissions of `world:anyone`.
@@ -51,15 +47,6 @@ pub(crate) struct Event {
     pub(crate) acl: Bytes,
 }
 
-/// The version of the rules that a command was written for. A command must keep the result that its client got.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rules {
-    /// Writes must fit into one checkpoint, paths are short, and there is no scheme `sasl`.
-    Format1,
-    /// The limits depend on the size of the command.
-    Format2 { bytes: usize },
-}
-
 /// The changes of one command. They take effect when the caller adds them to the store.
 pub(crate) struct Transaction<'a> {
     pub(crate) store: &'a Store,
@@ -67,7 +54,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) time_ms: i64,
     pub(crate) writes: Writes,
     pub(crate) events: Vec<Event>,
-    pub(crate) rules: Rules,
+    /// The size of the command, on which its limits depend.
+    command_bytes: usize,
     pub(crate) values: &'a [LargeValue],
     /// How many of `values` were given to a node.
     pub(crate) values_used: usize,
@@ -78,14 +66,14 @@ pub(crate) struct Transaction<'a> {
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) fn new(store: &'a Store, zxid: i64, time_ms: i64, rules: Rules) -> Self {
+    pub(crate) fn new(store: &'a Store, zxid: i64, time_ms: i64, command_bytes: usize) -> Self {
         Self {
             store,
             zxid,
             time_ms,
             writes: Writes::default(),
             events: Vec::new(),
-            rules,
+            command_bytes,
             values: &[],
             values_used: 0,
             data_count: 0,
@@ -152,7 +140,7 @@ impl<'a> Transaction<'a> {
             }
             Request::SetAcl { path, acl, version } => {
                 validate_path(path)?;
-                let acl = self.resolve_acl(acl, caller)?;
+                let acl = acl::resolve(acl, &caller.identities)?;
                 let mut node = Node {
                     acl,
                     ..self.authorize(path, Acl::ADMIN, caller)?
@@ -171,11 +159,9 @@ impl<'a> Transaction<'a> {
             Request::Import { node, stat } => self.import(node, stat, caller)?.to_bytes(),
             _ => return Err(Error::BadArguments),
         };
-        let (allowance, writes_max) = match self.rules {
-            Rules::Format1 => (0, FORMAT_1_WRITES_BYTES_MAX),
-            Rules::Format2 { bytes } => (AMPLIFICATION_MAX * bytes, EXCESS_BYTES_MAX),
-        };
-        if self.writes.bytes > allowance + writes_max || self.acl_bytes > allowance + ACL_BYTES_MAX
+        let allowance = AMPLIFICATION_MAX * self.command_bytes;
+        if self.writes.bytes > allowance + EXCESS_BYTES_MAX
+            || self.acl_bytes > allowance + ACL_BYTES_MAX
         {
             self.roll_back();
             return Err(Error::BadArguments);
@@ -185,25 +171,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns whether the end of a session must leave its other ephemeral nodes to another command.
     pub(crate) fn is_full(&self) -> bool {
-        match self.rules {
-            Rules::Format1 => self.writes.bytes + (64 << 10) > FORMAT_1_WRITES_BYTES_MAX,
-            Rules::Format2 { .. } => self.writes.bytes + self.acl_bytes > 16 << 20,
-        }
-    }
-
-    fn validate_new_path(&self, path: &str) -> Result<(), Error> {
-        if self.rules == Rules::Format1 && path.len() > FORMAT_1_PATH_BYTES_MAX {
-            return Err(Error::BadArguments);
-        }
-        validate_path(path)
-    }
-
-    fn resolve_acl(&self, requested: &[Acl], caller: &Caller) -> Result<Bytes, Error> {
-        let is_sasl = |entry: &Acl| entry.identity.scheme == acl::SASL;
-        if self.rules == Rules::Format1 && requested.iter().any(is_sasl) {
-            return Err(Error::InvalidAcl);
-        }
-        acl::resolve(requested, &caller.identities)
+        self.writes.bytes + self.acl_bytes > 16 << 20
     }
 
     fn multi(&mut self, operations: &[Request], caller: &Caller) -> Reply {
@@ -246,7 +214,7 @@ impl<'a> Transaction<'a> {
     pub(crate) fn roll_back(&mut self) {
         *self = Self {
             values: self.values,
-            ..Self::new(self.store, self.zxid, self.time_ms, self.rules)
+            ..Self::new(self.store, self.zxid, self.time_ms, self.command_bytes)
         };
     }
 
@@ -264,14 +232,14 @@ impl<'a> Transaction<'a> {
             _ => return Err(Error::BadArguments),
         };
         let parent_path = parent_of(&new.path)?;
-        let acl = self.resolve_acl(&new.acl, caller)?;
+        let acl = acl::resolve(&new.acl, &caller.identities)?;
         let mut parent = self.authorize(parent_path, Acl::CREATE, caller)?;
         let path = if sequential {
             format!("{}{:010}", new.path, parent.sequence)
         } else {
             new.path.clone()
         };
-        self.validate_new_path(&path)?;
+        validate_path(&path)?;
         if self.node(&path).is_ok() {
             return Err(Error::NodeExists);
         } else if parent.stat.ephemeral_owner != 0 {
@@ -319,8 +287,8 @@ impl<'a> Transaction<'a> {
             return Err(Error::NoAuth);
         }
         let path = &new.path;
-        self.validate_new_path(path)?;
-        let acl = self.resolve_acl(&new.acl, &Caller::default())?;
+        validate_path(path)?;
+        let acl = acl::resolve(&new.acl, &[])?;
         let parent_path = parent_of(path)?;
         let parent = self.node(parent_path)?;
         let existing = self.node(path).ok();
@@ -444,8 +412,7 @@ impl<'a> Transaction<'a> {
     fn shared_acl(&mut self, acl: &Bytes) -> &mut (Bytes, i32) {
         let mut recent = (0..self.acls.len()).rev().take(4);
         let found = recent.find(|index| self.acls[*index].0 == *acl);
-        let is_cheap = found.is_some() && self.rules != Rules::Format1;
-        self.acl_bytes += acl.len() / if is_cheap { 32 } else { 1 };
+        self.acl_bytes += acl.len() / if found.is_some() { 32 } else { 1 };
         let index = found.unwrap_or_else(|| {
             // Copied, because events outlive the record that the ACL points into.
             self.acls.push((Bytes::copy_from_slice(acl), 0));

@@ -33,7 +33,7 @@ use crate::{
     jute::Raw,
     metrics::{APPEND_SECONDS, BACKLOG, HOME_ERRORS},
     state::{EXPIRY_DELAY, State},
-    store::{CHECKPOINT, FAILOVER, GATEWAYS, JOURNAL, PROBE, Writes, id_key},
+    store::{CHECKPOINT, FAILOVER, GATEWAYS, JOURNAL, Writes, id_key},
 };
 
 /// Commands are combined into entries of up to this size.
@@ -311,9 +311,6 @@ impl Writer {
         mut writes: Writes,
         guard: Option<Guard>,
     ) -> Result<(), WriteError> {
-        if self.state.has_old_gateway() {
-            return Err(WriteError::Retryable);
-        }
         let started = Instant::now();
         if self.state.heartbeat_age() >= HEARTBEAT_AGE {
             writes.extend(&self.heartbeat());
@@ -394,9 +391,7 @@ impl Writer {
                     .flatten()
                     .filter(|_| self.is_ready())
             };
-            if let Some(mut checkpoint) = checkpoint {
-                // An old gateway's checkpoint of the probe must not replace a position inside an entry.
-                checkpoint.writes.delete(PROBE.to_owned());
+            if let Some(checkpoint) = checkpoint {
                 let guards = checkpoint
                     .guards
                     .map(|(key, revision)| self.guard(&key, revision));

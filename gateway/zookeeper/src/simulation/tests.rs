@@ -138,51 +138,10 @@ fn large_value_is_written_once_and_deleted_with_its_last_use() {
 }
 
 #[test]
-fn entries_in_format_1_keep_their_results() {
-    for (separator, children) in [('-', 1), ('.', 1 + 1 + 1 + 400)] {
-        let mut simulation = Simulation {
-            separator,
-            ..Simulation::new()
-        };
-        let long = |number| format!("/{number:04000}");
-        let acl = vec![Acl {
-            permissions: Acl::ALL,
-            identity: Identity::new("sasl", "ann"),
-        }];
-        let requests = [
-            new_node(long(0) + &"n".repeat(100), 0),
-            Request::Create {
-                node: NewNode {
-                    path: "/a".into(),
-                    data: None,
-                    acl,
-                    flags: 0,
-                },
-            },
-            Request::Multi {
-                operations: Operations((0..400).map(|number| new_node(long(number), 1)).collect()),
-            },
-        ];
-        simulation.append(
-            0,
-            requests.map(|request| Command::Request {
-                caller: caller(1, 1),
-                xid: 1,
-                request,
-            }),
-        );
-        assert_eq!(simulation.children_of_root(), children);
-    }
-}
-
-#[test]
 fn large_entries_and_sessions_are_split_into_checkpoints_that_etcd_accepts() {
-    let mut simulation = Simulation {
-        separator: '-',
-        ..Simulation::new()
-    };
-    let path = format!("/{}", "n".repeat(4000));
-    simulation.append(0, (0..250).map(|_| create(caller(1, 1), &path, 3)));
+    let mut simulation = Simulation::new();
+    let path = format!("/{}", "n".repeat(60_000));
+    simulation.append(0, (0..150).map(|_| create(caller(1, 1), &path, 3)));
     simulation
         .run(Command::Expire {
             id: 1,
