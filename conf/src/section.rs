@@ -38,28 +38,6 @@ macro_rules! tables {
 }
 pub(crate) use tables;
 
-/// The keys that earlier releases had, and what applies instead.
-pub(crate) const REMOVED: [(&str, &str); 8] = [
-    (
-        "mirror.drill_record",
-        "`meridian mirror verify` checks a standby",
-    ),
-    ("move.lease_hold", "Leases never expire on a site's standby"),
-    ("home.call_timeout", CALL_TIMEOUT),
-    ("mirror.standby.call_timeout", CALL_TIMEOUT),
-    ("move.arbiter.call_timeout", CALL_TIMEOUT),
-    ("move.arbiter.peers", "Nothing is mirrored into the arbiter"),
-    (
-        "gateway.consul.node_id",
-        "The id is derived from node.region and gateway.consul.agent",
-    ),
-    (
-        "gateway.replica.probe_interval",
-        "An idle gateway polls the home every 100 ms",
-    ),
-];
-const CALL_TIMEOUT: &str = "A request times out after 10 s, unless its client sets a deadline";
-
 /// The inputs of a configuration other than its file.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
@@ -167,11 +145,6 @@ impl Reader {
         };
         let value = read(&mut section);
         for key in section.unread_keys() {
-            if let Some((_, instead)) = REMOVED.iter().find(|(path, _)| *path == section.path(&key))
-            {
-                section.report(&key, format!("no longer exists; remove it. {instead}"));
-                continue;
-            }
             let fix = match suggest(&key, &section.known) {
                 Some(known) => format!("did you mean {known}?"),
                 None => format!("expected one of {}", section.known.join(", ")),

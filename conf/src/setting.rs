@@ -8,7 +8,7 @@ use crate::{
     address::is_word,
     node::{LoadError, documented, read_file, read_root},
     scope::{Scope, is_within},
-    section::{Environment, REMOVED, Reader, suggest},
+    section::{Environment, Reader, suggest},
     values::{HIDDEN, Kind},
 };
 
@@ -55,17 +55,13 @@ impl Setting {
             None => {
                 let known =
                     Vec::from_iter(Self::all().map(|(known, _)| known.replace("NAME", quota)));
-                match (
-                    REMOVED.iter().find(|(old, _)| *old == key),
-                    suggest(key, &known),
-                ) {
-                    (Some((_, instead)), _) => format!("no longer exists. {instead}"),
-                    (None, None) if Scope::of(key) == Scope::Internal => {
+                match suggest(key, &known) {
+                    None if Scope::of(key) == Scope::Internal => {
                         "is not a known key. `meridian init` and `meridian join` set up hubs, links and sites, and \
                          `meridian config show --defaults` lists the settings".to_owned()
                     }
-                    (None, Some(similar)) => format!("is not a known key; did you mean {similar}?"),
-                    (None, None) => {
+                    Some(similar) => format!("is not a known key; did you mean {similar}?"),
+                    None => {
                         "is not a known key; `meridian config show --defaults` lists them"
                             .to_owned()
                     }

@@ -204,7 +204,6 @@ fn consul_keys_are_validated() {
         kv_prefix = 'mer' => kv_prefix:
         kv_prefix = 'meridian/v1/consul/' => kv_prefix:
         domain = 'a..b' => domain:
-        node_id = '7' => node_id: no longer exists; remove it. The id is derived
         node_meta = 'zone' => node_meta[0]:
         client_nodes = 'a b' => client_nodes[0]:
         checks.allow_networks = 'a b' => checks.allow_networks[0]:
@@ -349,20 +348,6 @@ fn examples_are_valid() {
     let examples = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples")).unwrap();
     for example in examples {
         assert_round_trip(&load(&example.unwrap().path()).unwrap());
-    }
-}
-
-#[test]
-fn removed_keys_are_reported_as_such() {
-    for (path, instead) in section::REMOVED {
-        let base = match path.split('.').next() {
-            Some("mirror") => MIRROR,
-            Some("move") => SITE,
-            _ => GATEWAY,
-        };
-        let problems = read(base, &format!("{path} = 1"), &[]).unwrap_err();
-        let expected = format!("{path}: no longer exists; remove it. {instead}");
-        assert!(problems.contains(&expected), "{problems:?}");
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
         files::{MemberFiles, OFFERED, Origin},
     },
     keys::Key,
-    protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, Token, call_any, hash},
+    protocol::{Refusal, Reply, Request, Token, call_any, hash},
     record::{Address, Machine, Record, Role, removal::Removal},
 };
 
@@ -309,15 +309,6 @@ impl Directory {
         let root = self.root().map_err(Refusal::unavailable)?;
         let address = [(hub.address(hub.port), Some(hub.key.clone()))];
         call_any(&key, &root, &address, request, Duration::ZERO).await
-    }
-
-    /// Fails while a hub may run a release that would drop the record's newer fields.
-    pub async fn require_upgraded_hubs(&self) -> Result<()> {
-        if self.stored_record()?.format < Record::FORMAT {
-            let raised = self.call(&Request::RaiseFormat, RESPONSE_TIMEOUT).await;
-            raised.context("this needs release 0.4 on all machines of sites")?;
-        }
-        Ok(())
     }
 
     /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if

@@ -105,11 +105,6 @@ impl Invitation {
         String::from_iter(self.hash.iter().take(6).map(|byte| format!("{byte:02x}")))
     }
 
-    /// Whether a hub of release 0.3 would ignore a part of it.
-    pub fn needs_upgraded_hubs(&self) -> bool {
-        self.is_reusable || !self.grant.is_empty()
-    }
-
     pub(crate) fn check(&self) -> Result<()> {
         let Grant { prefixes, hosts } = &self.grant;
         check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;

@@ -700,14 +700,12 @@ impl LocalRecord {
     /// Returns when `hub` reports that this node was removed.
     async fn follow_hub(&self, hub: &Machine, record: &Record) -> Refusal {
         let mut next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
-        // The release before an upgrade may have stored only a part of this version.
-        let mut version = record.version - i64::from(record.format < Record::FORMAT);
         loop {
             if Instant::now() >= next_check {
                 self.check_recovery(hub, record).await;
                 next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
             }
-            match self.call(hub, &Request::Fetch(version)).await {
+            match self.call(hub, &Request::Fetch(record.version)).await {
                 Ok(Reply {
                     record: Some(new), ..
                 }) if self.me.role != Role::Site
@@ -716,10 +714,7 @@ impl LocalRecord {
                     sleep(RECOVERY_DELAY).await;
                     self.fetch_from(hub).await;
                 }
-                Ok(reply) => {
-                    version = record.version;
-                    self.adopt_reply(hub, reply);
-                }
+                Ok(reply) => self.adopt_reply(hub, reply),
                 Err(Refusal::NotListed(_)) if self.me.state.is_transient => self.rejoin(hub).await,
                 Err(Refusal::NotListed(_) | Refusal::Removed)
                     if !self.believes(hub, record).await =>

@@ -81,7 +81,6 @@ fn callers(request: &Request) -> &'static [Standing] {
         Request::Invite(_)
         | Request::RevokeToken(_)
         | Request::Endorse(_)
-        | Request::RaiseFormat
         | Request::Remove { .. }
         | Request::LockOut(_)
         | Request::AddClients(_)

@@ -157,7 +157,6 @@ pub enum Request {
         /// The client CA of a new hub. Its key is also that of the hub's intermediate CA.
         client_ca: String,
         /// The caller's [`Record::FORMAT`].
-        #[serde(default)]
         format: u32,
     },
     /// Reports the caller's first start.
@@ -172,8 +171,6 @@ pub enum Request {
     RevokeToken(String),
     /// Sets [`Record::endorsement`].
     Endorse(String),
-    /// Raises [`Record::format`], if all hubs have this release.
-    RaiseFormat,
     /// Removes the caller.
     Leave,
     /// Removes a machine whose keys may be in other hands.
@@ -250,9 +247,6 @@ pub(crate) struct Envelope {
 pub struct Reply {
     /// The hub's clock, in Unix milliseconds.
     pub time: i64,
-    /// The hub's [`Record::FORMAT`].
-    #[serde(default)]
-    pub format: u32,
     /// The record, unless the caller has it.
     pub record: Option<Record>,
     /// The root certificate, for a machine that joins.

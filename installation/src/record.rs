@@ -229,19 +229,20 @@ pub struct ClientCa {
     pub hub: Option<PublicKey>,
     /// Its certificates.
     pub pem: String,
-    /// Whether [`Record::clients`] has its certificates. Release 0.3 kept no list.
-    #[serde(default)]
-    pub is_listed: bool,
     /// Whether only the listed ones are valid, because its hub was removed.
     #[serde(default)]
     pub is_closed: bool,
 }
 
 impl ClientCa {
+    /// Whether [`Record::clients`] has its certificates. Those of the operator's CA are unknown.
+    pub fn is_listed(&self) -> bool {
+        self.hub.is_some()
+    }
+
     /// Describes a hub's new CA, or the operator's.
     pub fn new(hub: Option<PublicKey>, pem: String) -> Self {
         Self {
-            is_listed: hub.is_some(),
             is_closed: false,
             hub,
             pem,
@@ -273,8 +274,7 @@ pub struct Rotations {
 pub struct Record {
     /// The time of the last change in Unix milliseconds, or more. It increases with every change.
     pub version: i64,
-    /// The [`Self::FORMAT`] that all hubs are known to have. An older hub drops newer fields when it makes a change.
-    #[serde(default)]
+    /// The [`Self::FORMAT`] that a machine needs in order to join.
     pub format: u32,
     /// The result of [`endorse`](crate::endorse), which ends the certificate chain of every machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -345,13 +345,12 @@ pub struct Record {
 }
 
 impl Record {
-    /// The format of this release. That of 0.3 is 0.
+    /// The format of this release.
     pub const FORMAT: u32 = 1;
 
     /// Whether this record replaces `other`. That of a recovery replaces all that the former home has made.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
-        // An older release stores a version without its newer fields.
-        let order = |record: &Self| (record.recovery_epoch(), record.version, record.format);
+        let order = |record: &Self| (record.recovery_epoch(), record.version);
         order(self) > order(other)
     }
 
@@ -549,10 +548,6 @@ impl Record {
     pub(crate) fn invite(&mut self, new: &[Invitation], now: i64) -> Result<()> {
         for new in new {
             new.check()?;
-            ensure!(
-                self.format > 0 || !new.needs_upgraded_hubs(),
-                "this token needs release 0.4 on all machines of sites. Upgrade them first"
-            );
         }
         self.invitations
             .retain(|old| old.expires > now && new.iter().all(|new| new.hash != old.hash));
@@ -683,10 +678,8 @@ impl Record {
                 is_client_ca(client_ca, &key),
                 "Meridian has not created the client CA"
             );
-            self.client_cas.push(ClientCa {
-                is_listed: self.format > 0,
-                ..ClientCa::new(Some(new.key.clone()), client_ca.to_owned())
-            });
+            self.client_cas
+                .push(ClientCa::new(Some(new.key.clone()), client_ca.to_owned()));
         }
         if !is_reusable {
             self.invitations.remove(token);
@@ -858,10 +851,7 @@ pub(crate) mod tests {
 
     #[test]
     fn former_hubs_lose_their_access_after_their_name_is_reused() -> Result<()> {
-        let mut record = Record {
-            format: Record::FORMAT,
-            ..Record::default()
-        };
+        let mut record = Record::default();
         join(&mut record, "us", "a", Role::Site);
         for role in [Role::Site, Role::Site, Role::Gateway] {
             join(&mut record, "us", "b", role);
@@ -1135,8 +1125,6 @@ pub(crate) mod tests {
                     hosts: Vec::new(),
                 },
             });
-        record.invite(&tokens, 0).unwrap_err();
-        record.format = Record::FORMAT;
         record.invite(&tokens, 0).unwrap();
         record
     }

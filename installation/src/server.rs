@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::future::join_all;
 use meridian_runtime::{
     TaskGroup, accept,
     limits::{ClientLimits, Limit, Limiter, Resource},
@@ -122,10 +121,7 @@ impl Server {
             request => (Commit::Normal, request),
         };
         let known = self.authorize(key, &request)?;
-        let mut reply = Reply {
-            format: Record::FORMAT,
-            ..Reply::default()
-        };
+        let mut reply = Reply::default();
         match &request {
             Request::LastRecovery => {
                 reply.recovery = Some(known.recovery_epoch());
@@ -208,7 +204,6 @@ impl Server {
             Request::Move(address) => {
                 reply.record = Some(self.set_address(caller, address, commit).await?)
             }
-            Request::RaiseFormat => reply.record = Some(self.raise_format(commit).await?),
             Request::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
             Request::Remove {
                 id,
@@ -222,16 +217,6 @@ impl Server {
             Request::LockOut(id) if commit != Commit::DryRun => self.machine.lock_out(id).await?,
             Request::LockOut(_) => {}
             _ => {
-                // An older hub would drop what these change.
-                if matches!(
-                    request,
-                    Request::AddClients(_)
-                        | Request::RevokeClient(_)
-                        | Request::RotateRoot
-                        | Request::RetireRoot(_)
-                ) {
-                    self.raise_format(commit).await?;
-                }
                 let change = |record: &mut Record| {
                     // The home may have a newer record than the one that has allowed the request.
                     self.standing(&caller.key, record)
@@ -317,7 +302,7 @@ impl Server {
         let token = &hash(secret);
         let admit = |record: &mut Record, is_address_unproven, old: Option<&Machine>| {
             ensure!(
-                *format >= record.format.min(Record::FORMAT),
+                *format >= record.format,
                 "this machine has an older release than the installation. Upgrade it first"
             );
             let is_new = record.machine(key).is_none();
@@ -396,34 +381,6 @@ impl Server {
             .map(|listed| settings.visible_to(listed));
         reply.record = Some(record);
         Ok(reply)
-    }
-
-    async fn raise_format(&self, commit: Commit) -> Result<Record, Refusal> {
-        let HubMachine { local, hub, .. } = &self.machine;
-        let known = local.get();
-        if known.format >= Record::FORMAT {
-            return Ok((*known).clone());
-        }
-        let mut probes = Vec::new();
-        for other in known.hubs() {
-            probes.push(async move {
-                let reply = timeout(REQUEST_TIMEOUT, local.call(other, &Request::LastRecovery));
-                (reply.await.ok()?.ok()?.format >= Record::FORMAT).then_some(&other.key)
-            });
-        }
-        let upgraded = join_all(probes).await;
-        let raise = |record: &mut Record| {
-            for one in &record.machines {
-                ensure!(
-                    one.role != Role::Site || upgraded.contains(&Some(&one.key)),
-                    "{0} runs an older release or does not respond. Upgrade and start it, or run `meridian remove {0}`",
-                    one.id()
-                );
-            }
-            record.format = record.format.max(Record::FORMAT);
-            Ok(())
-        };
-        local.change(&**hub, commit, raise).await
     }
 
     async fn set_address(

@@ -43,9 +43,7 @@ pub use moves::lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
 };
-pub use moves::progress::{
-    MoveKind, MoveStatus, MoveStep, Progress, REBUILD_COMMANDS, StepRecord, TAKEOVER_TIMEOUT,
-};
+pub use moves::progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
 pub use moves::recovery::Outlook;
 pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};

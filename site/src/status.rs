@@ -203,19 +203,10 @@ fn standby_status(cx: &Context) -> MirrorStatus {
     status
 }
 
-/// How long the status warns of leases that a switchover may have lost.
-const LOST_LEASES_SHOWN: std::time::Duration = std::time::Duration::from_secs(3600);
-
 fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
     let mut problems = Vec::from_iter(site.problem.clone());
     problems.extend(cx.continuity.lock().problems());
     problems.extend(cx.failover_problem.lock().clone());
-    if (*cx.lease_copy_failed.lock()).is_some_and(|at| at.elapsed() < LOST_LEASES_SHOWN) {
-        problems.push(
-            "the former home did not list its leases at the end of the last switchover, so the newest leases without keys \
-             may be missing. Their clients get \"lease not found\" and must grant new ones".to_owned(),
-        );
-    }
     problems.extend(cx.arbiter.problems());
     problems.extend(site.health.quota_warning(&site.region, None));
     problems.extend(site.health.users_problem.clone());

@@ -18,7 +18,6 @@ for kubernetes in 1.35 1.36 1.37; do
     # The validator only warns if it has no schema.
     not kubernetes-validate --strict --kubernetes-version $kubernetes - < <(sed s/minReadySeconds/wrong/ joined.yaml) >/dev/null
 done
-prints 'hub was removed' render default managed --set hub.replicas=3
 prints 'either gateway.tokenSecret' render default gateways --set gateway.tokenSecret=token
 
 unpack_image "$arch"

@@ -18,12 +18,9 @@ mod run;
 mod setup;
 mod status;
 
-use std::{ffi::OsString, process::ExitCode};
+use std::process::ExitCode;
 
-use clap::{
-    CommandFactory, Parser, Subcommand,
-    error::{ContextKind, ErrorKind},
-};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use command::{Exit, Format, block_on, show_error};
 
@@ -104,73 +101,6 @@ enum Command {
     Generate(generate::Command),
 }
 
-/// Commands of earlier releases, and what replaces them.
-const REMOVED: &[(&str, &str)] = &[
-    (
-        "pki",
-        "`meridian init --region REGION` and `meridian join TOKEN`, which create and renew the certificates of machines. \
-         `meridian token --gateway REGION --prefix PREFIX` restricts one, `meridian remove REGION/NAME` revokes one, and \
-         `meridian credentials NAME` creates a client's",
-    ),
-    (
-        "local-reads",
-        "`meridian config set local_reads.prefixes=PREFIX,PREFIX`",
-    ),
-    ("top", "`meridian status --watch`"),
-    ("nodes", "`meridian status`"),
-    ("status --all", "`meridian status`"),
-    ("mirror status", "`meridian status`"),
-    (
-        "mirror verify --hashkv",
-        "`meridian mirror verify`, which compares every key",
-    ),
-    (
-        "move drill",
-        "`meridian move switchover --to REGION`, with --dry-run for its checks only",
-    ),
-    ("move lost-tail", "`meridian lost-writes`"),
-    ("consul", "`meridian import consul`"),
-    ("zookeeper digest", "`meridian generate zookeeper-digest`"),
-    ("zookeeper", "`meridian import zookeeper`"),
-    (
-        "dev --failover",
-        "`meridian dev`, which always has automatic failover",
-    ),
-    (
-        "dev --tour",
-        "`meridian dev`, and the commands that it prints",
-    ),
-    (
-        "dev --demo-services",
-        "`meridian dev`, and register services as in docs/prepared-queries.md",
-    ),
-    ("move adopt", "`meridian recover`"),
-    ("move rebuild", meridian_site::REBUILD_COMMANDS),
-    ("move repair", "`meridian recover`"),
-    ("move survey", "`meridian recover --dry-run`"),
-    ("move failover --force", "`meridian recover`"),
-];
-
-fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    Arguments::try_parse_from(words).map_err(|error| {
-        let is_given = |part| words.iter().any(|word| word == part);
-        let rejected = error
-            .get(ContextKind::InvalidSubcommand)
-            .or(error.get(ContextKind::InvalidArg));
-        let is_rejected = |part| rejected.is_some_and(|word| word.to_string() == part);
-        let removed = REMOVED
-            .iter()
-            .find(|(old, _)| old.split(' ').all(is_given) && old.split(' ').any(is_rejected));
-        match (removed, error.kind()) {
-            (
-                Some((old, new)),
-                kind @ (ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument),
-            ) => clap::Error::raw(kind, format!("`meridian {old}` was removed. Use {new}\n")),
-            _ => error,
-        }
-    })
-}
-
 fn main() -> ExitCode {
     if let Err(error) = meridian_installation::etcd::exec_if_child() {
         show_error(&format!("cannot run etcd: {error}"));
@@ -182,7 +112,7 @@ fn main() -> ExitCode {
         command,
         output,
         json,
-    } = parse(&Vec::from_iter(std::env::args_os())).unwrap_or_else(|error| error.exit());
+    } = Arguments::parse();
     command::set_format(if json { Format::Json } else { output });
     // Make new files private, including those of child processes such as etcdutl: snapshots, exports and
     // state files hold cluster data. Man pages are public.

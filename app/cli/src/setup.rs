@@ -155,7 +155,7 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
         }
         ensure!(
             started.elapsed() < ENFORCEMENT_TIMEOUT,
-            "the change is stored, but not in force on {running}. See `meridian status`, upgrade any older release there, and repeat this command"
+            "the change is stored, but not in force on {running}. See `meridian status`, and repeat this command"
         );
         if running != shown && started.elapsed() > PROGRESS_DELAY {
             show_note(&format!(

@@ -77,30 +77,6 @@ fn every_command_accepts_the_output_flags() {
     }
 }
 
-#[test]
-fn removed_commands_name_their_replacement() {
-    for (old, new) in REMOVED {
-        let words = Vec::from_iter(format!("meridian {old}").split(' ').map(OsString::from));
-        let error = parse(&words).err().unwrap().to_string();
-        assert!(error.contains(new), "{old}: {error}");
-    }
-    for (line, is_removed) in [
-        ("meridian move adopt --yes", true),
-        ("meridian --json move rebuild --config us.toml", true),
-        ("meridian move repair --help", true),
-        ("meridian import consul --top", false),
-        ("meridian history nodes --all", false),
-        ("meridian move failover --to eu --force", true),
-        ("meridian move switchover --to eu --force", false),
-    ] {
-        let words = Vec::from_iter(line.split(' ').map(OsString::from));
-        let error = parse(&words).err().unwrap();
-        assert_eq!(error.exit_code(), 2, "{line}");
-        let has_advice = error.to_string().contains("was removed. Use `meridian ");
-        assert_eq!(has_advice, is_removed, "{line}: {error}");
-    }
-}
-
 /// clap wraps help to the terminal's width. So a paragraph must be one line, and an example must be
 /// short enough not to be wrapped.
 #[test]

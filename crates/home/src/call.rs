@@ -279,7 +279,7 @@ impl CallError {
         Self::new(Code::Unavailable, NO_CONNECTION, Outcome::NotSent)
     }
 
-    /// No hub has confirmed [`Call::spares_reserved_keys`]. A hub of an earlier release reports the same code.
+    /// No hub has confirmed [`Call::spares_reserved_keys`].
     pub fn not_checked() -> Self {
         let text = "meridian: the keys of the lease were not checked";
         Self::new(Code::Unimplemented, text, Outcome::NotSent)

@@ -20,9 +20,6 @@ use crate::link::{
     },
 };
 
-/// Precedes the method for [`Call::spares_reserved_keys`]. Unlike a new field, an older hub does not ignore this.
-const SPARING: &str = "/sparing";
-
 const NOT_SENT: i32 = 1;
 const REJECTED: i32 = 2;
 const UNKNOWN: i32 = 3;
@@ -67,10 +64,6 @@ impl CallHead {
     }
 
     pub(super) fn of(call: &Call) -> Self {
-        let mut head = Self::new(call.method, &call.metadata, call.deadline);
-        if call.spares_reserved_keys {
-            head.method.insert_str(0, SPARING);
-        }
         Self {
             needs_standby: call.durability == Durability::Standby,
             is_ungated: call.is_ungated,
@@ -81,13 +74,13 @@ impl CallHead {
             author: (call.author.iter().flat_map(|author| author.fields()))
                 .map(str::to_owned)
                 .collect(),
-            ..head
+            spares_reserved_keys: call.spares_reserved_keys,
+            ..Self::new(call.method, &call.metadata, call.deadline)
         }
     }
 
     pub(super) fn into_call(self, message: Bytes) -> Result<Call, CallError> {
-        let sparing = self.method.strip_prefix(SPARING);
-        let Some(method) = Method::from_path(sparing.unwrap_or(&self.method)) else {
+        let Some(method) = Method::from_path(&self.method) else {
             let text = format!("the hub does not support {}; upgrade it", self.method);
             return Err(CallError::new(Code::Unimplemented, text, Outcome::NotSent));
         };
@@ -107,7 +100,7 @@ impl CallHead {
             is_ungated: self.is_ungated,
             send_by: None,
             early_reply: None,
-            spares_reserved_keys: sparing.is_some(),
+            spares_reserved_keys: self.spares_reserved_keys,
             author: (!self.author.is_empty())
                 .then(|| Arc::new(Author::from_fields(self.author.iter().map(String::as_str)))),
             origin: Origin {

@@ -649,7 +649,7 @@ pub struct CallHead {
     pub address: u32,
     #[prost(uint32, tag = "8")]
     pub connection: u32,
-    /// See [`meridian_home::certificate_user`]. Not metadata, which an older hub would pass on unchecked.
+    /// See [`meridian_home::certificate_user`].
     #[prost(string, optional, tag = "15")]
     pub certificate_user: Option<String>,
     /// The fields of the call's [`Author`](meridian_runtime::audit::Author), or none.
@@ -661,6 +661,9 @@ pub struct CallHead {
     /// See [`Call::is_unreplicated`](meridian_home::Call::is_unreplicated).
     #[prost(bool, tag = "18")]
     pub is_unreplicated: bool,
+    /// See [`Call::spares_reserved_keys`](meridian_home::Call::spares_reserved_keys).
+    #[prost(bool, tag = "19")]
+    pub spares_reserved_keys: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -166,7 +166,7 @@ impl Directory {
     pub(crate) fn share_cas(&self, record: &mut Record) -> Result<()> {
         let hubs = record.hub_keys();
         let has_room = (1..DEPTH_MAX - 1).contains(&self.issuer(record)?.depth());
-        if record.authorities.current.is_none() && record.format > 0 && has_room {
+        if record.authorities.current.is_none() && has_room {
             let key = Key::generate()?;
             let issuers = self.certify_ca(record, &key.public())?;
             record.authorities.current =

@@ -121,7 +121,7 @@ impl Directory {
         Ok(self.read_json(SETTINGS)?.unwrap_or_default())
     }
 
-    /// Like [`Self::settings`]. A hub adds what a new installation, or one from an earlier release, still lacks.
+    /// Like [`Self::settings`]. A hub adds what a new installation still lacks.
     pub(crate) fn settings_with_secrets(&self, me: &Machine) -> Result<SharedSettings> {
         let mut settings = self.settings()?;
         if me.role == Role::Site {

@@ -111,7 +111,7 @@ pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordS
         RecordStep::RevokeTokens(facts.missed_revocations.clone())
     } else if !gone.is_empty() {
         RecordStep::DropGateways(gone)
-    } else if !facts.unlisted.is_empty() && record.format > 0 && facts.home.is_some() {
+    } else if !facts.unlisted.is_empty() && facts.home.is_some() {
         RecordStep::AddClients
     } else {
         return Next::Idle;

@@ -128,7 +128,7 @@ impl Record {
             .filter(|it| it.expires > now);
         let used = BTreeSet::from_iter(valid.map(|it| &it.ca));
         self.client_cas.retain(|ca| {
-            !ca.is_listed
+            !ca.is_listed()
                 || ca.hub.iter().all(|hub| hubs.contains(hub))
                 || PublicKey::of_pem(&ca.pem).is_ok_and(|key| used.contains(&key.id()))
         });
@@ -145,7 +145,7 @@ impl Record {
 
     /// Revokes all certificates that have been issued for `name`, listed or not.
     pub(crate) fn revoke_client(&mut self, name: &str, now: i64) -> Result<()> {
-        let is_complete = self.client_cas.iter().all(|ca| ca.is_listed);
+        let is_complete = self.client_cas.iter().all(|ca| ca.is_listed());
         ensure!(
             self.lists_client(name) || !is_complete,
             "no client has this name. `meridian credentials --list` shows them"

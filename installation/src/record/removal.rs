@@ -216,7 +216,7 @@ impl Record {
             }
             Role::Site => {
                 for ca in &mut self.client_cas {
-                    ca.is_closed |= ca.is_listed && is_own(&ca.hub);
+                    ca.is_closed |= ca.is_listed() && is_own(&ca.hub);
                 }
             }
         }

@@ -148,36 +148,3 @@ fn gateway_joins_after_a_crash_at_any_step_and_a_long_pause() -> Result<()> {
         Ok(())
     })
 }
-
-#[test]
-fn upgraded_machine_fetches_what_the_older_release_has_not_stored() -> Result<()> {
-    simulate(Shape(&[1], false), 1, async |world| {
-        let upgraded = world.add("us", Role::Gateway).await?;
-        invite(world, 1, "a/").await?;
-        add(world)?;
-        world.settle().await?;
-        let complete = world.lock().config(0).unwrap().clone();
-        let mut stored = (*complete).clone();
-        stored.format = 0;
-        stored
-            .machines
-            .iter_mut()
-            .for_each(|one| one.grant = Grant::default());
-        world.start(&[upgraded]);
-        world.lock().hosts[upgraded].files.insert(
-            "/node/installation.json".into(),
-            serde_json::to_vec(&stored)?,
-        );
-        let has_all = |state: &State| {
-            ensure!(
-                state
-                    .driver(upgraded)
-                    .and_then(|driver| driver.record())
-                    .as_ref()
-                    == Some(&complete)
-            );
-            Ok(())
-        };
-        world.until(secs(10), has_all).await
-    })
-}

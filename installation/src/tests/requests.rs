@@ -53,7 +53,6 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<Request> 
         Request::Invite(vec![token]),
         Request::RevokeToken(String::new()),
         Request::Endorse(String::new()),
-        Request::RaiseFormat,
         Request::Remove {
             id: id.clone(),
             is_stolen: true,

@@ -23,7 +23,7 @@ const SET_AFTER: Duration = Duration::from_mins(10);
 /// Says which clock an object's times are from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockState {
-    /// Random. No step lies between two times with the same id. Zero in objects of release 0.3.
+    /// Random. No step lies between two times with the same id.
     pub(crate) id: u64,
     /// How far the bucket's clock was ahead. Zero if the two agreed.
     pub(crate) skew_ms: i64,

@@ -10,7 +10,6 @@ use meridian_keyspace::{KeyRange, KeySpan, Record, prefix_end};
 
 use crate::{
     catalog::{Link, Run},
-    clock::TOLERANCE_MS,
     format::{Body, Header, KeyBounds, Snapshot, Ttls},
     store::{ArchiveError, FOREIGN, Result, Store},
 };
@@ -20,14 +19,7 @@ pub(crate) const OBJECTS_IN_FLIGHT: usize = 4;
 
 impl Store {
     pub(crate) async fn body(&self, link: &Link) -> Result<Body> {
-        let (header, mut body) = self.get::<Header>(&link.name()).await?;
-        // Release 0.3 kept the highest time that its clock had ever shown.
-        for (time_ms, is_exact, _) in &mut body.stamps {
-            if *time_ms > header.time_ms + TOLERANCE_MS as u64 {
-                *time_ms = header.time_ms;
-                *is_exact = false;
-            }
-        }
+        let (header, body) = self.get::<Header>(&link.name()).await?;
         match header.id == link.header.id && body.stamps.len() as i64 == header.last - header.after
         {
             true => Ok(body),

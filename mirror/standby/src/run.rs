@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_home::{CallError, cluster::Cluster, durability::LeaseChange};
+use meridian_home::{cluster::Cluster, durability::LeaseChange};
 use meridian_revlog::Position;
 use meridian_runtime::{TaskGroup, ticker};
 use tokio::time::{Instant, sleep, timeout};
@@ -30,10 +30,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for transactions in flight. It exceeds their own timeout.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Clients wait for the final copy of the leases in a switchover. Giving up loses the newest ones, so only a former
-/// home that has failed may take this long, not one that is busy.
-const FINAL_LEASES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configuration of a mirror.
 #[derive(Clone, Debug)]
@@ -188,17 +184,6 @@ impl Mirror {
         self.drain.cancel();
         let _ = timeout(DRAIN_TIMEOUT, self.drained.cancelled()).await;
         self.tasks.stop(STOP_TIMEOUT).await;
-    }
-
-    /// Stops the mirror after the hand-over of a home that has not sent its leases. Also copies leases that have no keys yet, because
-    /// those do not appear in the log. If that fails, the mirror stops anyway, and the newest of them may be missing.
-    pub async fn stop_as_successor(self) -> Result<(), CallError> {
-        let leases = self.leases.clone();
-        let copy = call_within(
-            FINAL_LEASES_TIMEOUT,
-            leases.copy_all(self.tracker.position()),
-        );
-        tokio::join!(copy, self.stop()).0
     }
 
     /// Returns the current status.

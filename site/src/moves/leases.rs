@@ -43,11 +43,7 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
     let to = &report.status.to.clone();
     let changed = leases.track_changes();
     let preparing = async {
-        let health = peers::health(&cx.parts.hub, to).await;
-        if health.is_some_and(|health| !health.copies_leases_early) {
-            return Ok::<_, Refusal>(false);
-        }
-        copy_all(cx, to, &report.status.id).await;
+        copy_all(cx, to).await;
         for _ in 0..ROUNDS_MAX {
             if changed.len() <= CONCURRENT_CHANGES {
                 break;
@@ -56,9 +52,9 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
             let revision = record::revision(&cx.copy.cluster).await?;
             send(cx, to, ids, revision).await;
         }
-        Ok(true)
+        Ok::<_, Refusal>(())
     };
-    let Ok(is_copied) = timeout(PREPARE_TIMEOUT, preparing).await else {
+    let Ok(copied) = timeout(PREPARE_TIMEOUT, preparing).await else {
         return refuse(
             format!("{to} did not copy the home's leases within {PREPARE_TIMEOUT:?}"),
             format!(
@@ -66,10 +62,9 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
             ),
         );
     };
-    if is_copied? {
-        report.add_check(format!("{to} has the home's leases"));
-        report.changed_leases = Some(changed);
-    }
+    copied?;
+    report.add_check(format!("{to} has the home's leases"));
+    report.changed_leases = Some(changed);
     Ok(())
 }
 
@@ -78,13 +73,13 @@ pub(crate) async fn finish(cx: &Context, to: &str, changed: ChangedLeases, revis
     send(cx, to, changed.take(), revision).await;
 }
 
-async fn copy_all(cx: &Context, to: &str, id: &str) {
+async fn copy_all(cx: &Context, to: &str) {
     // A member lists its leases without asking the leader. After this, it has those whose grant was not noted.
     let members = cx.parts.members(&cx.copy);
     let reads = members.iter().map(|member| member.read_index());
     let _ = timeout(MEMBER_TIMEOUT, join_all(reads)).await;
 
-    let request = Request::CopyLeases(id.to_owned());
+    let request = Request::CopyLeases;
     let mut backoff = backoff();
     while peers::send::<()>(&cx.parts.hub, to, &request)
         .await

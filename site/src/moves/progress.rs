@@ -129,7 +129,7 @@ pub(crate) struct Refusal {
 pub(crate) const RETRY_LATER: &str = "Check `meridian status`, then retry";
 
 /// The commands that replace a site's data with the home's, for messages.
-pub const REBUILD_COMMANDS: &str = "`meridian recover` if `init` or `join` has set up the site's etcd, and otherwise `meridian mirror bootstrap`";
+pub(crate) const REBUILD_COMMANDS: &str = "`meridian recover` if `init` or `join` has set up the site's etcd, and otherwise `meridian mirror bootstrap`";
 
 impl From<meridian_home::CallError> for Refusal {
     fn from(error: meridian_home::CallError) -> Self {
@@ -158,7 +158,7 @@ pub(crate) struct Move {
     pub(crate) claimed_epoch: Option<Epoch>,
     /// If a restored cluster is being adopted, the revision up to which it has the original history.
     pub(crate) shared_revision: Option<Revision>,
-    /// The leases that the target of a switchover lacks. `None` if it runs release 0.3, which copies them by itself.
+    /// The leases that the target of a switchover lacks.
     pub(crate) changed_leases: Option<ChangedLeases>,
     /// The revision up to which the target of a switchover is known to be compacted.
     pub(crate) compacted: Revision,

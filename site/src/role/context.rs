@@ -189,10 +189,6 @@ pub(crate) struct Context {
     pub(crate) arbiter: ArbiterClient,
     /// Why an automatic failover that is due cannot start.
     pub(crate) failover_problem: Mutex<Option<String>>,
-    /// The id of the last switchover before which the home has made this site copy its leases.
-    pub(crate) leases_copied_for: Mutex<String>,
-    /// When this site took over in a switchover without the former home's list of leases.
-    pub(crate) lease_copy_failed: Mutex<Option<tokio::time::Instant>>,
     pub(crate) verification: LastVerification,
     pub(crate) inputs: mpsc::Sender<Input>,
     /// Wakes the task that reads the record.
@@ -246,7 +242,6 @@ impl Context {
         SiteHealth {
             verified: self.verification.last(),
             users_problem: self.parts.users.problem(),
-            copies_leases_early: true,
             ..self.health.lock().clone()
         }
     }

@@ -308,13 +308,7 @@ impl Driver {
                     self.jobs.send_replace(job);
                 }
             }
-            Command::StopMirror => {
-                let region = &self.cx.parts.config.region;
-                let phase = self.machine.record().map(|record| &record.phase);
-                let copied_for = self.cx.leases_copied_for.lock().clone();
-                let copies_leases = matches!(phase, Some(Phase::HandedOver { to, id }) if to == region && *id != copied_for);
-                self.jobs.send_replace(Job::StopMirror { copies_leases });
-            }
+            Command::StopMirror => _ = self.jobs.send_replace(Job::StopMirror),
             Command::Promote => {
                 self.cx.lockout.allow_unlock();
                 self.jobs.send_replace(Job::Promote);

@@ -96,8 +96,6 @@ impl SiteHandle {
         let cx = Arc::new(Context {
             arbiter: arbiter::ArbiterClient::new(config, arbiter, tenure.clone()),
             failover_problem: Mutex::default(),
-            leases_copied_for: Mutex::default(),
-            lease_copy_failed: Mutex::default(),
             tasks: tasks.clone(),
             copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
             lockout: lockout::Lockout::new(
@@ -307,11 +305,10 @@ impl SiteHandle {
                     .await
                     .then(|| peers::encode(&()))
             }
-            Request::CopyLeases(switchover) => {
+            Request::CopyLeases => {
                 cx.role().record().filter(|record| record.home == region)?;
                 let leases = cx.mirror.lock().leases.clone()?;
                 leases.copy_all().await.then_some(())?;
-                *cx.leases_copied_for.lock() = switchover;
                 Some(peers::encode(&()))
             }
             Request::Compact { epoch, revision } if users::is_from_home(cx, region, epoch) => {

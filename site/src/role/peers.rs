@@ -31,8 +31,8 @@ pub(crate) enum Request {
         epoch: Epoch,
         revision: i64,
     },
-    /// Asks to copy all of the home's leases, before the switchover with this id. The response is empty.
-    CopyLeases(String),
+    /// Asks to copy all of the home's leases, before a switchover. The response is empty.
+    CopyLeases,
     /// Asks to compact the site's cluster as far as the home's. The response is empty.
     Compact { epoch: Epoch, revision: i64 },
     /// The response is the later of this setting and the site's.

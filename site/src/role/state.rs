@@ -15,7 +15,7 @@ use meridian_revlog::{
 };
 use meridian_runtime::replace_file;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE: &str = "site.json";
 const VERSION: u32 = 2;
@@ -29,13 +29,8 @@ pub(crate) struct Contents {
     /// That epoch's record, in case it is deleted from etcd.
     pub(crate) record: Option<Topology>,
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
-    #[serde(alias = "no_copy")]
     pub(crate) mismatch: Option<String>,
-    /// Only in the files of 0.2.
-    #[serde(default, skip_serializing)]
-    unheld: IgnoredAny,
     /// The last epoch in which this site finished a promotion.
-    #[serde(alias = "promoted")]
     pub(crate) promoted_epoch: Epoch,
     /// The file was damaged, and may have had a later epoch than `epoch`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -205,11 +200,7 @@ fn is_from_a_later_release(bytes: &[u8]) -> bool {
 
 fn parse(bytes: &[u8]) -> Option<Contents> {
     let contents: Contents = serde_json::from_slice(bytes).ok()?;
-    // Version 1 differs only in the names that the fields have as aliases.
-    (1..=VERSION).contains(&contents.v).then_some(Contents {
-        v: VERSION,
-        ..contents
-    })
+    (contents.v == VERSION).then_some(contents)
 }
 
 fn write(dir: &Path, contents: &Contents) -> io::Result<()> {

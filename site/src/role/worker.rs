@@ -15,7 +15,7 @@ use meridian_standby::{
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -46,10 +46,7 @@ pub(crate) enum Job {
     Idle,
     /// Mirror from the home that this record names.
     Mirror(Option<Box<Topology>>),
-    StopMirror {
-        /// Whether the home has handed over to this site without sending its leases, as release 0.3 does.
-        copies_leases: bool,
-    },
+    StopMirror,
     /// See [`Command::Promote`](crate::role::machine::Command::Promote).
     Promote,
 }
@@ -101,24 +98,14 @@ impl Worker {
                     && !checked_against
                         .is_some_and(|since| has_failed_over(since, newest.as_deref()))
             }
-            Job::StopMirror { .. } | Job::Promote => false,
+            Job::StopMirror | Job::Promote => false,
         };
         if may_run {
             return;
         }
         self.checked_against = None;
         if let Some((mirror, helpers)) = self.mirror.take() {
-            match job {
-                Job::StopMirror {
-                    copies_leases: true,
-                } => {
-                    if let Err(error) = mirror.stop_as_successor().await {
-                        tracing::warn!(%error, "final lease copy failed; the newest leases may be missing");
-                        *self.cx.lease_copy_failed.lock() = Some(Instant::now());
-                    }
-                }
-                _ => mirror.stop().await,
-            }
+            mirror.stop().await;
             helpers.cancel();
         }
     }
@@ -133,7 +120,7 @@ impl Worker {
                     backoff.pause().await;
                 }
             }
-            Job::StopMirror { .. } => self.cx.send(Event::MirrorStopped).await,
+            Job::StopMirror => self.cx.send(Event::MirrorStopped).await,
             Job::Promote => {
                 let mut backoff = backoff();
                 while let Err(error) = with_timeout(remove_marker(&self.cx.copy.cluster)).await {

@@ -38,9 +38,6 @@ pub struct SiteHealth {
     /// The sites whose etcd rejects the JWTs that this site's accepts. Only the home checks that.
     #[serde(default)]
     pub(crate) tokens_rejected_by: BTreeMap<String, TokenRejection>,
-    /// Whether the hub copies the leases before a switchover. Release 0.3 does that after the hand-over.
-    #[serde(default)]
-    pub(crate) copies_leases_early: bool,
 
     /// Why the site cannot write its state file.
     pub(crate) disk_problem: Option<String>,

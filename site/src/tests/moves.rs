@@ -175,25 +175,26 @@ fn switchovers_keep_replicas_leases_and_the_cluster_id() {
     });
 }
 
-/// The target's hub restarts during the switchover, so it cannot be sure that it has every lease.
 #[test]
-fn switchover_warns_if_it_cannot_copy_the_leases() {
-    for is_list_available in [true, false] {
-        scenario(SMALL, async |world| {
-            let down = hand_over_to_a_crashed_site(world).await?;
-            let _slow = world.etcd[US].intercept(move |call| {
-                let is_stuck = call.method == Method::LeaseLeases && !is_list_available;
-                is_stuck.then_some(Interference::Delay(ms(60_000)))
-            });
-            drop(down);
-            let leads = |status: crate::SiteStatus| status.stage == Stage::Leading;
-            world.until_site(EU, "leads", leads).await?;
-            let problems = world.status(EU).unwrap().problems;
-            let warns = problems.iter().any(|text| text.contains("lease not found"));
-            assert_eq!(warns, !is_list_available, "{problems:?}");
-            Ok(())
+fn target_that_restarts_during_a_switchover_has_every_lease_without_the_former_home() {
+    scenario(SMALL, async |world| {
+        // No revision shows a lease without keys.
+        let lease = LeaseId::new(7);
+        let client = world.client(world.gateway(US));
+        let cluster = client.engine().cluster();
+        cluster.lease_grant(lease, 900).await.unwrap();
+        let down = hand_over_to_a_crashed_site(world).await?;
+        let _no_list = world.etcd[US].intercept(|call| {
+            (call.method == Method::LeaseLeases).then_some(Interference::Delay(ms(60_000)))
         });
-    }
+        drop(down);
+        let leads = |status: crate::SiteStatus| status.stage == Stage::Leading;
+        world.until_site(EU, "leads", leads).await?;
+        let new_home = world.etcd[EU].direct().unwrap();
+        let state = new_home.lease_time_to_live(lease, false).await.unwrap();
+        assert!(state.is_some());
+        Ok(())
+    });
 }
 
 #[test]

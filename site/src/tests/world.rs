@@ -197,8 +197,7 @@ impl World {
         let report = self.hub(home).driver().map(|driver| driver.status());
         report.is_some_and(|report| {
             report.stage == Stage::Leading
-                // The notice of an interrupted switchover stays for an hour.
-                && report.problems.iter().all(|text| text.contains("did not list its leases"))
+                && report.problems.is_empty()
                 && (0..self.setup.sites)
                     .all(|site| site == home || self.follows(site, report.epoch))
         }) && self.nodes.iter().all(|node| {

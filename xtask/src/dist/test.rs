@@ -1,17 +1,11 @@
 //! `cargo xtask test-dist` and `cargo xtask test-upgrade`: the checks before a release.
 
-use std::{
-    fs,
-    path::{PathBuf, absolute},
-};
+use std::path::{PathBuf, absolute};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::release::{VERSION, output_dir};
 use crate::{build, process, workspace::Workspace};
-
-/// The commit of release 0.3.0.
-const PREVIOUS_RELEASE: &str = "455207eee067a92a3ee74a7213e916da6f4ec29f";
 
 /// The scripts in `tests/deploy`.
 const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
@@ -27,7 +21,7 @@ pub(crate) struct DistOptions {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PreviousRelease {
-    /// The binary of any earlier release or commit. By default the previous release is built from git.
+    /// The binary of an earlier release or commit. Until there is a release, the default is this commit's.
     #[arg(long, value_name = "FILE")]
     previous: Option<PathBuf>,
 }
@@ -37,30 +31,8 @@ impl PreviousRelease {
         if let Some(path) = &self.previous {
             return Ok(absolute(path)?);
         }
-        let dir = workspace
-            .tools()
-            .join(format!("meridian-{PREVIOUS_RELEASE}"));
-        fs::create_dir_all(&dir)?;
-        let archive = dir.join("source.tar");
-        process::run(
-            workspace
-                .program("git")
-                .args(["archive", PREVIOUS_RELEASE, "-o"])
-                .arg(&archive),
-        )
-        .context(
-            "cannot get the previous release. Run `git fetch --unshallow`, or use --previous",
-        )?;
-        process::run(
-            workspace
-                .program("tar")
-                .current_dir(&dir)
-                .arg("-xf")
-                .arg(&archive),
-        )?;
-        let mut cargo = workspace.cargo(["build", "--locked", "--package=meridian-cli"]);
-        process::run(cargo.arg("--target-dir=target").current_dir(&dir))?;
-        Ok(dir.join("target/debug/meridian"))
+        build::run(workspace)?;
+        Ok(workspace.binary("debug", "meridian"))
     }
 }
 
@@ -109,6 +81,8 @@ pub(crate) fn upgrade(workspace: &Workspace, previous: &PreviousRelease) -> Resu
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

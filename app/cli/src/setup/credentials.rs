@@ -140,29 +140,27 @@ async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
 
 /// Adds a new certificate to the record, or leaves that to this machine's node.
 async fn add_to_list(dir: &Directory, record: &Record, new: Clients) -> Result<()> {
-    if record.format >= Record::FORMAT {
-        let request = Request::AddClients(new.clone());
-        match tokio::time::timeout(LISTING_TIMEOUT, dir.call(&request, Duration::ZERO)).await {
-            Ok(Ok(reply)) => {
-                let listed = reply
-                    .record
-                    .context("the hub sent no record")?
-                    .clients
-                    .certificates;
-                ensure!(
-                    new.certificates.keys().all(|it| listed.contains_key(it)),
-                    "this machine has missed a revocation of that name. Start its node, and repeat the command"
-                );
-                return Ok(());
-            }
-            Ok(Err(refusal @ (Refusal::Rejected(_) | Refusal::Removed))) => bail!(refusal),
-            // The installation has not started yet.
-            _ if record.version == 0 => {}
-            _ => show_warning(
-                "the home does not respond. This machine's node lists the certificate later. Until then, it is refused if its \
-                 name was revoked before, or if this machine is removed",
-            ),
+    let request = Request::AddClients(new.clone());
+    match tokio::time::timeout(LISTING_TIMEOUT, dir.call(&request, Duration::ZERO)).await {
+        Ok(Ok(reply)) => {
+            let listed = reply
+                .record
+                .context("the hub sent no record")?
+                .clients
+                .certificates;
+            ensure!(
+                new.certificates.keys().all(|it| listed.contains_key(it)),
+                "this machine has missed a revocation of that name. Start its node, and repeat the command"
+            );
+            return Ok(());
         }
+        Ok(Err(refusal @ (Refusal::Rejected(_) | Refusal::Removed))) => bail!(refusal),
+        // The installation has not started yet.
+        _ if record.version == 0 => {}
+        _ => show_warning(
+            "the home does not respond. This machine's node lists the certificate later. Until then, it is refused if its \
+                 name was revoked before, or if this machine is removed",
+        ),
     }
     let file = dir.keep_unlisted(&new)?;
     if rustix::process::geteuid().is_root() {
@@ -216,9 +214,9 @@ async fn list(dir: &Directory) -> Result<()> {
             dir.record()?.0
         }
     };
-    if record.client_cas.iter().any(|ca| !ca.is_listed) {
+    if record.client_cas.iter().any(|ca| !ca.is_listed()) {
         show_warning(
-            "certificates from your own CA or from release 0.3 are not listed. They can be revoked by name too",
+            "certificates from your own CA are not listed. They can be revoked by name too",
         );
     }
     let clients = dir.known_clients(record)?;

@@ -424,7 +424,6 @@ fn replace_issuer(dir: &Directory, chain: String) -> Result<&'static str> {
         return Ok("unchanged");
     }
     block_on(async |_| {
-        dir.require_upgraded_hubs().await?;
         dir.call(&Request::Endorse(chain), HUB_TIMEOUT).await?;
         Ok("endorsed")
     })

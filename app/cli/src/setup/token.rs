@@ -120,9 +120,6 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
             invitations.push(invitation);
         }
     }
-    if invitations.iter().any(Invitation::needs_upgraded_hubs) {
-        dir.require_upgraded_hubs().await?;
-    }
     dir.call(&Request::Invite(invitations), HUB_TIMEOUT).await?;
     report(
         &text,

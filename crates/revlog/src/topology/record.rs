@@ -12,9 +12,6 @@ pub const KEY: &[u8] = b"meridian/v1/topology";
 
 const VERSION: u32 = 1;
 
-/// The version of a record with [`Topology::leaving_sites`]. Other records stay readable for earlier releases.
-const VERSION_WITH_LEAVING_SITES: u32 = 2;
-
 /// Maximum size of a record. A record with 32 epochs and 32 sites of eight hubs each needs half of it.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
 
@@ -303,7 +300,7 @@ impl Topology {
     /// Replaces the sites that are leaving.
     pub fn with_leaving_sites(&self, leaving_sites: BTreeSet<String>) -> Self {
         Self {
-            v: version_for(&leaving_sites),
+            v: VERSION,
             leaving_sites,
             ..self.unsigned()
         }
@@ -351,7 +348,7 @@ impl Topology {
             return Err(TopologyError::TooLong(bytes.len()));
         }
         let record: Self = serde_json::from_slice(bytes)?;
-        if record.v != version_for(&record.leaving_sites) {
+        if record.v != VERSION {
             return Err(TopologyError::Version(record.v));
         }
         match record.inconsistency() {
@@ -481,13 +478,6 @@ impl Phase {
             Self::Fenced { .. } => 1,
             Self::HandedOver { .. } => 2,
         }
-    }
-}
-
-fn version_for(leaving_sites: &BTreeSet<String>) -> u32 {
-    match leaving_sites.is_empty() {
-        true => VERSION,
-        false => VERSION_WITH_LEAVING_SITES,
     }
 }
 

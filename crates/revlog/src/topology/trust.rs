@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signature_covers_the_bytes_that_an_earlier_release_has_stored() {
+    fn signature_covers_the_bytes_as_they_were_stored() {
         let stored = br#"{"v":1,"epoch":1,"home":"us","base":2,"cluster_id":7,"phase":"open","turn":1,"succession":[],"sites":{"site_slots":[]},"places":["us","ap"]}"#;
         let record = Topology::parse(stored).unwrap();
         assert!(message(&record, KeyVersion::default()).ends_with(stored));

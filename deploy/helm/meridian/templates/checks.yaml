@@ -1,9 +1,3 @@
-{{- if or .Values.sites .Values.firstHome .Values.hubAddresses .Values.certificates.crlSecret }}
-{{- fail "sites, firstHome, hubAddresses and certificates.crlSecret were removed. Use managed.machines and gateway.tokenSecret: see docs/kubernetes.md" }}
-{{- end }}
-{{- if .Values.hub }}
-{{- fail "hub was removed. Use managed.machines, and move service, storage, resources and podSpec to managed" }}
-{{- end }}
 {{- with .Values.gateway }}
 {{- if and (int .replicas) (eq (empty .tokenSecret) (empty $.Values.etcd.endpoints)) }}
 {{- fail "gateways need either gateway.tokenSecret or etcd.endpoints. For none, set gateway.replicas to 0" }}
