@@ -15,7 +15,7 @@ pub type BatchReader = Splitter<Batch>;
 /// Splits a snapshot stream into frames for a [`ChunkDecoder`](crate::ChunkDecoder).
 pub type ChunkReader = Splitter<Bytes>;
 
-/// Buffers received bytes and yields frames. A frame that arrives in one piece is not copied.
+/// Buffers received bytes and yields frames.
 #[derive(Debug)]
 pub struct Splitter<T> {
     kind: Kind,
@@ -28,7 +28,11 @@ pub struct Splitter<T> {
 
 impl Default for BatchReader {
     fn default() -> Self {
-        Self::new(Kind::BATCH, Batch::parse)
+        // A window keeps batches for long, and counts only their own bytes. A slice would keep the whole buffer that
+        // it was received in.
+        Self::new(Kind::BATCH, |frame| {
+            Batch::parse(Bytes::copy_from_slice(&frame))
+        })
     }
 }
 
@@ -149,17 +153,15 @@ mod tests {
     use crate::sample::{any_commits, codecs, encoder, group};
 
     #[test]
-    fn contiguous_frame_is_not_copied() {
+    fn batch_does_not_keep_the_buffer_that_it_was_received_in() {
         let batches = group(1, 1..=3, 1);
         let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
         let stream = Bytes::from(stream);
         let mut reader = BatchReader::default();
         reader.push(stream.clone());
-        for batch in &batches {
-            let read = reader.next().unwrap().unwrap();
-            assert_eq!(&read, batch);
-            assert!(stream.as_ptr_range().contains(&read.frame().as_ptr()));
-        }
+        let read: Vec<_> = std::iter::from_fn(|| reader.next().unwrap()).collect();
+        assert_eq!(read, batches);
+        assert!(stream.is_unique());
         assert_eq!(reader.next(), Ok(None));
         assert_eq!(reader.buffered(), 0);
     }
