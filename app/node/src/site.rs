@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster as ClusterConf, Conf, Move};
 use meridian_delegate::{HubConfig, NodeConfig};
-use meridian_etcd_client::{RemoteConfig, RemoteHome};
+use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
 use meridian_home::Durability;
 use meridian_revlog::topology::Trust;
 use meridian_runtime::TaskGroup;
@@ -13,7 +13,7 @@ use meridian_site::{Clusters, FailoverConfig, Recovery, Site, SiteConfig, Thread
 
 use super::{
     config::{THE_HOME, read_login, remote_config},
-    standby::{connect_cluster, connect_members, connect_with_log},
+    standby::{connect_members, connect_with_log},
 };
 
 /// Connects to `home`, the site's cluster, and starts its hub.
@@ -32,15 +32,19 @@ pub(super) async fn start(
     );
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
     let connect = || {
+        let config = RemoteConfig {
+            local_socket: local_socket(conf),
+            ..remote_config(home)?
+        };
         let clients = RemoteConfig {
             forwards_clients: true,
-            ..remote_config(home)?
+            ..config.clone()
         };
         let clients = RemoteHome::connect(clients, &threads.clients)?;
         anyhow::Ok((
             clients,
-            connect_with_log(home, &threads.replication)?,
-            connect_cluster(home, &threads.authority)?,
+            connect_with_log(home, config.clone(), &threads.replication)?,
+            connect_with_log(home, config, &threads.authority)?.0,
         ))
     };
     let (clients, (replication, log), authority) = connect().context("cannot use [home]")?;
@@ -139,6 +143,14 @@ fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
         },
         trust,
     }
+}
+
+fn local_socket(conf: &Conf) -> Option<LocalSocket> {
+    let etcd = conf.etcd.as_ref()?;
+    Some(LocalSocket {
+        member: etcd.site.as_ref()?.client.clone(),
+        path: meridian_installation::etcd::site_socket(&etcd.dir),
+    })
 }
 
 fn has_member(conf: &Conf) -> bool {

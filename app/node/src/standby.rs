@@ -41,16 +41,17 @@ pub fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
 
 /// Connects to the cluster as a whole, and to each member separately.
 pub fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
-    Ok(connect_with_log(cluster, tasks)?.0)
+    Ok(connect_with_log(cluster, remote_config(cluster)?, tasks)?.0)
 }
 
-/// Like [`connect_cluster`], and also returns the cluster's log.
+/// Like [`connect_cluster`], but with this `config`. Also returns the cluster's log.
 pub(super) fn connect_with_log(
     cluster: &ClusterConf,
+    config: RemoteConfig,
     tasks: &TaskGroup,
 ) -> Result<(Standby, Arc<dyn Log>)> {
-    let members = connect_members(cluster, tasks)?;
-    let (cluster, log) = connect(remote_config(cluster)?, tasks)?;
+    let members = connect_each(cluster, &config, tasks)?;
+    let (cluster, log) = connect(config, tasks)?;
     Ok((Standby { cluster, members }, log))
 }
 
@@ -62,11 +63,19 @@ fn connect(config: RemoteConfig, tasks: &TaskGroup) -> Result<(Cluster, Arc<Remo
 
 /// Connects to each member separately.
 pub(super) fn connect_members(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Vec<Cluster>> {
+    connect_each(cluster, &remote_config(cluster)?, tasks)
+}
+
+fn connect_each(
+    cluster: &ClusterConf,
+    config: &RemoteConfig,
+    tasks: &TaskGroup,
+) -> Result<Vec<Cluster>> {
     let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
         let config = RemoteConfig {
             endpoints: vec![endpoint.to_string()],
             connections: MEMBER_CONNECTIONS,
-            ..remote_config(cluster)?
+            ..config.clone()
         };
         let (member, _) = connect(config, tasks)?;
         let Some(peers) = &cluster.peers else {

@@ -42,7 +42,7 @@ use self::{
     pool::{Endpoint, Pool},
 };
 pub use crate::transport::{
-    dial::{RemoteConfigError, RemoteTls},
+    dial::{LocalSocket, RemoteConfigError, RemoteTls},
     pause::SEND_DELAY_MAX,
     peer_port::PeerPort,
 };
@@ -63,6 +63,8 @@ pub struct RemoteConfig {
     pub endpoints: Vec<String>,
     /// For `https` endpoints. The default is the system's authorities and no client certificate.
     pub tls: Option<RemoteTls>,
+    /// A cheaper way to one of the endpoints.
+    pub local_socket: Option<LocalSocket>,
     /// The timeout of calls without a deadline, and the maximum time to wait for a connection.
     pub call_timeout: Duration,
     /// The number of HTTP/2 connections per endpoint.
@@ -83,6 +85,7 @@ impl RemoteConfig {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             tls: None,
+            local_socket: None,
             call_timeout: timeouts::CALL_TIMEOUT,
             connections: CONNECTIONS,
             credentials: None,
@@ -118,7 +121,12 @@ impl RemoteHome {
             .tls
             .as_ref()
             .is_some_and(|tls| tls.identity.is_some());
-        let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
+        let mut dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
+        if let Some(LocalSocket { member, path }) = config.local_socket
+            && let Some(dialer) = dialers.iter_mut().find(|it| *it.url.address() == member)
+        {
+            dialer.socket = Some(path);
+        }
         let endpoints = dialers
             .into_iter()
             .map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));

@@ -71,6 +71,36 @@ fn summary(error: &CallError) -> (Code, &str, Outcome) {
 }
 
 #[tokio::test]
+async fn local_socket_replaces_the_port_if_it_can_be_opened() {
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let at_port = Member::start(Behavior::Answer).await;
+    let at_socket = Member::start(Behavior::Answer).await;
+    let listener = tokio::net::UnixListener::bind(dir.path().join("open")).unwrap();
+    let target = ("127.0.0.1", at_socket.port());
+    tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await.unwrap();
+        let mut server = tokio::net::TcpStream::connect(target).await.unwrap();
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
+    });
+    for (name, calls) in [("open", [0, 1]), ("missing", [1, 1])] {
+        let config = RemoteConfig {
+            connections: 1,
+            local_socket: Some(LocalSocket {
+                member: format!("127.0.0.1:{}", at_port.port()).parse().unwrap(),
+                path: dir.path().join(name),
+            }),
+            ..RemoteConfig::of([at_port.url()])
+        };
+        let tasks = TaskGroup::root("test");
+        let home = RemoteHome::connect(config, &tasks).unwrap();
+        let home = TestHome { home, tasks };
+        home.call(Method::KvPut).await.unwrap();
+        assert_eq!([at_port.calls(), at_socket.calls()], calls, "{name}");
+        home.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn messages_are_forwarded_unchanged() {
     let member = Member::start(Behavior::Answer).await;
     let home = TestHome::of([member.url()]).await;

@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use meridian_home::cluster::Credentials;
@@ -41,6 +41,15 @@ pub fn space_quota(flags: &[String]) -> Option<u64> {
 fn limit_flag(flags: &[String], database_bytes: u64) -> Option<String> {
     let limit = space_quota(flags)?.max(database_bytes) + RESERVE_BYTES;
     Some(format!("{QUOTA_FLAG}{limit}"))
+}
+
+/// The sockets in a member's directory.
+pub(super) const GRPC_SOCKET: &str = "grpc.sock";
+const HTTP_SOCKET: &str = "http.sock";
+
+/// Returns the socket at which the site's member in `dir` serves its own node, if the directory allows one.
+pub fn site_socket(dir: &Path) -> PathBuf {
+    dir.join(Kind::Site.name()).join(GRPC_SOCKET)
 }
 
 /// The cluster that a member belongs to.
@@ -152,8 +161,14 @@ impl Launch {
         format!("https://{}", self.peer)
     }
 
-    /// The flags for etcd 3.`minor`, apart from the data directory and the initial cluster.
-    pub(super) fn arguments(&self, minor: u32, database_bytes: u64) -> Vec<String> {
+    /// The flags for etcd 3.`minor`, apart from the data directory and the initial cluster. It gets sockets in
+    /// `socket_dir`.
+    pub(super) fn arguments(
+        &self,
+        minor: u32,
+        database_bytes: u64,
+        socket_dir: Option<&Path>,
+    ) -> Vec<String> {
         let (Identity { cert, key }, ca) = (&self.identity, self.ca.display());
         let (cert, key) = (cert.display(), key.display());
         let (allowed, limit) = match self.kind {
@@ -163,9 +178,12 @@ impl Launch {
         };
         // Behind NAT a peer's source address is not in its certificate.
         let prefix = if minor < 6 { "experimental-" } else { "" };
+        let socket_url = |name| Some(format!("unix://{}", socket_dir?.join(name).display()));
+        let mut client_urls = vec![listen_url(&self.client)];
+        client_urls.extend(socket_url(GRPC_SOCKET));
         let mut flags = vec![
             format!("--name={}", self.member_name()),
-            format!("--listen-client-urls={}", listen_url(&self.client)),
+            format!("--listen-client-urls={}", client_urls.join(",")),
             format!("--advertise-client-urls=https://{}", self.client),
             format!("--listen-peer-urls={}", listen_url(&self.peer)),
             format!("--initial-advertise-peer-urls={}", self.peer_url()),
@@ -173,6 +191,10 @@ impl Launch {
             format!("--peer-cert-allowed-hostname={allowed}"),
             format!("--{prefix}peer-skip-client-san-verification"),
         ];
+        // On a TLS port that also serves HTTP, etcd needs half as much CPU again per write. Early releases of 3.5 lack the flag.
+        if let Some(url) = socket_url(HTTP_SOCKET).filter(|_| minor >= 6) {
+            flags.push(format!("--listen-client-http-urls={url}"));
+        }
         for port in ["", "peer-"] {
             flags.extend([
                 format!("--{port}cert-file={cert}"),

@@ -7,6 +7,7 @@ use std::{
     io,
     os::unix::{
         fs::{FileExt, MetadataExt},
+        net::UnixDatagram,
         process::CommandExt,
     },
     path::{Path, PathBuf},
@@ -30,7 +31,7 @@ use tokio::{
 use super::{
     api::{Client, Etcd, Exit, Process, Start, minor},
     client::Connection,
-    config::{Access, Kind, Launch},
+    config::{Access, GRPC_SOCKET, Kind, Launch},
     files::{DATA, DATABASE},
 };
 use crate::disk::{Disk, LocalDisk};
@@ -308,6 +309,18 @@ impl Etcd for StockEtcd {
     }
 }
 
+/// Whether etcd could listen in `dir`. It reads the path from a list of URLs, the length of a socket's path is limited,
+/// and some file systems have no sockets.
+fn allows_sockets(dir: &Path) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.".contains(c);
+    let path = dir.join(GRPC_SOCKET);
+    let _ = fs::remove_file(&path);
+    let is_allowed = path.to_str().is_some_and(|text| text.chars().all(is_plain))
+        && UnixDatagram::bind(&path).is_ok();
+    let _ = fs::remove_file(&path);
+    is_allowed
+}
+
 fn member_dir(launch: &Launch) -> PathBuf {
     launch.dir.join(launch.kind.name())
 }
@@ -351,13 +364,17 @@ impl ChildProcess {
         let log_start = log.metadata()?.len();
         let database = fs::metadata(dir.join(DATA).join(DATABASE));
         let database_bytes = database.map_or(0, |file| file.len());
+        let minor = minor(&binary.version).unwrap_or_default();
+        let absolute = std::path::absolute(&dir)?;
+        let has_sockets = launch.kind == Kind::Site && allows_sockets(&absolute);
+        let socket_dir = has_sockets.then_some(&*absolute);
         let child = command(&meridian_runtime::os::own_program()?)
             .args([CHILD, &std::process::id().to_string()])
             .arg(&binary.path)
             .arg("--data-dir")
             .arg(dir.join(DATA))
             .args(cluster_flags)
-            .args(launch.arguments(minor(&binary.version).unwrap_or_default(), database_bytes))
+            .args(launch.arguments(minor, database_bytes, socket_dir))
             // The arbiter has two keys. Further threads would only be woken to look for work.
             .envs((launch.kind == Kind::Arbiter).then_some(("GOMAXPROCS", "1")))
             .stdin(lock)
@@ -472,4 +489,22 @@ fn fatal_message(line: &str) -> Option<String> {
         .filter_map(|field| entry[field].as_str());
     matches!(entry["level"].as_str(), Some("fatal" | "panic"))
         .then(|| Vec::from_iter(parts).join(": "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_etcd_could_not_listen_in_gets_no_sockets() {
+        let root = tempfile::tempdir_in("/tmp").unwrap();
+        let long = "n".repeat(110);
+        for name in ["plain-1", "a,b", "a b", "a%20b", "a?b", "a#b", &long] {
+            let dir = root.path().join(name);
+            fs::create_dir(&dir).unwrap();
+            // An etcd that was killed leaves its socket.
+            fs::write(dir.join(GRPC_SOCKET), "").unwrap();
+            assert_eq!(allows_sockets(&dir), name == "plain-1", "{name}");
+        }
+    }
 }

@@ -2,14 +2,15 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use futures_util::future::OptionFuture;
 use meridian_runtime::{
-    address::{AddressError, Endpoint, Scheme},
+    address::{AddressError, Endpoint, HostPort, Scheme},
     connect,
     tls::{self, Identity, ReloadableClient, TlsError},
 };
 use rustls_pki_types::ServerName;
 use tokio::{
-    net::{TcpStream, lookup_host},
+    net::{TcpStream, UnixStream, lookup_host},
     time::timeout,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -43,6 +44,15 @@ pub struct RemoteTls {
     pub ca: Option<PathBuf>,
     /// The client certificate. With `--client-cert-auth`, etcd uses its common name as a user name.
     pub identity: Option<Identity>,
+}
+
+/// A Unix socket that leads to a member on this machine. It has no TLS, so only the member's user may be able to open it.
+#[derive(Clone, Debug)]
+pub struct LocalSocket {
+    /// The member's client port, which is used if the socket cannot be opened.
+    pub member: HostPort,
+    /// The socket's path.
+    pub path: PathBuf,
 }
 
 /// Invalid endpoints or TLS files.
@@ -83,6 +93,8 @@ pub(crate) struct Dialer {
     pub(crate) is_shared: bool,
     /// How many of the host's addresses are tried last.
     pub(crate) skipped_addresses: usize,
+    /// Tried before the URL.
+    pub(crate) socket: Option<PathBuf>,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
 }
 
@@ -135,6 +147,7 @@ pub(crate) fn dialers(
             stream_window: STREAM_WINDOW_BYTES,
             is_shared: true,
             skipped_addresses: 0,
+            socket: None,
             tls: config.clone().zip(name),
         })
     };
@@ -149,7 +162,11 @@ impl Dialer {
     }
 
     async fn connect(&self) -> Result<(Connection, Closed), DialError> {
-        let socket = GuardedSocket::new(self.open().await?);
+        let local = OptionFuture::from(self.socket.as_ref().map(UnixStream::connect));
+        let socket = GuardedSocket::new(match local.await {
+            Some(Ok(socket)) => Either::Left(socket),
+            Some(Err(_)) | None => Either::Right(self.open().await?),
+        });
         let pause_guard = socket.guard();
 
         let (channel, closed) = Channel::open(socket, &self.settings())
