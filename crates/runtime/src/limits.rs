@@ -44,6 +44,14 @@ const LIGHT_FRACTION: usize = 64;
 /// eighth, so that one program does not lock out the others behind its address.
 const LIGHT_CONNECTION_FRACTION: usize = 1024;
 
+/// Returns the most that a light connection holds. An ordinary client needs no less on a node with little memory, so
+/// this shrinks with the limit only when there would be room for fewer than eight such connections.
+fn light_connection_max(resource: Resource, per_client: usize) -> usize {
+    let (_, default, _) = DEFAULTS[resource as usize];
+    let share = per_client.max(default) / LIGHT_CONNECTION_FRACTION;
+    share.min(per_client / RESERVED_FRACTION / 8)
+}
+
 /// File descriptors kept for the admin port, the home, health checks, DNS forwarding and files.
 const RESERVED_DESCRIPTORS: usize = 4096;
 
@@ -351,7 +359,7 @@ impl Client {
         };
         let is_exempt = || {
             resource != Resource::Connections
-                && connection <= limit.per_client / LIGHT_CONNECTION_FRACTION
+                && connection <= light_connection_max(resource, limit.per_client)
                 && own.saturating_sub(limit.per_client) <= limit.per_client / RESERVED_FRACTION
         };
         let scope = if quarters
@@ -620,7 +628,8 @@ mod tests {
         let limiter = limiter(Resource::Watches, 640, 800);
         let charge = |peer, amount| limiter.account(ip(peer)).charge(Resource::Watches, amount);
         let first = charge("10.0.0.1", 640).unwrap();
-        assert_eq!(charge("10.0.0.1", 1).unwrap_err().scope, "per_client");
+        let more = first.account.charge(Resource::Watches, 1);
+        assert_eq!(more.unwrap_err().scope, "per_client");
         let second = charge("10.0.0.2", 60).unwrap();
         assert_eq!(charge("10.0.0.2", 1).unwrap_err().scope, "total");
         assert!(charge("10.0.0.3", 10).is_ok());
@@ -632,16 +641,20 @@ mod tests {
 
     #[test]
     fn a_heavy_connection_leaves_room_for_light_ones_from_its_address() {
-        let limiter = limiter(Resource::Streams, 16_384, 65_536);
-        let charge = |amount| {
-            limiter
-                .account(ip("10.0.0.1"))
-                .charge(Resource::Streams, amount)
-        };
-        let heavy = charge(16_384).unwrap();
-        assert!(heavy.account.charge(Resource::Streams, 1).is_err() && charge(17).is_err());
-        let light = Vec::from_iter(std::iter::from_fn(|| charge(16).ok()));
-        assert_eq!(light.len(), 128);
+        for (gibibytes, light_connections) in [(16, 128), (1, 8)] {
+            let limits = ClientLimits::for_memory(gibibytes << 30);
+            let per_client = limits.get(Resource::Streams).per_client;
+            let limiter = Limiter::new(limits);
+            let charge = |amount| {
+                limiter
+                    .account(ip("10.0.0.1"))
+                    .charge(Resource::Streams, amount)
+            };
+            let heavy = charge(per_client).unwrap();
+            assert!(heavy.account.charge(Resource::Streams, 1).is_err() && charge(17).is_err());
+            let light = Vec::from_iter(std::iter::from_fn(|| charge(16).ok()));
+            assert_eq!(light.len(), light_connections);
+        }
     }
 
     #[test]
