@@ -79,11 +79,11 @@ const WINDOW_BYTES_MAX: u64 = 64 << 20;
 
 /// The memory that the node may use.
 pub(super) fn memory_bytes(conf: &Conf) -> u64 {
-    let limit = conf
-        .node
-        .memory_bytes
-        .or_else(meridian_runtime::os::memory_limit);
-    limit.unwrap_or(u64::MAX)
+    let limit = meridian_runtime::os::memory_limit().unwrap_or(u64::MAX);
+    // The site's etcd runs under the same limit.
+    let has_member = conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some());
+    let default = if has_member { limit / 2 } else { limit };
+    conf.node.memory_bytes.unwrap_or(default).min(limit)
 }
 
 /// The compressed log that is kept for nodes that reconnect. A node that lags by more may need a snapshot.
