@@ -47,7 +47,7 @@ fn first_line(data: &[u8]) -> (&[u8], &[u8]) {
 fn etcd_response(data: &[u8]) {
     if let Some((method, message)) = data.split_first() {
         let method = Method::ALL[usize::from(*method) % Method::ALL.len()];
-        let _ = response_to_json(method, message);
+        let _ = response_to_json(method, message.to_vec().into(), &mut std::io::sink());
         meridian_etcd_client::fuzz_response(message);
     }
 }

@@ -132,6 +132,15 @@ impl Fixture {
     }
 }
 
+/// The most memory that a process has had, in bytes.
+fn peak(pid: u32) -> Result<usize> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let mut words = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmHWM:");
+    Ok(words.nth(1).context("no VmHWM")?.parse::<usize>()? << 10)
+}
+
 fn create(watch: WatchCreateRequest) -> Bytes {
     framed(&WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(watch)),
@@ -391,12 +400,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
     }
     fixture.serves_a_normal_client().await?;
 
-    let process = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let peak = process
-        .split_whitespace()
-        .skip_while(|word| *word != "VmHWM:")
-        .nth(1);
-    let grown = (peak.context("no VmHWM")?.parse::<usize>()? << 10).saturating_sub(before);
+    let grown = peak(pid)?.saturating_sub(before);
     println!("peak growth {} MiB, bound {} MiB", grown / MIB, bound / MIB);
     ensure!(grown <= bound);
     drop((clients, sockets));
@@ -439,6 +443,24 @@ async fn large_reads_succeed_while_other_clients_stall_streams_from_the_home() -
     fixture.serves_a_normal_client().await?;
     drop((snapshots, watches));
     fixture.releases_everything().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_response_that_does_not_fit_is_never_built() -> Result<()> {
+    // The protobuf message fits, and its base64 does not.
+    let mut fixture = Fixture::start(&[("response_bytes", 16 * MIB, 64 * MIB)], "").await?;
+    let list = fixture.fill(48).await?;
+    let pid = fixture.node.gateway.process().id();
+    let before = peak(pid)?;
+    let request = r#"{"key": "YmlnLw==", "range_end": "YmlnMA=="}"#;
+    let response = plain_http::post(fixture.node.gateway.client, "/v3/kv/range", request).await?;
+    assert_eq!(response.status, 429);
+    let grown = (peak(pid)? - before) / MIB;
+    println!("peak growth {grown} MiB");
+    // The message, and the smaller buffers that it has outgrown.
+    ensure!(grown < 3 * 48, "{grown} MiB");
+    assert_eq!(fixture.client.range(list).await?.kvs.len(), 48);
+    Ok(())
 }
 
 /// These inputs would take very long at quadratic cost, or overflow an unbounded recursion.

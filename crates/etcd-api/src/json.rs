@@ -79,9 +79,9 @@ macro_rules! define_codec {
             match method { $($(Method::$variant => encode::<$package::$request>(value),)*)* }
         }
 
-        /// Converts an encoded response to one line of JSON, without a trailing newline.
-        pub fn response_to_json(method: Method, message: &[u8]) -> Result<Vec<u8>, DecodeError> {
-            match method { $($(Method::$variant => write::<$package::$response>(message),)*)* }
+        /// Writes an encoded response as one line of JSON, without a trailing newline. It copies no key or value.
+        pub fn response_to_json(method: Method, message: Bytes, out: &mut dyn std::io::Write) -> Result<(), DecodeError> {
+            match method { $($(Method::$variant => write::<$package::$response>(message, out),)*)* }
         }
     };
 }
@@ -95,8 +95,11 @@ fn encode<M: Message + DeserializeOwned>(value: Value) -> Result<Bytes, JsonErro
     Ok(message.encode_to_vec().into())
 }
 
-fn write<M: Message + Default + Serialize>(message: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    Ok(serde_json::to_vec(&M::decode(message)?)?)
+fn write<M: Message + Default + Serialize>(
+    message: Bytes,
+    out: &mut dyn std::io::Write,
+) -> Result<(), DecodeError> {
+    Ok(serde_json::to_writer(out, &M::decode(message)?)?)
 }
 
 fn parse(body: &[u8], method: Method, dialect: Dialect) -> Result<Value, JsonError> {

@@ -138,10 +138,16 @@ async fn serve_call(
 async fn unary(call: &Call<'_>, reader: JsonReader) -> Result<Response, Failure> {
     let limit = call.frontend().api.max_message_bytes();
     let reply = route::unary(call, reader.single(limit).await?).await?;
-    if reply.body.len() >= LONG_RESPONSE_BYTES {
+    let message = reply.body.slice(PREFIX_BYTES..);
+    let mut length = ByteCount(0);
+    if message.len() >= LONG_RESPONSE_BYTES {
         expect_long_work().await;
+        // The text can be several times as long as the message, so its memory is reserved before it is taken.
+        to_json(call.method, message.clone(), &mut length)?;
+        limits::reserve_response(call.method, length.0)?;
     }
-    let text = to_json(call.method, &reply.body[PREFIX_BYTES..])?;
+    let mut text = Vec::with_capacity(length.0);
+    to_json(call.method, message, &mut text)?;
     limits::reserve_response(call.method, text.len())?;
     Ok(to_response(reply.map(|_| ResponseBody::Full(text.into()))))
 }
@@ -172,7 +178,10 @@ async fn streaming(
             .try_flatten();
         let lines = messages.map(move |message| {
             let line = message.and_then(|message| {
-                Ok([&b"{\"result\":"[..], &to_json(method, &message)?, b"}\n"].concat())
+                let mut line = b"{\"result\":".to_vec();
+                to_json(method, message, &mut line)?;
+                line.extend(b"}\n");
+                Ok(line)
             });
             line.map_or_else(
                 |failure| (dialect.stream_error(&failure) + "\n").into(),
@@ -190,8 +199,22 @@ fn split_messages(mut frames: Bytes) -> impl Stream<Item = Result<Bytes, Failure
     }))
 }
 
-fn to_json(method: Method, message: &[u8]) -> Result<Vec<u8>, Failure> {
-    response_to_json(method, message).map_err(|error| {
+/// Counts what is written to it.
+struct ByteCount(usize);
+
+impl std::io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+fn to_json(method: Method, message: Bytes, out: &mut dyn std::io::Write) -> Result<(), Failure> {
+    response_to_json(method, message, out).map_err(|error| {
         tracing::warn!(%error, "response conversion to JSON failed");
         let text = "meridian: the home's response cannot be converted to JSON; use gRPC";
         Failure::new(Code::Internal, text)

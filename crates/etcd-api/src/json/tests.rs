@@ -30,7 +30,7 @@ fn error_for(method: Method, body: &str) -> JsonError {
 }
 
 fn response(method: Method, message: &impl Message) -> String {
-    let json = response_to_json(method, &message.encode_to_vec()).expect("we encoded it");
+    let json = json_of(method, &message.encode_to_vec()).expect("we encoded it");
     String::from_utf8(json).expect("JSON is UTF-8")
 }
 
@@ -228,9 +228,9 @@ fn response_with_an_unknown_enum_number_is_rejected() {
         alarms: vec![alarm],
     }
     .encode_to_vec();
-    let error = response_to_json(Method::MaintenanceAlarm, &message).expect_err("99 has no name");
+    let error = json_of(Method::MaintenanceAlarm, &message).expect_err("99 has no name");
     assert!(matches!(error, DecodeError::Json(_)));
-    let error = response_to_json(Method::MaintenanceAlarm, &[0xff]).expect_err("not a message");
+    let error = json_of(Method::MaintenanceAlarm, &[0xff]).expect_err("not a message");
     assert!(matches!(error, DecodeError::Wire(_)));
 }
 
@@ -253,7 +253,7 @@ fn empty_body_is_the_default_request() {
 fn every_method_writes_its_empty_response() {
     for &method in Method::ALL {
         assert_eq!(
-            response_to_json(method, &[]).expect("empty is valid"),
+            json_of(method, &[]).expect("empty is valid"),
             b"{}",
             "{method:?}"
         );
@@ -554,4 +554,9 @@ fn enum_names(files: &[FileDescriptorProto], name: &str) -> Vec<String> {
         .expect("declared");
     let names = found.value.iter().map(|value| value.name().to_owned());
     names.collect()
+}
+
+fn json_of(method: Method, message: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let mut json = Vec::new();
+    response_to_json(method, Bytes::copy_from_slice(message), &mut json).map(|()| json)
 }
