@@ -76,6 +76,8 @@ pub(super) struct Etcd {
     pub(super) before_sending: Rules<Hook>,
     /// The revisions of writes that a fault has delayed after they had left their hub.
     pub(super) delayed: Mutex<BTreeSet<Revision>>,
+    /// Whether it executes the requests of a stream before the hub has read the earlier responses.
+    pub(super) works_ahead: Mutex<bool>,
 }
 
 /// One run of the cluster.
@@ -102,6 +104,7 @@ impl Etcd {
             slow_history: Rules::default(),
             before_sending: Rules::default(),
             delayed: Mutex::default(),
+            works_ahead: Mutex::default(),
         });
         etcd.update();
         etcd
@@ -424,8 +427,18 @@ impl Home for Client {
         call.requests = requests
             .filter_map(|request| std::future::ready(request.ok()))
             .boxed();
-        let replies = server.home.stream(call).await?;
-        Ok(Replies::new(self.receive(server, replies.messages)))
+        let mut replies = server.home.stream(call).await?.messages;
+        if *self.etcd.works_ahead.lock() {
+            let (sender, buffered) = tokio::sync::mpsc::channel(64);
+            let buffered = tokio_stream::wrappers::ReceiverStream::new(buffered);
+            let mut replies = std::mem::replace(&mut replies, buffered.boxed());
+            server.tasks.spawn("stream", async move {
+                while let Some(reply) = replies.next().await
+                    && sender.send(reply).await.is_ok()
+                {}
+            });
+        }
+        Ok(Replies::new(self.receive(server, replies)))
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {

@@ -1,12 +1,21 @@
 //! Leases end on time and keys stay unchanged, whatever happens to the home.
 
-use std::{cell::Cell, collections::BTreeSet, time::Duration};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream};
-use meridian_etcd_api::{etcdserverpb::LeaseGrantRequest, fields::Fields};
+use meridian_etcd_api::{
+    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest},
+    fields::Fields,
+};
 use meridian_home::{Call, EtcdError, Method};
 use meridian_keyspace::LeaseId;
 use meridian_standby::leases::{MARKER, extension, override_id};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -349,6 +358,39 @@ fn storm_of_expiries_does_not_delay_another_clients_lease() {
             "the storm was over after {:?}",
             started.elapsed()
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn renewal_fails_if_its_lease_was_revoked_while_its_response_waited() {
+    scenario(SMALL, async |world| {
+        let client = world.client(world.gateway(US));
+        let cluster = client.engine().cluster();
+        let leases = [1, 2].map(LeaseId::new);
+        for lease in leases {
+            cluster.lease_grant(lease, 10).await.unwrap();
+        }
+        // etcd renews both. The second response waits behind the first, which waits for the slower revocation.
+        *world.etcd[US].works_ahead.lock() = true;
+        let delays = Arc::new(Mutex::new(BTreeMap::from([(1, ms(600)), (2, ms(300))])));
+        let unused = delays.clone();
+        let _slow = world.etcd[US].intercept(move |call| {
+            let revocation = Some(call).filter(|call| call.method == Method::LeaseRevoke)?;
+            let LeaseRevokeRequest { id } = Message::decode(&revocation.message[..]).unwrap();
+            delays.lock().remove(&id).map(Interference::Delay)
+        });
+        world
+            .until("both are being revoked", || unused.lock().is_empty())
+            .await?;
+        let renewals = cluster.lease_keep_alive(&leases).await.unwrap();
+        assert!(renewals.iter().all(|it| it.ttl == 0), "{renewals:?}");
+
+        // A new lease may have the same id.
+        sleep(ms(1_000)).await;
+        cluster.lease_grant(leases[1], 10).await.unwrap();
+        let renewals = cluster.lease_keep_alive(&leases[1..]).await.unwrap();
+        assert_eq!(renewals[0].ttl, 10);
         Ok(())
     });
 }

@@ -83,6 +83,9 @@ struct Table {
     entries: HashMap<LeaseId, Entry>,
     checks: BTreeSet<(Instant, LeaseId)>,
     overdue: Overdue,
+    /// The leases that this hub has revoked. etcd may have renewed one just before, and the response may still be on its way.
+    /// After the time here, such a response would promise nothing.
+    revoked: HashMap<LeaseId, Instant>,
     /// The TTLs of leases that a mirror has granted with a wrong one. See [`override_id`].
     overrides: BTreeMap<LeaseId, i64>,
     /// Why etcd has last rejected a search or check, and when.
@@ -100,6 +103,8 @@ struct Entry {
     expires_in_etcd: bool,
     /// It has expired. No renewal succeeds any more.
     is_revoking: bool,
+    /// Its original TTL, once it has expired.
+    ttl: Duration,
 }
 
 impl Table {
@@ -119,6 +124,7 @@ impl Table {
                 owner: Origin::default(),
                 expires_in_etcd: false,
                 is_revoking: false,
+                ttl: Duration::ZERO,
             }
         })
     }
@@ -137,12 +143,22 @@ impl Table {
         }
     }
 
+    fn note_revoked(&mut self, id: LeaseId) {
+        if let Some(entry) = self.entries.get(&id) {
+            self.revoked.insert(id, Instant::now() + entry.ttl);
+        }
+        self.remove(id);
+    }
+
     fn is_revoking(&self, id: LeaseId) -> bool {
         self.entries.get(&id).is_some_and(|entry| entry.is_revoking)
     }
 
     /// Records that etcd has granted or renewed a lease with `granted`. Returns the TTL for the client.
     fn promise(&mut self, id: LeaseId, granted: i64) -> i64 {
+        if self.revoked.contains_key(&id) {
+            return 0;
+        }
         let original = self.original_ttl(id, granted);
         let (ttl, now) = (original.unwrap_or(granted), Instant::now());
         let end = now + seconds(ttl);
@@ -181,6 +197,8 @@ impl Table {
 
     /// Schedules the next check of a lease, or marks it as expired and returns true.
     fn has_expired(&mut self, id: LeaseId, lease: &LeaseState) -> bool {
+        // It may have been granted again without this hub.
+        self.revoked.remove(&id);
         let original = self.original_ttl(id, lease.granted_ttl);
         // etcd rounds the remaining time down, so the lease has been idle for at least this long.
         let idle = lease.granted_ttl - lease.remaining_ttl - 1;
@@ -194,6 +212,7 @@ impl Table {
         entry.expires_in_etcd =
             original.is_none() && lease.granted_ttl <= extension::EXTENDED_MAX_S;
         entry.is_revoking = remaining.is_zero();
+        entry.ttl = seconds(original.unwrap_or_default());
         if !remaining.is_zero() {
             self.schedule(id, Instant::now() + remaining);
         }
@@ -268,6 +287,7 @@ impl Leases {
             Method::LeaseGrant => rewrite(response, |granted: &mut LeaseGrantResponse| {
                 let (id, mut table) = (LeaseId::new(granted.id), self.table.lock());
                 table.remove(id);
+                table.revoked.remove(&id);
                 // The next hub must not apply the override of an earlier lease with this id.
                 if table.overrides.remove(&id).is_some() {
                     table.entry(override_id(id), Instant::now()).is_revoking = true;
@@ -358,6 +378,7 @@ impl Leases {
         let mut is_first = true;
         loop {
             let started = Instant::now();
+            self.table.lock().revoked.retain(|_, end| *end > started);
             let listed = with_timeout(cluster.leases()).await;
             let pause = SCAN_INTERVAL.max(started.elapsed() * SCAN_IDLE_FACTOR);
             self.report(&listed);
@@ -431,7 +452,11 @@ impl Gate {
             return std::future::pending().await;
         };
         let gate = self.this();
-        let cluster = cluster.with_send_by(Arc::new(move || gate.send_deadline()));
+        // Unlike a client's write, a revocation gets no grace: the next hub may already be renewing that lease.
+        let cluster = cluster.with_send_by(Arc::new(move || {
+            let validity = gate.authority.state().authority.validity();
+            validity.lease.min(validity.election)
+        }));
         let mut states = self.authority.subscribe();
         loop {
             let epoch = states.borrow_and_update().authority.epoch();
@@ -538,7 +563,7 @@ impl Gate {
         let revoked = with_timeout(cluster.lease_revoke(id)).await;
         leases.note_change(id);
         revoked?;
-        leases.table.lock().remove(id);
+        leases.table.lock().note_revoked(id);
         leases.revoked.notify_waiters();
         Ok(())
     }
