@@ -30,7 +30,15 @@ struct State {
 impl DelayProxy {
     /// Listens on a free loopback port and forwards to `target`.
     pub(crate) fn start(target: SocketAddr, round_trip: Duration) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        Self::start_at((Ipv4Addr::LOCALHOST, 0).into(), target, round_trip)
+    }
+
+    pub(crate) fn start_at(
+        listen: SocketAddr,
+        target: SocketAddr,
+        round_trip: Duration,
+    ) -> io::Result<Self> {
+        let listener = TcpListener::bind(listen)?;
         let address = listener.local_addr()?;
         let state = Arc::new(Mutex::new(State::default()));
         let shared = Arc::clone(&state);

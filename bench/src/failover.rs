@@ -1,5 +1,6 @@
 //! Compares synchronous mode and automatic failover with one etcd cluster that is stretched over three regions.
 
+mod deployment;
 mod machine;
 mod round_trips;
 
@@ -19,13 +20,14 @@ use meridian_tests::{
 };
 use serde_json::Value;
 
+use self::deployment::Deployment;
 use crate::{
     delay::DelayProxy,
     grpc::Client,
     load::{Schedule, Throughput},
     measure::{CpuTimer, WakeUps, median},
     report::{Goal, Report},
-    servers::{Cluster, Launcher, endpoints, three_sites},
+    servers::Launcher,
     workload::{Dataset, Operation, Workload},
 };
 
@@ -80,13 +82,6 @@ struct Benchmark<'a> {
     leased_keys: usize,
 }
 
-/// Three sites in synchronous mode, and their arbiter.
-struct Deployment {
-    sites: Installation,
-    arbiter: Cluster,
-    _wan: Vec<DelayProxy>,
-}
-
 struct Sample {
     load: Throughput,
     cpu_us: f64,
@@ -132,14 +127,14 @@ pub(crate) async fn run(
 impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
         // Use `on_standby_loss = "wait"`. With "continue", an overloaded standby would make the writes asynchronous.
-        let mut deployment = self.deployment("wait").await?;
+        let deployment = self.deployment("wait").await?;
         let (sites, remote) = (&deployment.sites, in_sync(&deployment.sites).await?);
         let synchronous = self.measure_sites("synchronous", sites, remote).await?;
         let local_read =
-            round_trips::enable_local_reads(&mut deployment.sites, remote, "flags/").await?;
+            round_trips::enable_local_reads(&deployment.sites, remote, "flags/").await?;
         drop(deployment);
         let asynchronous = self
-            .measure_sites(ASYNCHRONOUS, &self.asynchronous_sites().await?, 1)
+            .measure_sites(ASYNCHRONOUS, &self.asynchronous_sites().await?.sites, 1)
             .await?;
         let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
@@ -338,18 +333,15 @@ impl Benchmark<'_> {
 
     /// Kills everything in the home region. Returns the milliseconds of detection, promotion and reconnection.
     async fn kill_home(&self) -> Result<[f64; 3]> {
-        let Deployment {
-            mut sites,
-            mut arbiter,
-            _wan,
-        } = self.deployment("continue").await?;
+        let mut deployment = self.deployment("continue").await?;
+        let sites = &mut deployment.sites;
         let client = Client::connect(sites.gateways[2].client_address()).await?;
         let remote = [sites.gateways[1].connect()?];
         let leased = LeasedKeys::start(&remote, self.leased_keys, self.leased_keys / 20).await?;
         sites
             .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
             .await?;
-        in_sync(&sites).await?;
+        in_sync(sites).await?;
         Client::connect(sites.site("us").client_address())
             .await?
             .put("bench/last", "x")
@@ -359,8 +351,6 @@ impl Benchmark<'_> {
         sites.site_mut("us").process.kill();
         sites.cluster_mut("us").kill(0);
         sites.gateways[0].process.kill();
-        // The worst case: the arbiter's leader was in the home region.
-        arbiter.members[0].process.kill();
 
         let takeover = async {
             loop {
@@ -399,31 +389,14 @@ impl Benchmark<'_> {
     }
 
     async fn deployment(&self, on_standby_loss: &str) -> Result<Deployment> {
-        let (arbiter, mut wan) = self.launcher.stretched_cluster(self.rtt).await?;
-        let proxies = arbiter
-            .addresses()
-            .map(|member| DelayProxy::start(member, self.rtt));
-        let proxies = proxies.collect::<Result<Vec<_>, _>>()?;
-        let urls = endpoints(proxies.iter().map(DelayProxy::address));
-        wan.extend(proxies);
-        let sites = three_sites(
-            self.rtt,
-            self.peer_ports,
-            &format!(
-                "durability = 'standby'\non_standby_loss = '{on_standby_loss}'\narbiter.{urls}"
-            ),
-        )
-        .await?;
-        in_sync(&sites).await?;
-        Ok(Deployment {
-            sites,
-            arbiter,
-            _wan: wan,
-        })
+        let settings = format!("move.on_standby_loss = '{on_standby_loss}'");
+        let deployment = Deployment::start(self.rtt, self.peer_ports, &settings).await?;
+        in_sync(&deployment.sites).await?;
+        Ok(deployment)
     }
 
-    async fn asynchronous_sites(&self) -> Result<Installation> {
-        three_sites(self.rtt, self.peer_ports, "durability = 'home'").await
+    async fn asynchronous_sites(&self) -> Result<Deployment> {
+        Deployment::start(self.rtt, self.peer_ports, "move.durability = 'home'").await
     }
 }
 

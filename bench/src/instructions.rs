@@ -16,7 +16,7 @@ use crate::{
     grpc::{Client, frame},
     load::Schedule,
     report::{Goal, Report},
-    servers::{Launcher, NodeFile, Server, restart_without_tls},
+    servers::{Launcher, NodeFile, Server},
     workload::{Dataset, Operation, Workload},
 };
 
@@ -118,12 +118,10 @@ async fn count_hubs(counted: &Launcher, dir: &Path) -> Result<BTreeMap<&'static 
         wan: None,
         ..Plan::two_sites()?.without_gateways()
     };
+    let plan = plan
+        .without_tls()
+        .set("move = { durability = 'standby', on_standby_loss = 'wait' }");
     let mut sites = Installation::start(&plan).await?;
-    restart_without_tls(
-        &mut sites,
-        "durability = 'standby'\non_standby_loss = 'wait'",
-    )
-    .await?;
     sites.kill_all().await?;
     let start = async |hub: &Machine| {
         let file = NodeFile {

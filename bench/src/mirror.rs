@@ -558,9 +558,7 @@ impl Benchmark<'_> {
         network.hub_pid = Some(installation.hubs[0].process.id()?);
         wan.links
             .set(Conditions::half_of(Duration::from_millis(rtt_ms)));
-        let mut config = machine.detached_config()?;
-        // A replica would count towards the mirror's CPU time and memory.
-        config.remove("gateway");
+        let mut config = fs::read_to_string(machine.process.file())?.parse::<toml::Table>()?;
         config.extend(tables.parse::<toml::Table>()?);
         let file = NodeFile {
             path: self.launcher.new_dir("mirror")?.join("meridian.toml"),

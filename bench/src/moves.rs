@@ -10,8 +10,8 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use meridian_tests::{
-    installation::{Installation, Machine, REGIONS},
-    wan::{Gate, Port},
+    installation::{ASYNCHRONOUS, Installation, Machine, Plan, REGIONS},
+    wan::{Conditions, Gate, Port},
 };
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     load::Schedule,
     measure::median,
     report::{Goal, Report},
-    servers::{Launcher, three_sites},
+    servers::Launcher,
     workload::{Dataset, FanOut},
 };
 
@@ -55,7 +55,7 @@ async fn switchovers(
     watchers: usize,
     report: &Report,
 ) -> Result<()> {
-    let (sites, gateways) = start_sites(options).await?;
+    let (sites, gateways) = start_sites(Plan::three_sites()?, options).await?;
     let clients = Client::connect_many(gateways[0], watchers / 100).await?;
     let watches = FanOut::new(Dataset::new(1), &clients, watchers, &clients[0]).await?;
     let (longest_ms, mut pauses) = (Cell::new(0.0), Vec::new());
@@ -120,7 +120,8 @@ pub(crate) async fn write_forever(gateway: SocketAddr, longest_ms: &Cell<f64>) -
 async fn failovers(options: &Options, count: usize, report: &Report) -> Result<()> {
     let mut worst_ms = 0.0;
     for _ in 0..count {
-        let (mut sites, gateways) = start_sites(options).await?;
+        // Two sites have no arbiter, so only the command moves the home.
+        let (mut sites, gateways) = start_sites(Plan::two_sites()?, options).await?;
         sites
             .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
             .await?;
@@ -156,13 +157,13 @@ async fn failovers(options: &Options, count: usize, report: &Report) -> Result<(
 }
 
 /// Returns the sites and the address of each region's gateway.
-async fn start_sites(options: &Options) -> Result<(Installation, Vec<SocketAddr>)> {
-    let sites = three_sites(
-        Duration::from_millis(options.rtt),
-        false,
-        "durability = 'home'",
-    )
-    .await?;
+async fn start_sites(plan: Plan, options: &Options) -> Result<(Installation, Vec<SocketAddr>)> {
+    let plan = plan
+        .with_defaults()
+        .without_tls()
+        .set(ASYNCHRONOUS)
+        .with_wan(Conditions::half_of(Duration::from_millis(options.rtt)));
+    let sites = Installation::start(&plan).await?;
     let gateways = sites.gateways.iter().map(Machine::client_address).collect();
     Ok((sites, gateways))
 }

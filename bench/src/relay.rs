@@ -223,7 +223,7 @@ impl Benchmark<'_> {
         let mut hub = self.hub().await?;
         let machines = hub.join("eu", count).await?;
         let wan = HubWan::start(&mut hub.installation, RTT).await?;
-        let region = hub.region(machines, 2).await?;
+        let region = hub.region(machines, PROCESSES_MAX).await?;
         self.sample(&hub.home, &region.arrivals, || {
             wan.links.forward().sent.wire_bytes + wan.links.reverse().sent.wire_bytes
         })
@@ -468,8 +468,11 @@ impl Benchmark<'_> {
     }
 }
 
+/// How many of a region's consumers can be gateway processes.
+const PROCESSES_MAX: usize = 2;
+
 impl Hub {
-    /// Adds machines without starting them. A join writes to the home, so call this before any consumer counts revisions.
+    /// Adds machines that do not run. A join writes to the home, so call this before any consumer counts revisions.
     async fn join(&mut self, region: &str, count: usize) -> Result<Vec<Machine>> {
         let mut machines = Vec::new();
         for n in 0..count {
@@ -479,6 +482,13 @@ impl Hub {
                     .new_gateway(region, Some(&name), &[])
                     .await?,
             );
+        }
+        // A first start writes too.
+        for machine in machines.iter_mut().take(PROCESSES_MAX) {
+            machine.start()?;
+            machine.wait_started().await?;
+            machine.process.terminate()?;
+            machine.process.wait_stopped().await?;
         }
         // Only the last machine has the complete list.
         if let Some((last, earlier)) = machines.split_last() {
@@ -496,7 +506,7 @@ impl Hub {
         let (mut region, mut machines) = (Region::new(), machines.into_iter().enumerate());
         let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
         for (n, mut gateway) in machines.by_ref().take(processes) {
-            gateway.detach_without_tls(|_| ()).await?;
+            gateway.start()?;
             gateway.process.ready().await?;
             region.watch(gateway.client_address()).await?;
             eventually(TIMEOUT, "the gateway follows the log", || async {
@@ -563,7 +573,6 @@ fn node_name(machine: &Machine) -> NodeName {
 
 fn link_config(machine: &Machine) -> LinkConfig {
     LinkConfig {
-        crl: None,
         members: None,
         ca: machine.dir.join("ca.crt"),
         cert: machine.dir.join("node.crt"),

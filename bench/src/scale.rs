@@ -2,7 +2,6 @@
 
 use std::{
     cell::Cell,
-    fs,
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -231,6 +230,7 @@ impl Benchmark<'_> {
         let mut plan = Plan::two_sites()?
             .without_gateways()
             .with_defaults()
+            .without_tls()
             .set(ASYNCHRONOUS)
             .with_wan(Conditions::half_of(RTT));
         plan.peer_ports = true;
@@ -239,15 +239,7 @@ impl Benchmark<'_> {
         for name in ["a", "b"] {
             gateways.push(installation.new_gateway("ap", Some(name), &[]).await?);
         }
-        // The first gateway has not run, so it does not know the second.
-        fs::copy(
-            gateways[1].dir.join("members"),
-            gateways[0].dir.join("members"),
-        )?;
         let sites = &mut installation.hubs;
-        for hub in sites.iter_mut() {
-            hub.detach_without_tls(|_| ()).await?;
-        }
         settle(&sites[0], &sites[1]).await?;
         self.report.progress("the sites are ready");
 
@@ -255,7 +247,7 @@ impl Benchmark<'_> {
         for (source, gateway) in ["a hub", "a neighbour"].iter().zip(&mut gateways) {
             gateway.wan().set_uplink(Conditions::default());
             let start = async {
-                gateway.detach_without_tls(|_| ()).await?;
+                gateway.start()?;
                 eventually(LOAD_TIMEOUT, "the gateway is ready", || {
                     plain_http::check_ready(gateway.admin())
                 })

@@ -319,53 +319,16 @@ impl Launcher {
         Ok(())
     }
 
-    /// Returns a plan with default settings and one hub for each cluster, in the order of [`REGIONS`].
+    /// Returns a plan without TLS for clients, with one hub for each cluster, in the order of [`REGIONS`].
     pub(crate) fn plan(&self, clusters: &[&Cluster]) -> Result<Plan> {
         self.check_installation_binary()?;
-        let mut plan = Plan::default();
+        let mut plan = Plan::default().without_tls();
         for (region, cluster) in REGIONS.into_iter().zip(clusters) {
             plan.groups.push(Group::site(region, 1));
             plan.endpoints.push(cluster.addresses().collect());
         }
         Ok(plan)
     }
-}
-
-/// Starts three sites with default timeouts, whose client ports have no TLS, like those of the systems that they are compared
-/// with. The WAN emulator cannot delay their own arbiter, so they have none unless `moving`, which goes into `[move]`, names one.
-pub(crate) async fn three_sites(
-    rtt: Duration,
-    peer_ports: bool,
-    moving: &str,
-) -> Result<Installation> {
-    let plan = Plan {
-        peer_ports,
-        ..Plan::three_sites()?
-            .with_defaults()
-            .with_wan(Conditions::half_of(rtt))
-    };
-    let mut sites = Installation::start(&plan.set("move.home_lease = '1m'")).await?;
-    restart_without_tls(&mut sites, moving).await?;
-    Ok(sites)
-}
-
-/// Restarts all machines without TLS for clients and without their own arbiter. `moving` goes into `[move]`.
-pub(crate) async fn restart_without_tls(sites: &mut Installation, moving: &str) -> Result<()> {
-    let keys: toml::Table = moving.parse()?;
-    sites.kill_all().await?;
-    for machine in sites.machines_mut() {
-        let edit = |all: &mut toml::Table| {
-            all.remove("etcd");
-            if let Some(toml::Value::Table(table)) = all.get_mut("move") {
-                table.remove("arbiter");
-                table.remove("home_lease");
-                table.extend(keys.clone());
-            }
-        };
-        machine.detach_without_tls(edit).await?;
-    }
-    sites.ready().await?;
-    sites.wait_settled("us").await
 }
 
 pub(crate) fn layout(size: usize, dir: &Path) -> Result<Vec<MemberLayout>> {

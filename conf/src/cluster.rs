@@ -1,4 +1,4 @@
-//! Connection settings of an etcd cluster: `[home]`, `[mirror.standby]` and `[move.arbiter]`.
+//! Connection settings of an etcd cluster: `[home]` and `[mirror.standby]`.
 
 use std::path::PathBuf;
 
@@ -17,8 +17,9 @@ tables! {
         login: Option<Login> = all_or_none(Login::read),
         /// TLS settings for `https` endpoints.
         tls: Option<ClientTls> = optional_table(ClientTls::read),
-        /// The members' peer ports. The arbiter has none.
-        peers: Option<Peers> = flatten(read_peers),
+        /// The members' peer ports, which make mirroring into this cluster several times faster.
+        /// WARNING: access to them gives full control of the cluster.
+        peers: Option<Peers> = optional_table(Peers::read),
     }
 
     /// The peer ports of a cluster.
@@ -52,15 +53,6 @@ tables! {
         /// Private key (PEM) of `cert`.
         key: PathBuf = required(file()),
     }
-}
-
-fn read_peers(section: &mut Section<'_>) -> Option<Option<Peers>> {
-    if section.path("peers") == "move.arbiter.peers" {
-        return Some(None);
-    }
-    let doc = "The members' peer ports, which make mirroring into this cluster several times faster. \
-               WARNING: access to them gives full control of the cluster.";
-    section.key("peers", doc).optional_table(Peers::read)
 }
 
 impl Cluster {

@@ -1,18 +1,13 @@
 //! `[mirror]` and `[move]`: the two ways to keep a standby.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use serde::Deserialize;
 
 use crate::{
-    address::HostPort,
     cluster::{Cluster, Login},
-    listener::check_advertised,
     section::{Section, tables},
-    values::{
-        Parser, address, boolean, check_name, duration, host_port, list, name, one_of, path,
-        string, string_if,
-    },
+    values::{Parser, boolean, duration, list, name, one_of, string, string_if},
 };
 
 tables! {
@@ -43,15 +38,7 @@ tables! {
     }
 
     /// The settings of a site.
-    pub struct Move checked by check {
-        /// The region that is the initial home. Use the same value at every site.
-        first: String = required(name()),
-        /// Directory for this node only. It stores the highest epoch seen, and lost writes.
-        state_dir: PathBuf = required(path()),
-        /// UDP address on which this node relays the log to its region while another site is the home.
-        listen: SocketAddr = or("127.0.0.1:7380", address()),
-        /// Address announced to the region's other nodes. Defaults to `listen`.
-        advertise: Option<HostPort> = optional(host_port()),
+    pub struct Move {
         /// Locks out clients that connect directly to etcd while this cluster is not the home. The hub grants and
         /// revokes the permissions of their etcd role, `meridian-direct`.
         lockout: bool = or(false, boolean()),
@@ -64,9 +51,9 @@ tables! {
         peer_wait: Duration = or("5s", duration("1s", "5m")),
         /// Where a write is stored before any client sees it. With "standby" (synchronous mode) a failover
         /// loses nothing, and each write takes one more round trip.
-        durability: Durability = or("home", one_of(&[("home", Durability::Home), ("standby", Durability::Standby)])),
+        durability: Durability = or("standby", one_of(&[("home", Durability::Home), ("standby", Durability::Standby)])),
         /// Whether synchronous writes continue or wait while no standby is in sync.
-        on_standby_loss: Option<StandbyLoss> = optional(one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
+        on_standby_loss: StandbyLoss = or("continue", one_of(&[("continue", StandbyLoss::Continue), ("wait", StandbyLoss::Wait)])),
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
@@ -75,12 +62,6 @@ tables! {
         /// A program and its arguments that replace the data of an external etcd cluster with the snapshot in
         /// `$MERIDIAN_SNAPSHOT`. It enables automatic repair, which managed etcd has without it.
         repair_command: Vec<String> = or_empty(list(string_if("a program or an argument", |_| true))),
-        /// Enables automatic failover: a small etcd cluster with members in three locations. Use the same
-        /// cluster at every site.
-        arbiter: Option<Cluster> = optional_table(Cluster::read),
-        /// The addresses of each site's hubs, as `REGION = ["HOST:PORT"]`. At least two sites are required,
-        /// including this one.
-        sites: BTreeMap<String, Vec<HostPort>> = table(read_sites),
     }
 }
 
@@ -176,22 +157,6 @@ impl LogicalMirror {
     }
 }
 
-impl Move {
-    /// Whether synchronous writes continue while no standby is in sync. Applies the default of `on_standby_loss`.
-    pub fn continues_without_standby(&self) -> bool {
-        let is_continue = |choice| choice == StandbyLoss::Continue;
-        self.on_standby_loss
-            .map_or(self.arbiter.is_some(), is_continue)
-    }
-
-    fn check(&self, section: &mut Section<'_>) {
-        if !self.sites.contains_key(&self.first) {
-            section.report("first", "is not a site; use a region from [move.sites]");
-        }
-        check_advertised(section, self.listen, self.advertise.is_some());
-    }
-}
-
 fn read_mode(section: &mut Section<'_>) -> Option<MirrorMode> {
     let doc = "\"parity\" copies all keys with their revisions into a dedicated cluster. \"logical\" copies \
                selected keys into any running cluster.";
@@ -215,18 +180,6 @@ fn read_home_login(section: &mut Section<'_>) -> Option<Option<Login>> {
         .key("home", doc)
         .optional_table(login)
         .map(Option::flatten)
-}
-
-fn read_sites(section: &mut Section<'_>) -> Option<BTreeMap<String, Vec<HostPort>>> {
-    let mut sites = Vec::new();
-    for region in section.unread_keys() {
-        if let Err(problem) = check_name(&region) {
-            section.report(&region, problem);
-        }
-        let hubs = section.key(&region, "").required(list(host_port()));
-        sites.push(Some(region).zip(hubs));
-    }
-    sites.into_iter().collect()
 }
 
 fn rule() -> Parser<MirrorRule> {

@@ -3,11 +3,14 @@
 //! Unlike serde, it continues after an error, so that one run shows every problem. A method that
 //! returns `None` has reported at least one problem.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::collections::BTreeMap;
 
 use toml::{Table, Value};
 
-use crate::values::{Kind, Parser, RawValue, wrong_type};
+use crate::{
+    input::{Environment, NodeKind},
+    values::{Kind, Parser, RawValue, wrong_type},
+};
 
 /// Declares structs and a `read` function for each.
 ///
@@ -37,32 +40,6 @@ macro_rules! tables {
     )+};
 }
 pub(crate) use tables;
-
-/// The inputs of a configuration other than its file.
-#[derive(Clone, Debug, Default)]
-pub struct Environment {
-    /// Environment variables. Only those that start with `MERIDIAN__` are used.
-    pub variables: BTreeMap<String, String>,
-    /// The default of `node.name`.
-    pub host_name: Option<String>,
-    /// The base of relative paths.
-    pub dir: PathBuf,
-}
-
-impl Environment {
-    /// Returns the TOML document `base`, overridden by `text` and then by the variables.
-    pub(crate) fn merge_with(&self, base: &str, text: &str) -> Result<Table, config::ConfigError> {
-        let variables = config::Environment::with_prefix("MERIDIAN")
-            .separator("__")
-            .source(Some(self.variables.clone().into_iter().collect()));
-        config::Config::builder()
-            .add_source(config::File::from_str(base, config::FileFormat::Toml))
-            .add_source(config::File::from_str(text, config::FileFormat::Toml))
-            .add_source(variables)
-            .build()?
-            .try_deserialize()
-    }
-}
 
 /// One pass over a configuration.
 #[derive(Default)]
@@ -116,11 +93,18 @@ impl Reader {
         }
     }
 
+    /// Returns a reader for a machine of a site, which can have every shared setting.
+    pub(crate) fn of_site() -> Self {
+        let mut reader = Self::default();
+        reader.environment.inherited.kind = NodeKind::Site;
+        reader
+    }
+
     /// Returns every table and key that `read` supports.
     pub(crate) fn describe<T>(read: impl Read<T>) -> Vec<TableInfo> {
         let mut reader = Self {
             visits_all: true,
-            ..Self::default()
+            ..Self::of_site()
         };
         reader.environment.host_name = Some("HOSTNAME".to_owned());
         reader.read(String::new(), "", Table::new(), read);
@@ -189,6 +173,10 @@ impl<'r> Section<'r> {
             name,
             doc,
         }
+    }
+
+    pub(crate) fn node_kind(&self) -> NodeKind {
+        self.reader.environment.inherited.kind
     }
 
     /// Returns the value of a key that has not been read yet.

@@ -6,9 +6,10 @@ use toml::{Table, Value};
 
 use crate::{
     address::is_word,
-    node::{LoadError, documented, read_file, read_root},
+    input::LoadError,
+    node::{documented, read_file, read_root},
     scope::{Scope, is_within},
-    section::{Environment, Reader, suggest},
+    section::{Reader, suggest},
     values::{HIDDEN, Kind},
 };
 
@@ -56,15 +57,9 @@ impl Setting {
                 let known =
                     Vec::from_iter(Self::all().map(|(known, _)| known.replace("NAME", quota)));
                 match suggest(key, &known) {
-                    None if Scope::of(key) == Scope::Internal => {
-                        "is not a known key. `meridian init` and `meridian join` set up hubs, links and sites, and \
-                         `meridian config show --defaults` lists the settings".to_owned()
-                    }
                     Some(similar) => format!("is not a known key; did you mean {similar}?"),
-                    None => {
-                        "is not a known key; `meridian config show --defaults` lists them"
-                            .to_owned()
-                    }
+                    None => "is not a known key; `meridian config show --defaults` lists them"
+                        .to_owned(),
                 }
             }
         };
@@ -103,7 +98,7 @@ impl Setting {
             Some(port) => insert(&mut table, key, format!("127.0.0.1:{port}").into()),
             None => insert(&mut table, key, value.clone()),
         }
-        let mut reader = Reader::new(Environment::default());
+        let mut reader = Reader::of_site();
         reader.read(String::new(), "", table, read_root);
         let is_about_value = |line: &String| {
             line.strip_prefix(key)
@@ -174,9 +169,7 @@ pub fn flatten(table: Table) -> BTreeMap<String, Value> {
 /// Returns the settings that a machine's own file or the environment overrides, with their displayed values.
 pub fn overrides(path: &Path) -> Result<BTreeMap<String, String>, LoadError> {
     let (text, environment) = read_file(path)?;
-    let own = environment.merge_with("", &text);
-    let table =
-        own.map_err(|error| LoadError::Invalid(path.to_owned(), vec![error.to_string()]))?;
+    let table = environment.merge_with(&text, path)?;
     let display = |(key, value): (String, Value)| {
         let shown = Setting::find(&key).ok()?.display(&value);
         Some((key, shown))

@@ -2,40 +2,31 @@
 
 use std::{fs, path::Path};
 
-use toml::{Table, Value};
+use toml::Table;
 
 use super::*;
+use crate::input::merge;
 
 const NODE: &str = "node = { name = 'n', region = 'us' }";
 const HOME: &str = "home.endpoints = 'http://a:1'";
-const LINK: &str = "link = { ca = FILE, cert = FILE, key = FILE }";
 const GATEWAY: &[&str] = &[NODE, HOME, "[gateway]"];
-const HUB: &[&str] = &[NODE, HOME, LINK, "[hub]"];
-const REGION: &[&str] = &[NODE, LINK, "link.hubs = 'h:1'", "[gateway]"];
 const MIRROR: &[&str] = &[
     NODE,
     HOME,
     "mirror = { name = 'm', standby.endpoints = 'http://b:1' }",
 ];
-const SITE: &[&str] = &[
-    NODE,
-    HOME,
-    LINK,
-    "[hub]",
-    "move = { first = 'us', state_dir = 's', sites = { us = 'a:1', 'e.u' = 'b:1' } }",
-];
-
-fn merge(into: &mut Table, from: Table) {
-    for (key, value) in from {
-        match (into.get_mut(&key), value) {
-            (Some(Value::Table(into)), Value::Table(from)) => merge(into, from),
-            (_, value) => drop(into.insert(key, value)),
-        }
-    }
-}
 
 /// Merges TOML fragments and parses the result. `FILE` stands for a file that exists.
 fn read(base: &[&str], extra: &str, variables: &[(&str, &str)]) -> Result<Conf, Vec<String>> {
+    read_as(NodeKind::Standalone, base, extra, variables)
+}
+
+fn read_as(
+    kind: NodeKind,
+    base: &[&str],
+    extra: &str,
+    variables: &[(&str, &str)],
+) -> Result<Conf, Vec<String>> {
     let mut file = Table::new();
     for text in base.iter().chain([&extra]) {
         merge(
@@ -48,6 +39,10 @@ fn read(base: &[&str], extra: &str, variables: &[(&str, &str)]) -> Result<Conf, 
         variables: variables.iter().map(variable).collect(),
         host_name: Some("host".to_owned()),
         dir: env!("CARGO_MANIFEST_DIR").into(),
+        inherited: Inherited {
+            kind,
+            values: Table::new(),
+        },
     };
     parse(&file.to_string(), Path::new("t"), environment).map_err(|error| match error {
         LoadError::Invalid(_, problems) => problems,
@@ -78,7 +73,11 @@ fn check(base: &[&str], table: &str, cases: &str) {
 }
 
 fn problem_keys(base: &[&str], extra: &str) -> String {
-    let problems = read(base, extra, &[]).unwrap_err();
+    keys_of(read(base, extra, &[]))
+}
+
+fn keys_of(result: Result<Conf, Vec<String>>) -> String {
+    let problems = result.unwrap_err();
     Vec::from_iter(problems.iter().map(|line| line.split_once(": ").unwrap().0)).join(" ")
 }
 
@@ -110,8 +109,8 @@ fn node_and_log_keys_are_validated() {
 #[test]
 fn cluster_keys_are_validated() {
     check(
-        SITE,
-        "home",
+        MIRROR,
+        "mirror.standby",
         r#"endpoints = 'https://a:1', tls = { cert = FILE, key = FILE }, user = 'u', password_file = FILE
         peers.endpoints = 'http://a:2'
         endpoints = [] => endpoints: is empty
@@ -120,7 +119,7 @@ fn cluster_keys_are_validated() {
         endpoints = 'http://a:1/v3' => endpoints[0]: "http://a:1/v3" has a path
         endpoints = 'http://root:secret@a:1' => endpoints[0]: the value contains credentials
         endpoints = ['http://a:1', 'http://A:1/'] => endpoints[1]: is a duplicate
-        tls = true => tls: is a boolean; expected the table [home.tls]
+        tls = true => tls: is a boolean; expected the table [mirror.standby.tls]
         tls.ca = FILE => tls: has no effect
         tls.ca = '/none' => tls.ca: /none cannot be read
         tls.ca = '/' => tls.ca: / is not a file
@@ -165,7 +164,7 @@ fn client_certificates_are_required_by_default_except_on_the_admin_port() {
     )
     .unwrap();
     let modes = [
-        &conf.roles.gateway().unwrap().etcd.as_ref().unwrap().tls,
+        &conf.gateway.as_ref().unwrap().etcd.as_ref().unwrap().tls,
         &conf.admin.tls,
     ]
     .map(|tls| tls.as_ref().unwrap().client_auth.unwrap());
@@ -181,7 +180,7 @@ fn zookeeper_gateway_opens_the_etcd_port_only_if_requested() {
         ("[gateway.zookeeper]\n[gateway.etcd]", true),
     ] {
         let conf = read(GATEWAY, tables, &[]).unwrap();
-        assert_eq!(conf.roles.gateway().unwrap().etcd.is_some(), has_etcd);
+        assert_eq!(conf.gateway.as_ref().unwrap().etcd.is_some(), has_etcd);
         assert_round_trip(&conf);
     }
 }
@@ -222,19 +221,7 @@ fn tokens_are_never_printed_and_the_placeholder_is_rejected() {
 }
 
 #[test]
-fn link_keys_are_validated() {
-    check(
-        REGION,
-        "link",
-        "listen = '[::]:1', advertise = 'a:1', congestion = 'bbr'
-        listen = '[::]:1' => advertise: is missing
-        hubs = '127.0.0.1:7380' => hubs: 127.0.0.1:7380 is this node's own address",
-    );
-    check(HUB, "link", "hubs = 'a:1' => hubs: is not allowed on a hub");
-}
-
-#[test]
-fn mirror_and_site_keys_are_validated() {
+fn mirror_keys_are_validated() {
     check(MIRROR, "mirror",
         "home = { user = 'u', password_file = FILE }
         home.user = 'u' => home.password_file: is missing
@@ -254,33 +241,40 @@ fn mirror_and_site_keys_are_validated() {
         rules = 'meridian/v1/mirror/a' => rules[0]: writes to the mirror's own keys
         rules = 'a/', exclude = ['a/b', 'c'] => exclude[1]:",
     );
-    check(
-        SITE,
-        "move",
-        "first = 'ap' => first: is not a site
-        sites.ap = [] => sites.ap: is empty
-        sites.ap = 'https://a:1' => sites.ap[0]:",
-    );
-    check(
-        HUB,
-        "move",
-        "first = 'us', state_dir = 's', sites.us = 'a:1' => sites: has fewer",
-    );
 }
 
 #[test]
-fn invalid_combinations_of_tables_are_rejected() {
-    for (base, extra, keys) in [
-        (REGION, HOME, "home"),
-        (&[NODE], "", "home gateway"),
-        (&[NODE], "[hub]", "home link"),
-        (GATEWAY, LINK, "link.hubs"),
-        (GATEWAY, SITE[4], "move"),
-        (HUB, MIRROR[2], "mirror"),
-        (MIRROR, "home.peers.endpoints = 'http://a:2'", "home.peers"),
-        (SITE, "node.region = 'ap'", "move.sites"),
+fn each_kind_of_node_rejects_the_tables_that_it_cannot_use() {
+    let all = "[hub]\n[link]\n[gateway]\n[move]\n[etcd]\n[local_reads]\nprefixes = 'a/'";
+    for (kind, rejected) in [
+        (NodeKind::Standalone, "local_reads hub link move etcd"),
+        (NodeKind::Site, "mirror"),
+        (NodeKind::Gateway, "home local_reads hub move etcd"),
+        (
+            NodeKind::Witness,
+            "home gateway mirror local_reads hub link move",
+        ),
     ] {
-        assert_eq!(problem_keys(base, extra), keys);
+        assert_eq!(keys_of(read_as(kind, MIRROR, all, &[])), rejected);
+    }
+    assert_eq!(problem_keys(&[NODE], ""), "home gateway");
+    let peers = "home.peers.endpoints = 'http://a:2'";
+    assert_eq!(problem_keys(MIRROR, peers), "home.peers");
+}
+
+#[test]
+fn no_file_can_set_the_layout() {
+    for key in [
+        "generated",
+        "move.sites",
+        "move.first",
+        "move.arbiter",
+        "link.hubs",
+        "link.ca",
+        "etcd.site",
+    ] {
+        let result = read_as(NodeKind::Site, GATEWAY, &format!("{key} = true"), &[]);
+        assert!(result.unwrap_err()[0].starts_with(&format!("{key}: is not a known key")));
     }
 }
 
@@ -288,11 +282,11 @@ fn invalid_combinations_of_tables_are_rejected() {
 fn all_problems_are_reported_together() {
     let keys = problem_keys(
         &[],
-        "node.name = ''\nhome.endpoints = ['x', 'y']\nhub.listen = 1",
+        "node.name = ''\nhome.endpoints = ['x', 'y']\nlog.level = 1",
     );
     assert_eq!(
         keys,
-        "link node.name node.region home.endpoints[0] home.endpoints[1] hub.listen"
+        "gateway node.name node.region home.endpoints[0] home.endpoints[1] log.level"
     );
 }
 
@@ -318,7 +312,7 @@ fn problems_name_the_environment_variable() {
     for (base, key, value) in [
         (GATEWAY, "HOME__ENDPOINTS", "b"),
         (GATEWAY, "GATWAY__ETCD__LISTEN", "b"),
-        (REGION, "HOME__ENDPOINTS", "http://a:1"),
+        (GATEWAY, "LINK__CONGESTION", "bbr"),
     ] {
         let problems = read(base, "", &[(key, value)]).unwrap_err();
         assert!(
@@ -340,28 +334,17 @@ fn syntax_errors_have_a_line_and_column() {
 
 #[test]
 fn packaged_configuration_is_valid() {
-    load(Path::new("../deploy/package/meridian.toml")).unwrap();
+    load(
+        Path::new("../deploy/package/meridian.toml"),
+        Inherited::default(),
+    )
+    .unwrap();
 }
 
 #[test]
 fn examples_are_valid() {
     let examples = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples")).unwrap();
     for example in examples {
-        assert_round_trip(&load(&example.unwrap().path()).unwrap());
-    }
-}
-
-#[test]
-fn hand_written_links_name_their_replacement() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let alone = ["hub", "link", "move", "etcd"].map(|table| ("", table));
-    let installed = ["move.sites", "etcd.site"].map(|table| ("node.installation = '.'", table));
-    for (start, table) in alone.into_iter().chain(installed) {
-        fs::write(&file, format!("{start}\n[{table}]")).unwrap();
-        let error = load(file.path()).unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("{table}: is no longer written by hand")),
-            "{error}"
-        );
+        assert_round_trip(&load(&example.unwrap().path(), Inherited::default()).unwrap());
     }
 }

@@ -57,20 +57,6 @@ pub struct NodeConfig {
     pub window_bytes: usize,
 }
 
-impl NodeConfig {
-    /// The settings of a hub's uplink that has no hubs to dial and does not listen.
-    pub fn uplink_of(hub: &crate::HubConfig) -> Self {
-        Self {
-            me: hub.me.clone(),
-            hubs: Vec::new(),
-            listen: None,
-            advertise: None,
-            link: hub.link.clone(),
-            window_bytes: hub.window_bytes,
-        }
-    }
-}
-
 /// A running node.
 pub struct Node {
     state: Arc<NodeState>,

@@ -156,7 +156,6 @@ impl Authority {
             path
         };
         LinkConfig {
-            crl: None,
             members: None,
             ca: write("ca.crt", self.pem()),
             cert: write("crt", certificate.pem()),
@@ -306,7 +305,7 @@ pub(crate) fn serving() -> meridian_home::authority::HubState {
             validity: Validity {
                 election: Deadline::Never,
                 lease: Deadline::Never,
-                history: History::Unreplicated,
+                history: History::CheckedAt(0),
             },
             writes: Writes::Open,
             required: RequiredStandbys::Any,

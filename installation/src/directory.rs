@@ -1,25 +1,22 @@
 //! A node's directory: its keys, its copy of the record, and the files that follow from the record.
 
 mod certificates;
+pub(crate) mod layout;
 pub(crate) mod restore;
 mod settings;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     io,
-    net::SocketAddr,
     path::{Path, PathBuf, absolute},
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_conf::GENERATED_FILE;
 use meridian_delegate::link::member_line;
 use meridian_runtime::{tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::{
     disk::{Disk, LocalDisk},
@@ -49,6 +46,12 @@ pub(crate) const ETCD_ROOT: &str = "etcd-ca.crt";
 
 /// The roots of links, which also check the key of each certificate.
 const LINK_ROOTS: &str = "links-ca.crt";
+
+/// The keys that links accept.
+const LINK_MEMBERS: &str = "members";
+
+/// The keys that etcd refuses.
+const ETCD_CRL: &str = "etcd.crl";
 
 /// The secret of the token with which a transient gateway joins again.
 pub(crate) const TOKEN: &str = "token.json";
@@ -87,6 +90,8 @@ impl Directory {
     pub const CONFIG: &str = "meridian.toml";
     /// The key that identifies the node.
     pub const NODE_KEY: &str = "node.key";
+    /// The certificate of that key, with its chain.
+    pub const NODE_CERTIFICATE: &str = CERTIFICATE;
     /// The key of a hub's CAs.
     pub const CA_KEY: &str = "ca.key";
     /// The root certificate that clients trust, followed by the new one during a rotation.
@@ -109,7 +114,7 @@ impl Directory {
         Self { disk, path }
     }
 
-    /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given `etcd.dir`. The
+    /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given the members' directory. The
     /// node uses the file only for that order.
     pub fn restore_file(etcd_dir: &Path) -> PathBuf {
         etcd_dir.join(Kind::Site.name()).join(OFFERED)
@@ -438,19 +443,15 @@ impl Directory {
                 ) + "\n"
             });
         // Until the reload, a removed hub could still open a link and sign a topology record.
-        self.write_and_reload("members", &members.collect::<String>())?;
+        self.write_and_reload(LINK_MEMBERS, &members.collect::<String>())?;
         self.write_and_reload("clients-ca.crt", &record.client_ca_file()?)?;
         let removed = record.removed.iter().map(|old| &old.key);
         let revoked = removed.chain(missed.removals.iter().map(|removal| &removal.key));
         self.write(
-            "etcd.crl",
+            ETCD_CRL,
             self.key(Self::NODE_KEY)?.revocation_list(revoked)?,
         )?;
-        let header = "# Meridian rewrites this file. To change a setting, run `meridian config set KEY=VALUE`.\n\n";
-        self.write(
-            GENERATED_FILE,
-            header.to_owned() + &self.applied_configuration(record, me)?,
-        )?;
+        self.store_applied_files(record, me)?;
         self.write(RECORD, serde_json::to_vec_pretty(stored)?)
     }
 
@@ -521,94 +522,5 @@ impl Directory {
             }
         }
         Ok(())
-    }
-
-    fn configuration(&self, record: &Record, me: &Machine) -> Value {
-        let listen = |port| SocketAddr::new(me.listen, port).to_string();
-        let url = |address: String| format!("https://{address}");
-        let tls = json!({ "ca": self.path(ETCD_ROOT), "cert": self.path(CERTIFICATE), "key": self.path(Self::NODE_KEY) });
-        let member = |kind| {
-            let is_member = |one: &&Machine| one.is_member(kind, &me.region);
-            let members = Vec::from_iter(record.started().filter(is_member));
-            let others = members
-                .iter()
-                .filter(|other| other.key != me.key)
-                .map(|other| other.client_address(kind));
-            let removed = record
-                .removed
-                .iter()
-                .filter(|old| is_member(old) && members.iter().all(|new| new.id() != old.id()));
-            let removed = BTreeSet::from_iter(removed.map(Machine::member_name));
-            let mut member =
-                json!({ "client": me.client_address(kind), "peer": me.peer_address(kind) });
-            for (key, list) in [
-                ("others", Vec::from_iter(others)),
-                ("removed", Vec::from_iter(removed)),
-            ] {
-                if !list.is_empty() {
-                    member[key] = json!(list);
-                }
-            }
-            member
-        };
-        let mut conf = json!({ "node": { "name": me.name, "region": me.region } });
-        if me.role != Role::Gateway {
-            conf["etcd"] = tls.clone();
-            conf["etcd"]["dir"] = json!(self.path("etcd"));
-            conf["etcd"]["crl"] = json!(self.path("etcd.crl"));
-        }
-        if me.in_site_cluster() {
-            conf["etcd"]["site"] = member(Kind::Site);
-            conf["home"] = json!({ "endpoints": [url(me.client_address(Kind::Site))], "tls": tls, "peers": { "endpoints": [url(me.peer_address(Kind::Site))], "tls": tls } });
-        }
-        if me.state.in_arbiter {
-            conf["etcd"]["arbiter"] = member(Kind::Arbiter);
-        }
-        if me.role == Role::Witness {
-            return conf;
-        }
-        conf["link"] = tls.clone();
-        conf["link"]["ca"] = json!(self.path(LINK_ROOTS));
-        conf["link"]["members"] = json!(self.path("members"));
-        conf["gateway"]["etcd"] = json!({
-            "listen": listen(me.client_port),
-            "advertise": [format!("https://{}", me.address(me.client_port))],
-            "tls": {
-                "cert": tls["cert"],
-                "key": tls["key"],
-                "client_ca": self.path("clients-ca.crt"),
-                "client_auth": if record.allows_password_clients { "optional" } else { "required" },
-            },
-        });
-        let mut sites = BTreeMap::<_, Vec<_>>::new();
-        let is_listed =
-            |hub: &&Machine| hub.role == Role::Site && (hub.state.has_started || *hub == me);
-        for hub in record.machines.iter().filter(is_listed) {
-            sites
-                .entry(&hub.region)
-                .or_default()
-                .push(hub.address(hub.port));
-        }
-        let relay = if me.role == Role::Site {
-            "move"
-        } else {
-            "link"
-        };
-        if me.role == Role::Site {
-            conf["hub"] = json!({ "listen": listen(me.port) });
-            conf["move"] = json!({
-                "first": record.first,
-                "state_dir": self.path("site"),
-                "sites": sites,
-            });
-            if record.has_arbiter {
-                conf["move"]["arbiter"] = json!({ "endpoints": Vec::from_iter(record.arbiter().map(|one| url(one.client_address(Kind::Arbiter)))), "tls": tls });
-            }
-        } else {
-            conf["link"]["hubs"] = json!(Vec::from_iter(sites.values().flatten()));
-        }
-        conf[relay]["listen"] = json!(listen(me.port + 1));
-        conf[relay]["advertise"] = json!(me.address(me.port + 1));
-        conf
     }
 }

@@ -38,10 +38,10 @@ use crate::{
     directory::Directory,
     disk::{Disk, LocalDisk, blocking},
     etcd::{
-        Kind, Launch, Members,
+        Kind, Launch, MemberOptions, Members,
         api::{Etcd, STOP_TIMEOUT},
         files::{Database, MemberFiles},
-        process::StockEtcd,
+        process::{StockEtcd, find_etcd},
     },
     hub::{Hub, site::SiteHub},
     local::LocalRecord,
@@ -59,13 +59,10 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 /// Bounds the rate of a step that succeeds without any effect.
 const STEP_DELAY: Duration = Duration::from_millis(10);
 
-/// The node's configuration, which follows from the files in its [`Directory`].
+/// The part of a node that depends on the other machines.
 #[async_trait]
-pub trait Settings: Send + Sync {
-    /// Loads the configuration that was generated from `record`, and returns its members. Blocks.
-    fn load(&mut self, record: &Record) -> Result<Members>;
-
-    /// Applies what was loaded last, for `record`, to the hub and the links.
+pub trait RecordFollower: Send + Sync {
+    /// Applies the [`Layout`](crate::Layout) of `record` to the hub and the links.
     async fn apply(&mut self, record: &Record) -> Result<()>;
 }
 
@@ -130,14 +127,14 @@ struct ReplacementRequest {
 /// Call [`start`](Self::start) before the node starts, then [`attach`](Self::attach) if it has a hub, then
 /// [`run`](Self::run) and [`follow_settings`](Self::follow_settings). Call [`stop`](Self::stop) after the node has stopped.
 pub struct Driver {
-    /// `None` on a node that `meridian init` or `join` has not set up.
-    pub(crate) local: Option<Arc<LocalRecord>>,
-    /// The record from which the node's configuration was generated at its start.
+    pub(crate) local: Arc<LocalRecord>,
+    /// The record with which the node has started.
     initial_record: Arc<Record>,
     hub: OnceLock<Arc<dyn Hub>>,
     exchange: OnceLock<Arc<Exchange>>,
     disk: Arc<dyn Disk>,
     etcd: Arc<dyn Etcd>,
+    member_options: MemberOptions,
     members: watch::Sender<Members>,
     site_member: watch::Sender<MemberState>,
     arbiter_member: watch::Sender<MemberState>,
@@ -156,28 +153,27 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Starts the `members`.
-    pub fn start(local: Option<Arc<LocalRecord>>, members: Members) -> Result<Arc<Self>> {
+    /// Starts the machine's members. Fails if it has one, and etcd is missing.
+    pub async fn start(local: Arc<LocalRecord>, options: MemberOptions) -> Result<Arc<Self>> {
+        if local.me.in_site_cluster() || local.get().arbiter().any(|one| one.key == local.me.key) {
+            find_etcd(options.binary.as_deref()).await?;
+        }
         // One thread that lives as long as the members: the kernel ties them to it. It may block on their disk.
         let tasks = TaskGroup::root("etcd").child_with_threads("etcd", 1);
         let tasks = tasks.context("cannot start a thread")?;
         let etcd = Arc::new(StockEtcd::new(tasks.clone()));
-        Ok(Self::start_with(
-            local,
-            members,
-            Arc::new(LocalDisk),
-            etcd,
-            tasks,
-        ))
+        Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)
     }
 
     pub(crate) fn start_with(
-        local: Option<Arc<LocalRecord>>,
-        members: Members,
+        local: Arc<LocalRecord>,
+        member_options: MemberOptions,
         disk: Arc<dyn Disk>,
         etcd: Arc<dyn Etcd>,
         member_tasks: TaskGroup,
-    ) -> Arc<Self> {
+    ) -> Result<Arc<Self>> {
+        let initial_record = local.get();
+        let members = local.dir.members(&initial_record, &member_options)?;
         let state = |kind| {
             watch::Sender::new(MemberState {
                 generation: members.get(kind).map(|config| config.launch.generation),
@@ -185,7 +181,8 @@ impl Driver {
             })
         };
         let driver = Arc::new(Self {
-            initial_record: local.as_ref().map(|local| local.get()).unwrap_or_default(),
+            initial_record,
+            member_options,
             local,
             hub: OnceLock::new(),
             exchange: OnceLock::new(),
@@ -215,7 +212,7 @@ impl Driver {
                     member.stop(STOP_TIMEOUT).await;
                 });
         }
-        driver
+        Ok(driver)
     }
 
     /// Gives the driver its machine's hub. Later calls are ignored.
@@ -231,7 +228,7 @@ impl Driver {
     /// Performs all other duties, until this future is dropped or the machine is removed from the installation.
     pub async fn run(
         self: &Arc<Self>,
-        settings: Box<dyn Settings>,
+        node: Box<dyn RecordFollower>,
         tasks: &TaskGroup,
     ) -> Result<()> {
         let tasks = tasks.child("installation");
@@ -243,10 +240,8 @@ impl Driver {
                 &tasks,
             );
         }
-        let Some(local) = &self.local else {
-            return pending().await;
-        };
-        let configuration = upkeep::Configuration::new(self.clone(), local.clone(), settings);
+        let local = &self.local;
+        let configuration = upkeep::Configuration::new(self.clone(), local.clone(), node);
         self.spawn("configuration", configuration, &tasks);
         self.spawn(
             "certificate",
@@ -273,11 +268,7 @@ impl Driver {
     /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Relaxed);
-        if self
-            .local
-            .as_ref()
-            .is_some_and(|local| local.dir.has(Directory::REMOVED))
-        {
+        if self.local.dir.has(Directory::REMOVED) {
             self.members.send_replace(Members::default());
             let left = async {
                 for member in [&self.site_member, &self.arbiter_member] {
@@ -295,7 +286,7 @@ impl Driver {
     /// Leaves the installation, because the site has more machines than its size. Retries for up to `limit`. Call
     /// [`Self::stop`] afterwards.
     pub async fn leave_as_surplus(&self, limit: Duration) -> Result<()> {
-        let local = self.local.as_ref().context("it is in no installation")?;
+        let local = &self.local;
         ensure!(
             self.unacknowledged().is_empty(),
             "it may have the last copy of a write. See `meridian lost-writes`"
@@ -307,15 +298,23 @@ impl Driver {
         }
     }
 
-    /// Returns the newest record, if `meridian init` or `join` has set this node up.
-    pub fn record(&self) -> Option<Arc<Record>> {
-        self.local.as_ref().map(|local| local.get())
+    /// Returns the newest record.
+    pub fn record(&self) -> Arc<Record> {
+        self.local.get()
+    }
+
+    /// Returns the machine's directory.
+    pub fn directory(&self) -> &Directory {
+        &self.local.dir
     }
 
     /// Returns the installation's [`Backup`](crate::Backup) as text, if this machine is a hub. It is cheap unless that
     /// has changed.
     pub fn backup(&self) -> Option<Arc<str>> {
-        let local = self.local.as_ref().filter(|it| it.me.role == Role::Site)?;
+        let local = &self.local;
+        if local.me.role != Role::Site {
+            return None;
+        }
         let settings = self.exchange.get().map(|it| it.current().digest());
         let version = (local.get().version, settings);
         let mut cached = self.backup.lock();
@@ -339,11 +338,7 @@ impl Driver {
     pub fn frontend_prefixes(&self) -> BTreeSet<String> {
         let settings = match self.exchange.get() {
             Some(exchange) => Some(exchange.current()),
-            None => self
-                .local
-                .as_ref()
-                .and_then(|local| blocking(|| local.dir.settings()).ok())
-                .map(Arc::new),
+            None => blocking(|| self.local.dir.settings()).ok().map(Arc::new),
         };
         settings
             .map(|it| it.frontend_prefixes())
@@ -359,10 +354,7 @@ impl Driver {
         let arbiter = *self.arbiter_member.borrow();
         has_restarted(Kind::Site, site)
             && has_restarted(Kind::Arbiter, arbiter)
-            && self
-                .local
-                .iter()
-                .all(|local| blocking(|| local.check_certificate()).is_ok())
+            && blocking(|| self.local.check_certificate()).is_ok()
     }
 
     /// Describes the restore that this machine is performing.
@@ -379,11 +371,9 @@ impl Driver {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.problems.lock().values().cloned());
         problems.extend(self.restore_progress().map(str::to_owned));
-        if let Some(local) = &self.local {
-            problems.extend(local.rejoin_problem.lock().clone());
-            problems.extend(local.second_home_problem());
-            problems.extend(local.distrust_problems());
-        }
+        problems.extend(self.local.rejoin_problem.lock().clone());
+        problems.extend(self.local.second_home_problem());
+        problems.extend(self.local.distrust_problems());
         problems.extend(self.unacknowledged().iter().map(|path| {
             let review = match path.extension() {
                 Some(_) => "list them with `meridian lost-writes`",
@@ -398,9 +388,9 @@ impl Driver {
         problems
     }
 
-    /// On a hub of an installation, the witnesses that are in contact with it, as `region/name`.
+    /// On a hub, the witnesses that are in contact with it, as `region/name`.
     pub fn witnesses(&self) -> Option<Vec<String>> {
-        let local = self.hub.get().and(self.local.as_ref())?;
+        let local = self.hub.get().map(|_| &self.local)?;
         let record = local.get();
         let seen = record
             .machines
@@ -433,10 +423,15 @@ impl Driver {
     }
 
     pub(crate) fn as_hub(self: &Arc<Self>) -> Result<HubMachine> {
-        let parts = self.local.clone().zip(self.hub.get().cloned());
-        let (local, hub) = parts.context("this node is not a site's machine in an installation")?;
-        let driver = self.clone();
-        Ok(HubMachine { driver, local, hub })
+        let hub = self
+            .hub
+            .get()
+            .context("this node is not a site's machine")?;
+        Ok(HubMachine {
+            driver: self.clone(),
+            local: self.local.clone(),
+            hub: hub.clone(),
+        })
     }
 
     fn spawn(self: &Arc<Self>, name: &str, mut duty: impl Duty + 'static, tasks: &TaskGroup) {

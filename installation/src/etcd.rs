@@ -8,5 +8,5 @@ pub(crate) mod files;
 pub(crate) mod process;
 
 pub(crate) use config::{ARBITER_NAME, Access, split_name};
-pub use config::{Kind, Launch, MemberConfig, Members, site_socket, space_quota};
+pub use config::{Kind, Launch, MemberConfig, MemberOptions, Members, site_socket, space_quota};
 pub use process::{Binary, check_flags, exec_if_child, find_etcd};

@@ -43,10 +43,11 @@ pub use authorities::Authorities;
 pub use clients::{ClientCertificate, Clients, Revocation};
 pub use directory::{
     Directory,
+    layout::{Layout, LinkLayout, SiteLayout, SiteMember},
     restore::{Backup, prepare_image},
 };
 pub use driver::{
-    Driver, Settings,
+    Driver, RecordFollower,
     rollout::editor::{Editor, LocalNode},
 };
 pub use endorsement::{endorse, has_same_issuer};

@@ -279,7 +279,7 @@ pub struct Record {
     /// The result of [`endorse`](crate::endorse), which ends the certificate chain of every machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub endorsement: String,
-    /// The value of `move.first`.
+    /// The region that was the home first.
     pub first: String,
     /// The machines, in the order in which they joined.
     pub machines: Vec<Machine>,

@@ -24,11 +24,10 @@ pub struct SiteConfig {
     pub region: String,
     /// The home of a new installation.
     pub first_home: String,
-    /// The hub addresses of all sites, including `region` and `first_home`. Empty for a
-    /// [lone site](SiteConfig::is_alone).
+    /// The hub addresses of all sites, including `region` and `first_home`.
     pub sites: BTreeMap<String, Vec<String>>,
-    /// A directory that only this process uses. A lone site has no state.
-    pub state_dir: Option<PathBuf>,
+    /// A directory that only this process uses.
+    pub state_dir: PathBuf,
 
     /// Whether to lock direct clients out while the site is not the home.
     pub lockout: bool,
@@ -50,32 +49,6 @@ pub struct SiteConfig {
 }
 
 impl SiteConfig {
-    /// The configuration of a lone site.
-    pub fn alone(region: &str, name: &str, trust: Trust) -> Self {
-        Self {
-            name: name.to_owned(),
-            region: region.to_owned(),
-            first_home: region.to_owned(),
-            sites: BTreeMap::new(),
-            state_dir: None,
-
-            lockout: false,
-            maintenance: false,
-            is_managed: false,
-            space_quota: None,
-            failover: FailoverConfig::default(),
-            recovery: None,
-            timeouts: Timeouts::default(),
-            trust,
-        }
-    }
-
-    /// Whether the home cannot move, because no sites are listed. Such a site writes nothing to etcd: it needs no
-    /// topology record, and all its hubs count as elected (decision 0017).
-    pub fn is_alone(&self) -> bool {
-        self.sites.is_empty()
-    }
-
     /// See [`Home::failover_timeout`](meridian_home::Home::failover_timeout).
     pub(crate) fn failover_timeout(&self) -> Duration {
         /// For the takeover and for the nodes to reconnect.
@@ -199,8 +172,6 @@ pub struct Timeouts {
     pub stranded_after: Duration,
     /// The least time between two such replacements by one hub, which limits the harm if both are half reachable.
     pub depose_interval: Duration,
-    /// How long a hub that is not listed in `[move.sites]` delays its candidacy, so that a listed hub can restart.
-    pub unlisted_delay: Duration,
 
     /// The length of the home's lease. A standby waits this long plus the clock drift.
     pub home_lease: Duration,
@@ -255,7 +226,6 @@ impl Default for Timeouts {
             isolated_after: ms(5_000),
             stranded_after: ms(2_500),
             depose_interval: ms(60_000),
-            unlisted_delay: ms(30_000),
             home_lease: ms(2_000),
             election_wait: ms(4_000),
             majority_wait: ms(10_000),

@@ -139,19 +139,13 @@ impl Parts {
         threads
             .replication
             .spawn_until_stopped("release", standbys.clone().run(hub.clone()));
-        let (users, mut etcd) = (
-            UserState::new(&clusters.replication.cluster),
-            clusters.clients.clone(),
-        );
-        if !config.is_alone() {
-            let (users, authority) = (users.clone(), authority.clone());
-            etcd = Arc::new(UserLayer {
-                etcd,
-                users,
-                authority,
-                tasks: threads.clients.clone(),
-            });
-        }
+        let users = UserState::new(&clusters.replication.cluster);
+        let etcd: Arc<dyn Home> = Arc::new(UserLayer {
+            etcd: clusters.clients.clone(),
+            users: users.clone(),
+            authority: authority.clone(),
+            tasks: threads.clients.clone(),
+        });
         let uplink = Uplink {
             home: node.home(),
             is_connected: node.has_hub(),
@@ -167,7 +161,7 @@ impl Parts {
             threads.clients.clone(),
         );
         Ok(Arc::new(Self {
-            pause: Pause::open(config.state_dir.as_deref()),
+            pause: Pause::open(&config.state_dir),
             home: Cluster::new(
                 Arc::new(UngatedHome(node.home())),
                 clusters.home_login.clone(),
@@ -204,6 +198,24 @@ impl Parts {
             log: self.node.unreleased_log(),
             home: self.home.clone(),
             trust: self.config.trust.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, time::Duration};
+
+    use super::{TaskGroup, Threads};
+
+    #[tokio::test]
+    async fn authority_and_replication_run_while_clients_occupy_their_threads() {
+        let threads = Threads::start(&TaskGroup::root("node")).unwrap();
+        for tasks in [&threads.authority, &threads.replication] {
+            let (sender, receiver) = mpsc::channel();
+            tasks.spawn("probe", async move { sender.send(()).unwrap() });
+            // This blocks the only thread of the clients.
+            receiver.recv_timeout(Duration::from_secs(30)).unwrap();
         }
     }
 }

@@ -102,11 +102,7 @@ impl Site {
         threads: Threads,
     ) -> Result<Arc<Self>, StartError> {
         let saved = StateDir::new(&config).record().await?;
-        let lock = config
-            .state_dir
-            .as_deref()
-            .map(lock_state_dir)
-            .transpose()?;
+        let lock = lock_state_dir(&config.state_dir)?;
         let parts = Parts::start(config, links, clusters, threads)?;
         let Parts {
             config,
@@ -135,26 +131,24 @@ impl Site {
             .for_each(|record| host.observe_topology(record));
         parts.hub.serve(parts.gate.clone());
 
-        if !config.is_alone() {
-            let stored = timeout(
-                siblings::PROBE_TIMEOUT,
-                parts.clusters.authority.cluster.get(KEY),
-            )
-            .await;
-            let stored = stored
-                .ok()
-                .and_then(|stored| config.trust.read_key(&stored.ok()?.1?));
-            let recorded = stored
-                .or(saved)
-                .and_then(|mut record| record.sites.remove(&config.region));
-            site.siblings
-                .connect(recorded.unwrap_or_default())
-                .await
-                .map_err(StartError::Duplicate)?;
-            (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
-            // The connections to the arbiter belong to these threads.
-            (threads.authority).spawn_until_stopped("pause", pause::exchange::run(parts.clone()));
-        }
+        let stored = timeout(
+            siblings::PROBE_TIMEOUT,
+            parts.clusters.authority.cluster.get(KEY),
+        )
+        .await;
+        let stored = stored
+            .ok()
+            .and_then(|stored| config.trust.read_key(&stored.ok()?.1?));
+        let recorded = stored
+            .or(saved)
+            .and_then(|mut record| record.sites.remove(&config.region));
+        site.siblings
+            .connect(recorded.unwrap_or_default())
+            .await
+            .map_err(StartError::Duplicate)?;
+        (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
+        // The connections to the arbiter belong to these threads.
+        (threads.authority).spawn_until_stopped("pause", pause::exchange::run(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
         let supervisor = Supervisor::new(
             parts.clone(),
@@ -223,7 +217,7 @@ impl Site {
 
     /// Whether the hub, and not its uplink, is this process's way to the home.
     pub fn is_home(&self) -> bool {
-        self.parts.config.is_alone() || self.parts.authority.state().authority.epoch().is_some()
+        self.parts.authority.state().authority.epoch().is_some()
     }
 
     /// Whether the home has the standby that its writes need, if they need one.
@@ -239,11 +233,7 @@ impl Site {
             self.parts.node.status()
         };
         LinkStatus {
-            hub_role: self
-                .parts
-                .authority
-                .read(|facts| facts.label())
-                .map(str::to_owned),
+            hub_role: Some(self.parts.authority.read(|facts| facts.label()).to_owned()),
             ..status
         }
     }
@@ -262,7 +252,6 @@ impl Site {
                 let (newest, config) = (self.parts.host.topology().clone(), self.config());
                 SiteStatus {
                     region: config.region.clone(),
-                    is_alone: config.is_alone(),
                     epoch: newest.as_ref().map_or(Epoch::ZERO, |record| record.epoch),
                     home: newest.map(|record| record.home),
                     problem: Some(self.why_undetermined()),
@@ -281,7 +270,7 @@ impl Site {
     }
 
     /// The latest version of the home's users that the site's elected hub has seen, and the users unless the home is
-    /// still reading them. `None` if that hub does not follow the users, as at a lone site.
+    /// still reading them. `None` if that hub does not follow the users.
     pub async fn users(&self) -> Option<(AuthVersion, Option<Users>)> {
         if self.driver().is_some() {
             return self.parts.users.of_home();

@@ -34,8 +34,6 @@ use crate::{
 pub struct SiteStatus {
     /// The site's region.
     pub region: String,
-    /// Whether this is a [lone site](crate::SiteConfig::is_alone).
-    pub is_alone: bool,
     /// In an installation, the number of the site's machines.
     pub machines: Option<usize>,
     /// What it is doing.
@@ -144,14 +142,13 @@ impl SiteStatus {
     pub(crate) fn of(cx: &Context) -> Self {
         let (driver, config) = (cx.driver_state.lock().clone(), &cx.parts.config);
         let home = cx.role().record().map(|record| record.home.clone());
-        let is_standby = home.as_ref() != Some(&config.region) && !config.is_alone();
+        let is_standby = home.as_ref() != Some(&config.region);
         let mirror = is_standby.then(|| standby_status(cx));
         let problem = driver.problem.or(cx.mirror.lock().problem.clone());
         let behind_standby = cx.continuity.lock().blocking.clone();
         let direct_writes = cx.observed.lock().direct_writes;
         let mut status = Self {
             region: config.region.clone(),
-            is_alone: config.is_alone(),
             stage: driver.stage,
             stage_seconds: driver
                 .stage_since
@@ -232,17 +229,11 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
             ));
         }
     }
-    if site.stage != Stage::Leading || site.is_alone {
+    if site.stage != Stage::Leading {
         return problems;
     }
     problems.extend(site.health.write_problem(&site.region));
-    problems.extend(
-        cx.parts
-            .gate
-            .leases
-            .iter()
-            .filter_map(|leases| leases.problem()),
-    );
+    problems.extend(cx.parts.gate.leases.problem());
     for (region, standby) in &*cx.standby_health.lock() {
         problems.extend(site.health.settings_warning(region, standby));
     }

@@ -43,7 +43,6 @@ pub(crate) async fn run(cx: Arc<Context>) {
         cx.parts.users.restart();
         let work = async {
             match epoch {
-                _ if cx.parts.config.is_alone() => std::future::pending().await,
                 Some(epoch) => lead(cx, epoch).await,
                 None => drop(tokio::join!(copy_users(cx), report_lag(cx))),
             }

@@ -230,8 +230,8 @@ async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
                 .map(|node| node["Node"].clone()),
         ))
     };
-    one.consul.put("/v1/kv/config", "eu").await?;
     us.consul.put("/v1/kv/config", "us").await?;
+    one.consul.put("/v1/kv/config?dc=eu", "eu").await?;
     one.consul.put("/v1/agent/force-leave/two", "").await?;
     ensure!(
         us.status(Method::PUT, "/v1/agent/force-leave/two.eu")
@@ -249,7 +249,7 @@ async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
     })
     .await?;
     one.consul
-        .request(Method::DELETE, "/v1/kv/?recurse", "")
+        .request(Method::DELETE, "/v1/kv/?recurse&dc=eu", "")
         .await?;
     // A gateway with a new name cannot tell whether the last member is dead or cut off.
     one.node.process.kill();

@@ -7,6 +7,7 @@ use meridian_tests::{
     expect,
     gateway::{binary, run_cli},
     installation::{Group, Installation, PRIVATE_PORT, Plan},
+    plain_http,
     process::clean_command,
     request,
     wait::{TIMEOUT, eventually},
@@ -270,16 +271,11 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
     sites.site_mut("eu").process.kill();
     sites.machine_mut("us/us-2").process.kill();
     let _taken = std::net::UdpSocket::bind((sites.site("eu").address, PRIVATE_PORT))?;
-    let own_cluster = sites.cluster("eu").endpoints().join(",");
-    let env = [
-        ("MERIDIAN__MOVE__ARBITER__ENDPOINTS", own_cluster.as_str()),
-        ("MERIDIAN__MOVE__HOME_LEASE", "9s"),
-    ];
+    let env = [("MERIDIAN__MOVE__HOME_LEASE", "9s")];
     let faults = [
         ["health", "warning", "not running"],
         ["ports", "error", "(hub.listen)"],
         ["ports", "error", "cannot connect to hub"],
-        ["arbiter", "error", "same cluster"],
         ["configuration", "warning", "move.home_lease"],
         ["certificates", "ok", "us/us-1"],
     ];
@@ -287,4 +283,28 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
         doctor(&env, 1, &faults)
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_without_a_hub_reports_that_and_its_certificate() -> Result<()> {
+    let mut all = Installation::start(&Plan::one_site(&[("eu", 1)])?).await?;
+    all.kill_all().await?;
+    let gateway = &mut all.gateways[0];
+    gateway.start()?;
+    eventually(TIMEOUT, "the status and the metrics", || async {
+        let status = gateway.attempt(&["status", "--details"]).await?.output;
+        for part in ["NO HUB, NO LOG", "no hub is reachable: check that they run"] {
+            ensure!(status.contains(part), "{status}");
+        }
+        let metrics = plain_http::get(gateway.admin(), "/metrics").await?.body;
+        let metrics = str::from_utf8(&metrics)?;
+        let is_expiry = |line: &str| {
+            line.starts_with("meridian_certificate_expiry") && line.contains("/node.crt")
+        };
+        ensure!(metrics.lines().any(is_expiry), "{metrics}");
+        Ok(())
+    })
+    .await?;
+    gateway.process.terminate()?;
+    gateway.process.wait_stopped().await
 }

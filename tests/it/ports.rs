@@ -7,7 +7,8 @@ use meridian_tests::{
     client::Client,
     cluster::{Cluster, EtcdConfig},
     expect, gateway,
-    pki::{Authority, Identity, NodeCertificate},
+    installation::{Group, Installation, Machine, Plan},
+    pki::{Authority, Identity},
     ports,
     process::Process,
     process::clean_command,
@@ -31,9 +32,7 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const DNS_QUERY: &str = "\0\x18ID\x01\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01";
 
 fn configure(dir: &Path, home: &str, tables: &str) -> Result<()> {
-    let head = format!(
-        "generated = true\n[node]\nname = 'gw'\nregion = 'eu'\n[home]\nendpoints = ['{home}']\n"
-    );
+    let head = format!("[node]\nname = 'gw'\nregion = 'eu'\n[home]\nendpoints = ['{home}']\n");
     Ok(fs::write(dir.join("node.toml"), head + tables)?)
 }
 
@@ -209,9 +208,8 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
         ca.issue_named("server", 10)?;
-        ca.issue_node(&NodeCertificate::hub("eu", "gw"))?;
         ca.revoke_named(&[])?;
-        let [etcd, consul, dns, admin, hub] = ports::free()?;
+        let [etcd, consul, dns, admin] = ports::free()?;
         let tls = format!(
             "cert = 'ca-server.crt'\nkey = 'ca-server.key'\nclient_ca = 'ca.crt'\nclient_crl = 'ca.crl'\nclient_auth = '{mode}'"
         );
@@ -219,8 +217,7 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
             "[gateway.etcd]\nlisten = '{etcd}'\n[gateway.etcd.tls]\n{tls}\n\
              [gateway.consul]\nhttp = '{consul}'\n[gateway.consul.tls]\n{tls}\n\
              [gateway.consul.dns_tls]\nlisten = '{dns}'\n{tls}\n\
-             [admin]\nlisten = '{admin}'\noperators = ['alice']\n[admin.tls]\n{tls}\n\
-             [hub]\nlisten = '{hub}'\n[link]\nca = 'ca.crt'\ncert = 'ca-eu-gw.crt'\nkey = 'ca-eu-gw.key'"
+             [admin]\nlisten = '{admin}'\noperators = ['alice']\n[admin.tls]\n{tls}"
         );
         let node = start(dir.path(), &home.endpoints()[0], &tables).await?;
         let identities = [ca.issue_named("alice", 99)?, ca.issue_named("bob", 99)?];
@@ -252,9 +249,7 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
             anyhow::Ok(value.parse::<f64>()?)
         };
         logged(&node, "certificate expires soon").await?;
-        for file in ["/ca.crt", "/ca-eu-gw.crt"] {
-            eventually(TIMEOUT, file, || expiry(file)).await?;
-        }
+        eventually(TIMEOUT, "the CA", || expiry("/ca.crt")).await?;
         let first_expiry = expiry("ca-server.crt").await?;
 
         eventually(TIMEOUT, "ready", || async {
@@ -453,23 +448,45 @@ async fn plaintext_beyond_loopback_must_be_requested() -> Result<()> {
 }
 
 #[tokio::test]
-async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() -> Result<()> {
+async fn setting_makes_the_etcd_port_of_one_region_plaintext() -> Result<()> {
+    let plan = Plan::new(&[Group::site("us", 1), Group::gateways("eu", 1)]);
+    let all = Installation::start(&plan).await?;
+    let hub = all.site("us");
+    let write = async |machine: &Machine| {
+        let client = Client::connect(&format!("http://{}", machine.client_address()))?;
+        client.write("key", "value").await
+    };
+    let gateway = &all.gateways[0];
+    ensure!(write(gateway).await.is_err(), "plaintext is the default");
+
+    let set = async |setting| hub.run(&["config", "set", "--region=eu", setting]).await;
+    set("gateway.etcd.allow_plaintext=true").await?;
+    eventually(TIMEOUT, "a write without TLS", || write(gateway)).await?;
+    ensure!(write(hub).await.is_err(), "another region has lost its TLS");
+    let out = all.dir().join("plain");
+    let option = format!("--out={}", out.display());
+    hub.run(&["credentials", "plain", "--region=eu", &option])
+        .await?;
+    contains(
+        &fs::read_to_string(out.join("env"))?,
+        &format!("http://{}", gateway.client_address()),
+    )?;
+
+    set("gateway.etcd.tls.client_auth=required").await?;
+    gateway.write("key", "value").await?;
+    ensure!(write(gateway).await.is_err(), "a TLS setting was ignored");
+    Ok(())
+}
+
+#[tokio::test]
+async fn config_check_prints_absolute_paths() -> Result<()> {
     let (dir, elsewhere) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ca = Authority::new(dir.path(), "ca")?;
-    let check = async |region| {
-        ca.issue_node(&NodeCertificate::hub(region, "gw"))?;
-        let tables = format!(
-            "[hub]\nlisten = '127.0.0.1:1'\n[link]\nca = 'ca.crt'\ncert = 'ca-{region}-gw.crt'\nkey = 'ca-{region}-gw.key'"
-        );
-        configure(dir.path(), NO_HOME, &tables)?;
-        meridian(dir.path(), "config check node.toml").await
-    };
-    contains(&check("us").await?, "is the certificate of us/gw")?;
-    let effective = check("eu").await?;
-    fs::write(
-        elsewhere.path().join("copy.toml"),
-        format!("generated = true\n{effective}"),
-    )?;
+    ca.issue("server")?;
+    let tables = "[gateway.etcd.tls]\ncert = 'ca-server.crt'\nkey = 'ca-server.key'";
+    configure(dir.path(), NO_HOME, tables)?;
+    let effective = meridian(dir.path(), "config check node.toml").await?;
+    fs::write(elsewhere.path().join("copy.toml"), &effective)?;
     expect::same(
         "output",
         meridian(elsewhere.path(), "config check copy.toml").await?,

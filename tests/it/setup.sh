@@ -157,7 +157,7 @@ install() {
     prints '"dry_run"' meridian join "$token" "${options[@]}" --dry-run --json
     test ! -e us-2
     # A directory in place of a temporary file stops the command at that write.
-    for file in node.key ca.key ca.crt issuers.crt node.crt members etcd.crl generated.toml installation.json meridian.toml; do
+    for file in node.key ca.key ca.crt issuers.crt node.crt members etcd.crl installation.json meridian.toml; do
         mkdir -p us-2/$file.new
         refuses "$file" meridian join "$token" "${options[@]}"
         rmdir us-2/$file.new
@@ -227,7 +227,7 @@ restore() {
     meridian credentials tester
     ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key eventually prints drill drill get greeting
     ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key refuses Error etcdctl get greeting
-    for name in us-1 eu-1; do lacks "${address[$name]}" spare.log spare/generated.toml; done
+    for name in us-1 eu-1; do lacks "${address[$name]}" spare.log <(python3 -c 'import json; print(json.load(open("spare/installation.json"))["machines"])'); done
     on eu-1 && eventually is_archived "$(revision after drill)"
 
     echo "$SECONDS s: all machines are lost. The client keeps its address, its certificate and its password"

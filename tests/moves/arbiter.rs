@@ -1,12 +1,13 @@
 //! Automatic failover in synchronous mode.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use meridian_tests::{
     expect,
-    installation::{Installation, Machine, Plan, REGIONS, Roles, has_diverged},
+    installation::{Installation, Plan, REGIONS, Roles, has_diverged},
+    pki::{Authority, NodeCertificate},
     request,
     wait::poll,
     watching::{self, WatchStream},
@@ -167,19 +168,12 @@ async fn standby_that_cannot_sign_does_not_depose_a_stalled_home() -> Result<()>
                    in_sync,
                    epoch,
                }| {
-            // A hub would renew the certificate in its own directory.
-            let [cert, key] = ["link.crt", "link.key"].map(|name| sites.dir().join(name));
-            let copy_from = |machine: &Machine| {
-                fs::copy(machine.dir.join("node.key"), &key)?;
-                fs::copy(machine.dir.join("node.crt"), &cert)
-            };
-            copy_from(&sites.hubs[in_sync])?;
-            let settings = format!("[link]\ncert = {cert:?}\nkey = {key:?}");
-            sites.hubs[in_sync].restart_with(&settings).await?;
-            sites.settle().await?;
+            let authority = Authority::of_hub(&sites.hubs[0].dir, sites.dir())?;
+            let standby = &sites.hubs[in_sync];
+            let of_gateway = NodeCertificate::node(&standby.region, &standby.name);
 
             // Open links survive this, as they survive the expiry of a certificate.
-            copy_from(&sites.gateways[in_sync])?;
+            standby.replace_certificate(&authority, &of_gateway)?;
             let reports = async |pointer: &str, text: &str| {
                 let status = sites.hubs[in_sync].status().await?;
                 let part = status.pointer(pointer).map(Value::to_string);

@@ -13,7 +13,7 @@ use meridian_tests::{
     watching::{self, WatchStream},
 };
 
-use crate::with_roles;
+use crate::{permit, with_roles};
 
 const BUMP: &[&str] = &["--bump-revision=1000000000", "--mark-compacted"];
 
@@ -118,6 +118,25 @@ async fn restore_and_adopt(
     let roles = sites.settle().await?;
     ensure!(roles.home == home, "the home has moved");
     Ok(roles)
+}
+
+#[tokio::test]
+async fn backup_of_the_former_home_is_adopted_while_that_site_is_down() -> Result<()> {
+    let _permit = permit().await;
+    let mut sites = Installation::start(&Plan::two_sites()?).await?;
+    sites.site("us").write("k", "kept").await?;
+    let backup = sites.cluster_mut("us").snapshot()?;
+    sites.switch_over("us", "eu", &[]).await?;
+    sites.site("eu").write("k", "lost").await?;
+    sites.site_mut("us").kill().await?;
+    restore(sites.cluster_mut("eu"), &backup, BUMP)?;
+    let eu = sites.site("eu");
+    poll("the cluster is adopted", || eu.run(&["recover", "--yes"])).await?;
+    eu.write("after", "the restore").await?;
+    let client = eu.connect()?;
+    let read = || async { Ok(client.range(request::get("k")).await?) };
+    ensure!(poll("a read", read).await?.kvs[0].value == "kept");
+    Ok(())
 }
 
 #[tokio::test]

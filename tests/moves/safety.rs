@@ -101,6 +101,10 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     )
     .await?;
     succeeds(us, &format!("{DRY_RUN} --allow-direct-writes")).await?;
+    us.wait_until("the status reports the direct writes", |status| {
+        status["direct_writes"].as_u64() > Some(0)
+    })
+    .await?;
 
     fails(
         eu,
@@ -111,8 +115,14 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     sites.site_mut("us").process.kill();
     direct.put(request::put("lost/first", "x")).await?;
     let base = sites.revision("us").await?;
-    let output = succeeds(sites.site("eu"), "move failover --to eu --accept-loss any").await?;
-    ensure!(output.contains("us does not respond"), "{output}");
+    for option in [" --dry-run", ""] {
+        let command = format!("move failover --to eu --accept-loss any{option}");
+        let output = succeeds(sites.site("eu"), &command).await?;
+        ensure!(
+            output.contains("us does not respond or has no quorum; last response"),
+            "{output}"
+        );
+    }
     sites.site_mut("us").process.launch()?;
 
     // The saved tail grows with later writes, and outlives a compaction.
@@ -271,7 +281,7 @@ async fn second_hub_is_refused(site: &Machine) -> Result<()> {
         text.replace(&*site.dir.to_string_lossy(), &copy.to_string_lossy()),
     )?;
     let mut command = site.command(&["run"]);
-    for (table, address) in ["HUB", "MOVE", "ADMIN", "GATEWAY__ETCD"]
+    for (table, address) in ["HUB", "LINK", "ADMIN", "GATEWAY__ETCD"]
         .iter()
         .zip(ports::free::<4>()?)
     {

@@ -7,6 +7,7 @@ use meridian_tests::{
     request,
     wait::TIMEOUT,
     watcher::{Watcher, compare, home_events},
+    watching::{self, WatchStream},
 };
 
 use crate::{
@@ -67,7 +68,7 @@ async fn switch_repeatedly(sites: &Installation, mut rng: fastrand::Rng) -> Resu
     check_verification(sites, home).await
 }
 
-/// The raft term in a forwarded and in a local response of every gateway.
+/// The raft term in a forwarded, a local and a watch response of every gateway.
 async fn raft_terms(sites: &Installation) -> Result<Vec<u64>> {
     let mut terms = Vec::new();
     for node in &sites.gateways {
@@ -75,6 +76,8 @@ async fn raft_terms(sites: &Installation) -> Result<Vec<u64>> {
         terms.push(client.status(Default::default()).await?.raft_term);
         let header = client.range(request::get("term")).await?.header;
         terms.push(header.unwrap_or_default().raft_term);
+        let (_, created) = WatchStream::start(&client, watching::of_key("term")).await?;
+        terms.push(created.header.unwrap_or_default().raft_term);
     }
     Ok(terms)
 }

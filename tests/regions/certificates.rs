@@ -4,11 +4,13 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
+    gateway::run_cli,
     installation::{Installation, Machine, Plan},
-    pki::{Authority, Identity, NodeCertificate},
+    pki::{Authority, NodeCertificate},
     plain_http,
     wait::{TIMEOUT, eventually},
 };
+use rustix::process::Signal;
 
 async fn wait_for_log(who: &str, log: impl Fn() -> String, fragments: &[&str]) -> Result<()> {
     let what = format!("{who} logs {fragments:?}");
@@ -28,11 +30,10 @@ async fn start_with(
     authority: &Authority,
     certificate: &NodeCertificate,
 ) -> Result<Machine> {
-    let Identity { cert, key } = authority.issue_node(certificate)?;
     let mut gateway = regions
         .new_gateway("eu", Some(&certificate.name), &[])
         .await?;
-    gateway.set(&format!("[link]\ncert = {cert:?}\nkey = {key:?}"))?;
+    gateway.replace_certificate(authority, certificate)?;
     gateway.start()?;
     Ok(gateway)
 }
@@ -69,6 +70,9 @@ async fn foreign_expired_and_mismatched_certificates_are_refused() -> Result<()>
         log.contains("ap/gw") && log.contains("eu/gw"),
         "the error does not contain both names: {log}"
     );
+    let file = gateway.process.file().display().to_string();
+    let (_, output) = run_cli(&["config", "check", &file], &[])?;
+    ensure!(output.contains("is the certificate of ap/gw"), "{output}");
     Ok(())
 }
 
@@ -76,9 +80,19 @@ async fn foreign_expired_and_mismatched_certificates_are_refused() -> Result<()>
 async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
     let mut regions = Installation::start(&Plan::one_site(&[])?).await?;
     let ca = Authority::new(regions.dir(), "stranger")?.file();
-    let node = regions
-        .add_gateway("eu", &format!("link.ca = {ca:?}"))
-        .await?;
+    let node = regions.add_gateway("eu", "").await?;
+    regions.ready().await?;
+    regions.hubs[0].kill().await?;
+    let roots = regions.gateways[node].dir.join("links-ca.crt");
+    fs::copy(ca, &roots)?;
+    regions.gateways[node].signal_node(Signal::HUP)?;
+    wait_for_log(
+        "the node",
+        || regions.gateways[node].log(),
+        &["reloading files"],
+    )
+    .await?;
+    regions.hubs[0].start()?;
     wait_for_log(
         "the node",
         || regions.gateways[node].log(),
@@ -86,6 +100,6 @@ async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
     )
     .await?;
     // The node reloads the file and connects without a restart.
-    fs::copy(regions.credentials().0, ca)?;
+    fs::copy(regions.credentials().0, roots)?;
     regions.ready().await
 }

@@ -42,7 +42,9 @@ async fn removal_closes_open_links_and_rejects_new_ones() -> Result<()> {
     let kept = add(&mut regions, &[]).await?;
     // A thief keeps a machine from following the installation, which would stop it.
     let stolen = add(&mut regions, &[]).await?;
-    regions.gateways[stolen].detach(|_| ()).await?;
+    let _detour = regions.gateways[stolen]
+        .stop_following(&regions.hubs[0])
+        .await?;
     regions.ready().await?;
     // A later removal keeps the earlier one.
     regions.new_gateway("eu", None, &[]).await?;

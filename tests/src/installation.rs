@@ -47,7 +47,7 @@ const ADMIN_PORT: u16 = 19379;
 pub const HUB_PORT: u16 = 7379;
 pub const RELAY_PORT: u16 = 7380;
 pub const SITE_ETCD_PORT: u16 = 7381;
-const ARBITER_PORT: u16 = 7383;
+pub const ARBITER_PORT: u16 = 7383;
 
 /// The etcd user of the hubs, if the plan has users.
 pub const NODE_USER: &str = "node";
@@ -123,6 +123,11 @@ impl Installation {
         let first = installation
             .set_up(Role::Site, region, None, &command)
             .await?;
+        if plan.is_plaintext {
+            first
+                .run(&["config", "set", "gateway.etcd.allow_plaintext=true"])
+                .await?;
+        }
         installation.add(first).await?;
         installation.hubs[0]
             .run(&["credentials", "client", "--out", &out])
@@ -389,7 +394,8 @@ impl Installation {
             dir,
             host,
             number: self.count,
-            credentials: Some(self.credentials().1.cert.with_extension("")),
+            credentials: (!self.plan.is_plaintext)
+                .then(|| self.credentials().1.cert.with_extension("")),
             has_users: self.plan.has_users,
             external: endpoints.as_ref().map(|urls| urls[0].clone()),
             emulated: None,

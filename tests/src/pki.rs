@@ -19,7 +19,6 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 pub struct NodeCertificate {
     pub region: String,
     pub name: String,
-    pub is_hub: bool,
     /// If set, the certificate expires on 1 January of this year.
     pub expiry_year: Option<i32>,
 }
@@ -29,23 +28,12 @@ impl NodeCertificate {
         Self {
             region: region.to_owned(),
             name: name.to_owned(),
-            is_hub: false,
             expiry_year: None,
         }
     }
 
-    pub fn hub(region: &str, name: &str) -> Self {
-        Self {
-            is_hub: true,
-            ..Self::node(region, name)
-        }
-    }
-
     fn params(&self) -> Result<CertificateParams> {
-        let mut names = vec!["node.meridian.internal".to_owned()];
-        if self.is_hub {
-            names.push("hub.meridian.internal".to_owned());
-        }
+        let names = vec!["node.meridian.internal".to_owned()];
         let mut params = CertificateParams::new(names)?;
         let uri = format!("meridian://{}/{}", self.region, self.name);
         params
@@ -176,9 +164,10 @@ impl Authority {
         Ok(path)
     }
 
-    pub fn issue_node(&self, node: &NodeCertificate) -> Result<Identity> {
-        let file = format!("{}-{}", node.region, node.name);
-        self.sign(&file, node.params()?)
+    /// Returns a link certificate (PEM) for the private key in the file `key`.
+    pub fn certify_node(&self, node: &NodeCertificate, key: &Path) -> Result<String> {
+        let key = KeyPair::from_pem(&fs::read_to_string(key)?)?;
+        Ok(node.params()?.signed_by(&key, &self.issuer)?.pem())
     }
 
     fn sign(&self, name: &str, params: CertificateParams) -> Result<Identity> {

@@ -316,8 +316,8 @@ impl AdminClient {
         match (&self.admin, self.config()) {
             (Some(given), _) => Ok(given.clone()),
             (None, Some(file)) => {
-                let conf = meridian_conf::load(&file).map_err(|error| anyhow!("{error}"));
-                self.or_configured(&conf.context(NotFound)?.admin)?.target()
+                let admin = meridian_conf::load_admin(&file).map_err(|error| anyhow!("{error}"));
+                self.or_configured(&admin.context(NotFound)?)?.target()
             }
             (None, None) => "127.0.0.1:19379".parse(),
         }

@@ -57,9 +57,6 @@ pub enum Query {
     LostTail,
     /// `pause` if true, and otherwise `resume`.
     Pause(bool),
-    Adopt {
-        dry_run: bool,
-    },
 }
 
 impl Query {
@@ -68,7 +65,7 @@ impl Query {
         match self {
             Self::Switchover(_) => home,
             Self::Failover(args) => Some(args.to),
-            Self::Acknowledge | Self::LostTail | Self::Pause(_) | Self::Adopt { .. } => None,
+            Self::Acknowledge | Self::LostTail | Self::Pause(_) => None,
         }
     }
 }
@@ -102,11 +99,8 @@ impl FromStr for Query {
             "acknowledge" if !failover.dry_run => Ok(Self::Acknowledge),
             "lost-tail" => Ok(Self::LostTail),
             "pause" | "resume" if !failover.dry_run => Ok(Self::Pause(command == "pause")),
-            "adopt" => Ok(Self::Adopt {
-                dry_run: failover.dry_run,
-            }),
             other => Err(format!(
-                "{other:?} is not switchover, failover, adopt, pause, resume or lost-tail"
+                "{other:?} is not switchover, failover, pause, resume or lost-tail"
             )),
         }
     }
@@ -136,10 +130,6 @@ impl fmt::Display for Query {
             Self::LostTail => return f.write_str("lost-tail"),
             Self::Pause(true) => return f.write_str("pause"),
             Self::Pause(false) => return f.write_str("resume"),
-            Self::Adopt { dry_run } => {
-                f.write_str("adopt")?;
-                *dry_run
-            }
         };
         f.write_str(if dry_run { "&dry_run" } else { "" })
     }
@@ -279,9 +269,6 @@ pub fn serve(
 ) -> Result<mpsc::Receiver<String>, String> {
     let (output, lines) = mpsc::channel(LINES_MAX);
     let mut progress = match query.parse()? {
-        Query::Pause(_) if hub.config().is_alone() => {
-            return Err("there is no other site, so nothing is automatic".to_owned());
-        }
         Query::Pause(is_paused) => {
             let hub = hub.clone();
             tasks.spawn("pause", async move {
@@ -290,7 +277,6 @@ pub fn serve(
             });
             return Ok(lines);
         }
-        Query::Adopt { dry_run } => driver(hub)?.start_move(MoveRequest::Adopt, dry_run),
         Query::Switchover(args) => {
             let request = MoveRequest::Switchover {
                 to: args.to,

@@ -164,7 +164,7 @@ impl NodeStatus {
                     "No hub is reachable: check the home's hub and the network path to it"
                 }
                 Some(link) if link.role != LinkRole::Hub => "Run `meridian status` on a machine of a site",
-                Some(_) if self.site.as_ref().is_some_and(|site| !site.is_alone) => {
+                Some(_) if self.site.is_some() => {
                     "If its etcd has lost quorum for good and no standby can take over, run `meridian recover`"
                 }
                 Some(_) | None => "If its etcd has lost quorum for good, promote a standby or restore a backup",

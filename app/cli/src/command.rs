@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_admin::{client::NodeDir, printable::printable_lines};
-use meridian_conf::Conf;
+use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 use serde::Serialize;
 use serde_json::json;
@@ -152,24 +152,24 @@ pub(crate) fn block_on<T>(command: impl AsyncFnOnce(&TaskGroup) -> Result<T>) ->
 /// Like [`block_on`], for a command that needs a valid configuration.
 pub(crate) fn with_config(
     file: &Path,
-    command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>,
+    command: impl AsyncFnOnce(&NodeSpec, &TaskGroup) -> Result<Exit>,
 ) -> Result<Exit> {
     match read_config(file) {
-        Some(conf) => block_on(async |tasks| command(&conf, tasks).await),
+        Some(spec) => block_on(async |tasks| command(&spec, tasks).await),
         None => Ok(Exit::InvalidConfig),
     }
 }
 
 /// Loads a configuration and checks the files that it names. Prints every problem.
-pub(crate) fn read_config(file: &Path) -> Option<Conf> {
-    let conf = meridian_conf::load(file)
+pub(crate) fn read_config(file: &Path) -> Option<NodeSpec> {
+    let spec = NodeSpec::load(file)
         .map_err(|error| show_error(&error.to_string()))
         .ok()?;
-    let problems = meridian_node::file_problems(&conf);
+    let problems = meridian_node::file_problems(&spec);
     for problem in &problems {
         show_error(&format!("{}: {problem}", file.display()));
     }
-    problems.is_empty().then_some(conf)
+    problems.is_empty().then_some(spec)
 }
 
 /// Receives SIGTERM and SIGINT.

@@ -121,8 +121,9 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
             )
         }
         Command::Apply { file, options } => change(read_file(&file, &options.target), &options),
-        Command::Check { file } => with_config(&file, async |conf, _| {
-            report(conf.effective.trim_end(), conf.effective.parse::<Table>()?);
+        Command::Check { file } => with_config(&file, async |spec, _| {
+            let text = &spec.conf.effective;
+            report(text.trim_end(), text.parse::<Table>()?);
             Ok(Exit::Success)
         }),
     }

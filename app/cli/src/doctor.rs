@@ -12,8 +12,8 @@ use meridian_admin::{
     overview::review,
     printable::printable_line,
 };
-use meridian_conf::{Conf, LoadError};
-use meridian_node::host;
+use meridian_conf::LoadError;
+use meridian_node::{NodeSpec, host};
 use meridian_runtime::{TaskGroup, unix_secs};
 use serde_json::json;
 
@@ -47,11 +47,11 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     let config = options.config.clone().or_else(|| options.admin.config());
-    let (mut findings, invalid) = match config.as_deref().map(meridian_conf::load) {
+    let (mut findings, invalid) = match config.as_deref().map(NodeSpec::load) {
         None => (check_remote(&options.admin).await, Vec::new()),
-        Some(Ok(conf)) => (
-            check_local(&conf, &options.admin, tasks).await,
-            meridian_node::file_problems(&conf),
+        Some(Ok(spec)) => (
+            check_local(&spec, &options.admin, tasks).await,
+            meridian_node::file_problems(&spec),
         ),
         Some(Err(LoadError::Invalid(_, problems))) => (Vec::new(), problems),
         Some(Err(error)) => (Vec::new(), vec![error.to_string()]),
@@ -104,8 +104,8 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
     }
 }
 
-async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
-    let name = format!("{}/{}", conf.node.region, conf.node.name);
+async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
+    let name = format!("{}/{}", spec.conf.node.region, spec.conf.node.name);
     let (mut findings, mut observation, mut is_stopped) =
         (Vec::new(), Observation::default(), false);
     observation.restart(unix_secs());
@@ -115,7 +115,7 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
             "Run this as the node's user, or pass --admin and its credentials.",
         )
     };
-    match admin.or_configured(&conf.admin) {
+    match admin.or_configured(&spec.conf.admin) {
         Err(error) => findings.push(inconclusive(error)),
         Ok(admin) => match client::get_json::<Observation>(&admin, "/status-all.json").await {
             Ok(found) if found.observer == name => observation = found,
@@ -126,20 +126,20 @@ async fn check_local(conf: &Conf, admin: &AdminClient, tasks: &TaskGroup) -> Vec
                     "the node is not running",
                     "Start its service, or use `meridian run`.",
                 ));
-                findings.extend(host::check_ports_free(conf));
+                findings.extend(host::check_ports_free(spec));
             }
         },
     }
     let (hubs, clusters) = tokio::join!(
-        probes::probe_hubs(conf, is_stopped, &mut observation, tasks),
-        probes::probe_clusters(conf, tasks)
+        probes::probe_hubs(spec, is_stopped, &mut observation, tasks),
+        probes::probe_clusters(spec, tasks)
     );
     let own = findings
         .into_iter()
         .chain(hubs)
         .chain(clusters)
         .map(|finding| finding.about(&name));
-    own.chain(review(&observation, Some((&name, &host::inspect(conf)))))
+    own.chain(review(&observation, Some((&name, &host::inspect(spec)))))
         .collect()
 }
 

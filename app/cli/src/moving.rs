@@ -8,7 +8,7 @@ use meridian_admin::{
     client::{self, AdminClient},
     moves::{Failover, Line, Query, Switchover},
 };
-use meridian_conf::Conf;
+use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 
 use crate::command::{Exit, block_on, is_json, report};
@@ -93,18 +93,18 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
 /// node's user has put there. That user may also be able to replace `dir` or edit the configuration.
 pub(crate) fn as_node_user(
     config: &Path,
-    dir: impl FnOnce(&Conf) -> Option<&PathBuf>,
-    command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>,
+    dir: impl FnOnce(&NodeSpec) -> Option<&PathBuf>,
+    command: impl AsyncFnOnce(&NodeSpec, &TaskGroup) -> Result<Exit>,
 ) -> Result<Exit> {
-    let Some(conf) = crate::command::read_config(config) else {
+    let Some(spec) = crate::command::read_config(config) else {
         return Ok(Exit::InvalidConfig);
     };
-    if let Some(dir) = dir(&conf) {
+    if let Some(dir) = dir(&spec) {
         let config = std::path::absolute(config)?;
         let mut paths = dir.ancestors().take(2).chain(config.parent());
         paths.try_for_each(crate::setup::become_owner)?;
     }
-    block_on(async |tasks| command(&conf, tasks).await)
+    block_on(async |tasks| command(&spec, tasks).await)
 }
 
 /// Starts the action at `path` and passes each line to `each`. A failure line is also returned as an error.

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_admin::{client::AdminClient, moves::Line};
 use meridian_archive::{Archive, Store};
-use meridian_conf::{Conf, Login};
+use meridian_conf::Login;
 use meridian_installation::{Directory, prepare_image};
-use meridian_node::{RECOVER_PATH, archive_owner};
+use meridian_node::{NodeSpec, RECOVER_PATH, archive_owner};
 use meridian_standby::bootstrap::{
     BootstrapOptions, Commands, Fetch, Image, LocalMembers, Member, Tool,
 };
@@ -99,14 +99,15 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     match options.config.as_ref().or(local.as_ref()) {
         Some(config) => as_node_user(
             config,
-            |conf| Some(&conf.etcd.as_ref().filter(|_| options.all_sites)?.dir),
-            async |conf, _| run(options, Some(conf)).await,
+            |spec| Some(&spec.layout.site_member().filter(|_| options.all_sites)?.dir),
+            async |spec, _| run(options, Some(spec)).await,
         ),
         None => block_on(async |_| run(options, None).await),
     }
 }
 
-async fn run(options: &Options, conf: Option<&Conf>) -> Result<Exit> {
+async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
+    let conf = spec.map(|spec| &spec.conf);
     let configured = conf.and_then(|conf| conf.archive.as_ref());
     let url = options
         .from
@@ -122,8 +123,8 @@ async fn run(options: &Options, conf: Option<&Conf>) -> Result<Exit> {
         .as_deref()
         .or(configured.and_then(|archive| archive.ca.as_deref()));
     let archive = Archive::new(Store::open(url, key_file, ca)?);
-    let site = conf.filter(|_| options.all_sites);
-    let site = site.map(|conf| LocalSite::new(conf, options)).transpose()?;
+    let site = spec.filter(|_| options.all_sites);
+    let site = site.map(|spec| LocalSite::new(spec, options)).transpose()?;
     let destination = match &options.data_dir {
         Some(dir) => {
             Some(Destination::new(dir, options.member.clone(), options.tool.as_deref()).await?)
@@ -274,18 +275,15 @@ struct LocalSite {
 }
 
 impl LocalSite {
-    fn new(conf: &Conf, options: &Options) -> Result<Self> {
-        let managed = conf
-            .etcd
-            .as_ref()
-            .filter(|etcd| etcd.site.is_some() && conf.node.installation.is_some());
-        let etcd = managed.context(
+    fn new(spec: &NodeSpec, options: &Options) -> Result<Self> {
+        let conf = &spec.conf;
+        let member = spec.layout.site_member().context(
             "--all-sites needs a site from `meridian init` or `join` with managed etcd. Use --data-dir, then `meridian recover`",
         )?;
-        let login = conf.roles.home().and_then(|home| home.login.clone());
+        let login = conf.home.as_ref().and_then(|home| home.login.clone());
         Ok(Self {
             login: login.context("the node must be running. Start it, and repeat the command")?,
-            file: Directory::restore_file(&etcd.dir),
+            file: Directory::restore_file(&member.dir),
             admin: options.admin.or_configured(&conf.admin)?,
         })
     }

@@ -5,12 +5,13 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Arg, Args};
 use futures_util::future::OptionFuture;
-use meridian_conf::{Conf, Roles};
-use meridian_installation::{Directory, Editor, LocalRecord};
-use meridian_node::{ConfiguredNode, Node, Ports, StopReason, Witness, installation, systemd};
+use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord};
+use meridian_node::{
+    ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
+};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -75,13 +76,13 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         }
     }
     let Some(path) = meridian_conf::installation_of(&file).filter(|_| !dry_run) else {
-        return with_config(&file, async |conf, tasks| {
-            logging::install(conf.log.format, &conf.log.level)?;
+        return with_config(&file, async |spec, tasks| {
+            logging::install(spec.conf.log.format, &spec.conf.log.level)?;
             match dry_run {
-                true => show_startup_plan(conf, tasks).await,
+                true => show_startup_plan(spec, tasks).await,
                 false => {
                     reload_on_hangup(&file, tasks)?;
-                    run(&file, conf, None).await?.finish()
+                    run(&file, spec, None).await?.finish()
                 }
             }
         });
@@ -166,13 +167,13 @@ async fn lock(dir: &Directory) -> Result<File> {
 
 async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
     let invalid = Ok(End::Exit(Exit::InvalidConfig));
-    let Some(Conf { log, .. }) = read_config(file) else {
+    let Some(log) = read_config(file).map(|spec| spec.conf.log) else {
         return invalid;
     };
     logging::install(log.format, &log.level)?;
     match LocalRecord::open(dir).await {
         Ok(local) => match read_config(file) {
-            Some(conf) => run(file, &conf, Some(local)).await,
+            Some(spec) => run(file, &spec, Some(local)).await,
             None => invalid,
         },
         // A service manager must not restart a removed node.
@@ -184,37 +185,34 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
     }
 }
 
-async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Result<End> {
+async fn run(file: &Path, spec: &NodeSpec, local: Option<Arc<LocalRecord>>) -> Result<End> {
+    let conf = &spec.conf;
     let mut signals = Signals::listen()?;
-    let ports = (conf.roles != Roles::Witness).then(|| Ports::open(conf));
+    let is_witness = matches!(spec.layout, Layout::Witness);
+    let ports = (!is_witness).then(|| Ports::open(spec));
     let ports = ports.transpose()?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let driver = installation::start_driver(conf, local).await?;
-    let witness = ports
-        .is_none()
-        .then(|| Witness::start(conf, &driver, metrics.clone(), &root));
+    let driver = local.map(|local| installation::start_driver(conf, local));
+    let driver = OptionFuture::from(driver).await.transpose()?;
+    let driver = driver.as_ref();
+    let witness = driver
+        .filter(|_| is_witness)
+        .map(|driver| Witness::start(spec, driver, metrics.clone(), &root));
     let witness = witness.transpose()?;
-    let node = ports.map(|ports| Node::start(conf, ports, metrics, &root, Some(&driver)));
+    let node = ports.map(|ports| Node::start(spec, ports, metrics, &root, driver));
     let node = OptionFuture::from(node).await.transpose()?;
 
-    let removed = driver.run(installation::settings(file, conf, node.as_ref()), &root);
-    let outdated =
-        driver.follow_settings(ConfiguredNode::running(file, conf, node.as_ref()), &root);
-    let fail = |error| {
-        tracing::error!("{error:#}");
-        End::Exit(Exit::Failure)
-    };
+    let following = driver.map(|driver| follow(driver, file, spec, node.as_ref(), &root));
     let mut reason = StopReason::Ended;
     let end = tokio::select! {
-        result = removed => result.map_or_else(fail, |()| End::Exit(Exit::Success)),
-        result = outdated => result.map_or_else(fail, |()| End::Restart),
+        Some(end) = OptionFuture::from(following) => end,
         signal = signals.next() => {
             tracing::info!(signal, "shutting down; a second signal stops at once");
             reason = StopReason::Signal;
             End::Exit(Exit::Success)
         }
-        failure = async { tokio::select! { one = root.failed() => one, one = driver.failed() => one } } => {
+        failure = root.failed() => {
             tracing::error!(%failure, "shutting down after a failure");
             End::Exit(Exit::Failure)
         }
@@ -225,7 +223,7 @@ async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Resul
     }
     let stop = async {
         let is_clean = OptionFuture::from(node.map(|node| node.stop(reason))).await;
-        driver.stop().await;
+        OptionFuture::from(driver.map(|driver| driver.stop())).await;
         OptionFuture::from(witness.map(Witness::stop)).await;
         is_clean.unwrap_or(true)
     };
@@ -245,4 +243,25 @@ async fn run(file: &Path, conf: &Conf, local: Option<Arc<LocalRecord>>) -> Resul
             Ok(End::Exit(Exit::Interrupted))
         }
     }
+}
+
+/// Keeps the machine in step with its installation, until it is removed, has to restart or fails.
+async fn follow(
+    driver: &Arc<Driver>,
+    file: &Path,
+    spec: &NodeSpec,
+    node: Option<&Node>,
+    tasks: &TaskGroup,
+) -> End {
+    let removed = driver.run(installation::follower(driver, &spec.layout, node), tasks);
+    let outdated = driver.follow_settings(ConfiguredNode::running(file, &spec.conf, node), tasks);
+    let result = tokio::select! {
+        result = removed => result.map(|()| End::Exit(Exit::Success)),
+        result = outdated => result.map(|()| End::Restart),
+        failure = driver.failed() => Err(anyhow!("shutting down after a failure: {failure}")),
+    };
+    result.unwrap_or_else(|error| {
+        tracing::error!("{error:#}");
+        End::Exit(Exit::Failure)
+    })
 }

@@ -395,58 +395,6 @@ fn node_without_a_home_starts_and_stops_on_sigterm() {
 }
 
 #[test]
-fn status_explains_a_missing_hub() {
-    let dir = TempDir::new().unwrap();
-    let ca = meridian_installation::Key::generate().unwrap();
-    let key = meridian_installation::Key::generate().unwrap();
-    let cert = ca.certify_node(
-        &key.public(),
-        "eu/gateway-1",
-        &[],
-        meridian_runtime::unix_ms(),
-    );
-    fs::write(
-        dir.path().join("ca.crt"),
-        ca.certify_ca(&ca.public()).unwrap(),
-    )
-    .unwrap();
-    fs::write(dir.path().join("gateway-1.crt"), cert.unwrap()).unwrap();
-    fs::write(dir.path().join("gateway-1.key"), key.to_pem()).unwrap();
-    let file = dir.path().join("region.toml");
-    let any = "listen = \"127.0.0.1:0\"";
-    let config = format!(
-        "generated = true\n[node]\nname = \"gateway-1\"\nregion = \"eu\"\n[link]\nhubs = [\"127.0.0.1:1\"]\n{any}\n\
-         ca = \"ca.crt\"\ncert = \"gateway-1.crt\"\n\
-         key = \"gateway-1.key\"\n[gateway.etcd]\n{any}\n[admin]\n{any}\n"
-    );
-    fs::write(&file, config).unwrap();
-    let mut child = meridian()
-        .args(["run", "--config"])
-        .arg(&file)
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut stderr = BufReader::new(child.stderr.take().unwrap());
-    let started = loop {
-        let mut line = String::new();
-        assert!(stderr.read_line(&mut line).unwrap() > 0, "it ended");
-        if line.contains("node started") {
-            break line;
-        }
-    };
-    let admin = started.trim_end().rsplit_once("admin=").unwrap().1;
-    let admin = format!("http://{admin}");
-    wait_for_output(
-        &["status", "--details", "--admin", &admin],
-        &["NO HUB, NO LOG", "no hub is reachable: check that they run"],
-    );
-    signal(&child, Signal::TERM);
-    let mut rest = String::new();
-    stderr.read_to_string(&mut rest).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
-}
-
-#[test]
 fn offline_commands_print_one_json_document() {
     let dir = TempDir::new().unwrap();
     config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");

@@ -12,7 +12,7 @@ use meridian_revlog::Position;
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    Upstream,
+    NodeSpec, Upstream,
     config::{home_login, key_scope, node_name},
     keys::ReplicaPast,
 };
@@ -21,9 +21,9 @@ use crate::{
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks `[archive]`, without a request to it.
-pub(crate) fn open(conf: &Conf, archive: &Archive) -> Result<Store> {
+pub(crate) fn open(spec: &NodeSpec, archive: &Archive) -> Result<Store> {
     ensure!(
-        !key_scope(conf).is_ok_and(|scope| scope.is_restricted()),
+        !key_scope(spec).is_ok_and(|scope| scope.is_restricted()),
         "this node's certificate is restricted to key prefixes. Move [archive] to a hub"
     );
     Ok(Store::open(
@@ -46,9 +46,9 @@ pub fn archive_owner(conf: &Conf) -> Result<Option<Owner>> {
 }
 
 /// Checks that this machine can use the archive.
-pub(crate) async fn check(conf: &Conf, table: &Archive) -> Result<()> {
-    let archive = meridian_archive::Archive::new(open(conf, table)?);
-    let owner = archive_owner(conf)?;
+pub(crate) async fn check(spec: &NodeSpec, table: &Archive) -> Result<()> {
+    let archive = meridian_archive::Archive::new(open(spec, table)?);
+    let owner = archive_owner(&spec.conf)?;
     match tokio::time::timeout(CHECK_TIMEOUT, archive.check(owner.as_ref())).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(ArchiveError::Owned(text))) => bail!("archive.url: {text}. Choose another URL"),
@@ -64,13 +64,13 @@ pub(crate) async fn check(conf: &Conf, table: &Archive) -> Result<()> {
 
 /// Returns `None` without `[archive]`.
 pub(crate) fn start(
-    conf: &Conf,
+    spec: &NodeSpec,
     upstream: &Upstream,
     engine: &Arc<Engine>,
     driver: Option<Arc<Driver>>,
     tasks: &TaskGroup,
 ) -> Result<Option<Arc<Archiver>>> {
-    let Some(archive) = &conf.archive else {
+    let Some(archive) = &spec.conf.archive else {
         return Ok(None);
     };
     let (stamps, engine) = (ReplicaPast(engine.clone()), engine.clone());
@@ -80,11 +80,11 @@ pub(crate) fn start(
             let site = site.clone();
             Box::pin(async move { site?.users().await })
         }),
-        owner: archive_owner(conf)?,
+        owner: archive_owner(&spec.conf)?,
         installation: Box::new(move || driver.as_ref()?.backup()),
-        node: node_name(conf).to_string(),
+        node: node_name(&spec.conf).to_string(),
         log: upstream.log.clone(),
-        home: Cluster::new(upstream.home.clone(), home_login(conf)?),
+        home: Cluster::new(upstream.home.clone(), home_login(&spec.conf)?),
         trust: upstream.trust(),
         position: Box::new(move || Position {
             epoch: engine.replica_epoch(),
@@ -92,7 +92,7 @@ pub(crate) fn start(
         }),
         stamps: Arc::new(stamps),
     };
-    let store = open(conf, archive).context("cannot use [archive]")?;
+    let store = open(spec, archive).context("cannot use [archive]")?;
     Ok(Some(Archiver::start(
         store,
         source,

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use meridian_conf::{
-    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Roles, Scheme,
+    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Scheme,
 };
 use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{
@@ -12,8 +12,8 @@ use meridian_engine::{
 };
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
 use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
-use meridian_keyspace::KeyRange;
-use meridian_keyspace::{HistoryLimits, KeyScope};
+use meridian_installation::LinkLayout;
+use meridian_keyspace::{HistoryLimits, KeyRange, KeyScope};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
@@ -22,6 +22,8 @@ use meridian_runtime::{
     },
 };
 use parking_lot::Mutex;
+
+use crate::NodeSpec;
 
 /// The name of whichever cluster is the home, for [`read_login`].
 pub(super) const THE_HOME: &str = "the home";
@@ -54,13 +56,13 @@ pub(super) fn remote_tls(tls: &ClientTls) -> RemoteTls {
 }
 
 /// Returns the key prefixes that the node's certificate allows. Fails if the node's roles need other keys.
-pub(super) fn key_scope(conf: &Conf) -> Result<KeyScope> {
-    let Some(link) = conf.roles.link() else {
+pub(super) fn key_scope(spec: &NodeSpec) -> Result<KeyScope> {
+    let Some(links) = spec.layout.links() else {
         return Ok(KeyScope::default());
     };
-    let me = node_name(conf);
-    let scope = link_config(link).identity(&me)?.scope;
-    if scope.is_restricted() && (conf.roles.mirror().is_some() || conf.roles.hub().is_some()) {
+    let me = node_name(&spec.conf);
+    let scope = link_config(links, &spec.conf.link).identity(&me)?.scope;
+    if scope.is_restricted() && (spec.conf.mirror.is_some() || spec.layout.site().is_some()) {
         bail!(
             "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
         );
@@ -78,27 +80,27 @@ const WINDOW_BYTES_MIN: u64 = 8 << 20;
 const WINDOW_BYTES_MAX: u64 = 64 << 20;
 
 /// The memory that the node may use.
-pub(super) fn memory_bytes(conf: &Conf) -> u64 {
+pub(super) fn memory_bytes(spec: &NodeSpec) -> u64 {
     let limit = meridian_runtime::os::memory_limit().unwrap_or(u64::MAX);
     // The site's etcd runs under the same limit.
-    let has_member = conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some());
+    let has_member = spec.layout.site_member().is_some();
     let default = if has_member { limit / 2 } else { limit };
-    conf.node.memory_bytes.unwrap_or(default).min(limit)
+    spec.conf.node.memory_bytes.unwrap_or(default).min(limit)
 }
 
 /// The compressed log that is kept for nodes that reconnect. A node that lags by more may need a snapshot.
-pub(super) fn window_bytes(conf: &Conf) -> usize {
-    to_usize((memory_bytes(conf) / WINDOW_FRACTION).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
+pub(super) fn window_bytes(spec: &NodeSpec) -> usize {
+    to_usize((memory_bytes(spec) / WINDOW_FRACTION).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
 }
 
-pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
+pub(super) fn engine_config(spec: &NodeSpec) -> EngineConfig {
     let mut config = EngineConfig {
-        quotas: quota_configs(conf),
-        ..EngineConfig::new(conf.node.name.clone(), conf.node.region.clone())
+        quotas: quota_configs(&spec.conf),
+        ..EngineConfig::new(spec.conf.node.name.clone(), spec.conf.node.region.clone())
     };
     config.history.bytes =
-        (config.history.bytes).min(to_usize(memory_bytes(conf) / HISTORY_FRACTION));
-    let Some(gateway) = conf.roles.gateway() else {
+        (config.history.bytes).min(to_usize(memory_bytes(spec) / HISTORY_FRACTION));
+    let Some(gateway) = spec.conf.gateway.as_ref() else {
         return config;
     };
     EngineConfig {
@@ -118,7 +120,7 @@ pub(super) fn engine_config(conf: &Conf) -> EngineConfig {
 }
 
 pub(super) fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
-    let gateway = conf.roles.gateway();
+    let gateway = conf.gateway.as_ref();
     let consul = gateway
         .and_then(|gateway| gateway.consul.as_ref())
         .map_or(meridian_conf::KV_PREFIX, |consul| &consul.kv_prefix);
@@ -158,24 +160,15 @@ pub(super) fn to_usize(limit: u64) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-pub(super) fn link_config(link: &Link) -> LinkConfig {
-    let Link {
-        ca,
-        crl,
-        members,
-        identity: FilePair { cert, key },
-        congestion,
-        failure_grace,
-    } = link;
+pub(super) fn link_config(links: &LinkLayout, link: &Link) -> LinkConfig {
     LinkConfig {
-        ca: ca.clone(),
-        crl: crl.clone(),
-        members: members.clone(),
-        cert: cert.clone(),
-        key: key.clone(),
+        ca: links.ca.clone(),
+        members: links.members.clone(),
+        cert: links.identity.cert.clone(),
+        key: links.identity.key.clone(),
         window_bytes: meridian_delegate::link::WINDOW_BYTES,
-        failure_grace: *failure_grace,
-        congestion: match congestion {
+        failure_grace: link.failure_grace,
+        congestion: match link.congestion {
             CongestionConf::Cubic => Congestion::Cubic,
             CongestionConf::Bbr => Congestion::Bbr,
         },
@@ -183,18 +176,18 @@ pub(super) fn link_config(link: &Link) -> LinkConfig {
 }
 
 /// The signer and verifier of topology records, for a command that starts no node.
-pub fn trust(conf: &Conf) -> Result<Trust> {
-    match conf.roles.link() {
-        Some(link) => link_config(link)
+pub fn trust(spec: &NodeSpec) -> Result<Trust> {
+    match spec.layout.links() {
+        Some(links) => link_config(links, &spec.conf.link)
             .trust()
             .context("cannot use the node's certificate"),
         None => Ok(Trust::without_ca()),
     }
 }
 
-pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
-    let mut limits = ClientLimits::for_memory(memory_bytes(conf));
-    let Some(configured) = conf.roles.gateway().map(|gateway| &gateway.limits) else {
+pub(super) fn client_limits(spec: &NodeSpec) -> ClientLimits {
+    let mut limits = ClientLimits::for_memory(memory_bytes(spec));
+    let Some(configured) = spec.conf.gateway.as_ref().map(|gateway| &gateway.limits) else {
         return limits;
     };
     limits.dns_responses_per_second = configured.dns_responses_per_second;
@@ -218,15 +211,15 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
 /// The credentials that mirrors and CLI commands use to log in to the home. They come from `[mirror.home]`
 /// if it is set, and otherwise from `[home]`.
 pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
-    let mirror_login = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
-    let node_login = || conf.roles.home().and_then(|home| home.login.as_ref());
+    let mirror_login = conf.mirror.as_ref().and_then(|mirror| mirror.home.as_ref());
+    let node_login = || conf.home.as_ref().and_then(|home| home.login.as_ref());
     read_login(mirror_login.or_else(node_login), THE_HOME).context("cannot log in at the home")
 }
 
 /// The login in `[home]`, unless it is the built-in one.
 pub(super) fn operators_login(conf: &Conf) -> Option<&Login> {
-    conf.roles
-        .home()?
+    conf.home
+        .as_ref()?
         .login
         .as_ref()
         .filter(|login| login.user != HUB_USER)
@@ -235,13 +228,13 @@ pub(super) fn operators_login(conf: &Conf) -> Option<&Login> {
 fn builtin_frontend_login(conf: &Conf) -> Option<Login> {
     Some(Login {
         user: FRONTEND_USER.to_owned(),
-        password_file: conf.roles.gateway()?.frontend_password_file.clone()?,
+        password_file: conf.gateway.as_ref()?.frontend_password_file.clone()?,
     })
 }
 
 /// The login of frontends without one of their own. They share it, so Consul's clients must not get it by accident.
 pub(super) fn default_frontend_login(conf: &Conf) -> Option<Login> {
-    let consul = conf.roles.gateway()?.consul.as_ref();
+    let consul = conf.gateway.as_ref()?.consul.as_ref();
     builtin_frontend_login(conf).filter(|_| consul.is_none_or(|it| it.requires_token()))
 }
 
@@ -253,13 +246,13 @@ pub(super) fn own_logins(conf: &Conf) -> Result<Vec<Credentials>> {
 
 /// Whether clients' calls use this node's connections to `[home]`.
 pub(super) fn forwards_clients(conf: &Conf) -> bool {
-    conf.roles.gateway().is_some() || matches!(conf.roles, Roles::Hub { .. })
+    conf.gateway.is_some()
 }
 
 /// Rejects a `home.tls` certificate that has a common name. etcd would run forwarded calls that have
 /// no token as the user of that name.
 pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
-    let home = conf.roles.home().filter(|_| forwards_clients(conf))?;
+    let home = conf.home.as_ref().filter(|_| forwards_clients(conf))?;
     let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);
     let files = remote_tls(home.tls.as_ref().filter(|_| uses_tls)?);
     let error = tls::anonymous_client_config(files.ca.as_deref(), files.identity).err()?;

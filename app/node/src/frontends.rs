@@ -17,7 +17,7 @@ use meridian_runtime::{
     telemetry::{Metric, Metrics},
 };
 
-use crate::Upstream;
+use crate::{NodeSpec, Upstream};
 
 /// All protocols.
 pub(crate) const PROTOCOLS: [Protocol; 3] = [etcd::PROTOCOL, consul::PROTOCOL, zookeeper::PROTOCOL];
@@ -30,7 +30,7 @@ pub(crate) struct Protocol {
     /// Returns the problems with its files, its etcd user and the keys that the node may read.
     pub(crate) check: fn(&Conf, &KeyScope) -> Vec<String>,
     /// Binds its ports, if it is configured.
-    pub(crate) open: fn(&Conf) -> Result<Option<Opened>>,
+    pub(crate) open: fn(&NodeSpec) -> Result<Option<Opened>>,
 }
 
 /// A frontend whose ports are bound.

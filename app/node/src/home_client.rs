@@ -6,24 +6,21 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use futures_util::StreamExt;
-use meridian_conf::{Conf, Link, Roles};
-use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
+use meridian_conf::Conf;
+use meridian_delegate::{PeerClient, SpoolError, SpoolOffset};
 use meridian_etcd_client::RemoteHome;
-use meridian_home::{
-    Home,
-    cluster::{Cluster, Credentials},
-    durability::UngatedHome,
-};
+use meridian_home::{Home, cluster::Cluster, durability::UngatedHome};
+use meridian_installation::LinkLayout;
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,
 };
 
 use super::{
+    NodeSpec,
     config::{
         link_config, node_name, remote_config, {self},
     },
-    site::other_sites_hubs,
 };
 
 /// A command's connection to the home.
@@ -35,64 +32,39 @@ pub struct HomeClient {
 }
 
 impl HomeClient {
-    /// Connects like the node of `conf`: directly or through its hubs.
-    pub fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
-        Self::open_preferring(&[], conf, tasks)
-    }
-
-    /// Like [`Self::open`]. A site tries the hubs at the `preferred` addresses first.
-    pub(crate) fn open_preferring(
-        preferred: &[String],
-        conf: &Conf,
-        tasks: &TaskGroup,
-    ) -> Result<Self> {
-        let home_login = config::home_login(conf)?;
-        let me = node_name(conf);
-        match &conf.roles {
-            // Commands on a site need the other sites' data, not that of the local cluster.
-            Roles::Hub {
-                link,
-                moving: Some(moving),
-                ..
-            } => {
-                let mut hubs = other_sites_hubs(moving, &me.region);
-                hubs.sort_by_key(|hub| !preferred.contains(hub));
-                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open the link")
-            }
-            Roles::Direct { home, .. }
-            | Roles::Hub {
-                home, moving: None, ..
-            } => {
-                let config = remote_config(home).context("cannot use [home]")?;
-                let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
-                let home = Cluster::new(home as Arc<dyn Home>, home_login);
-                Ok(Self {
-                    snapshots: Box::new(DirectSnapshots(home.clone())),
-                    home,
-                })
-            }
-            Roles::Witness => anyhow::bail!(crate::WITNESS),
-            Roles::Region { link, uplink, .. } => {
-                let hubs = uplink.hubs.iter().map(ToString::to_string).collect();
-                Self::linked(link, (&me, hubs), home_login, tasks).context("cannot open the link")
-            }
+    /// Connects like the node of `spec`: directly or through its hubs. A site's machine connects to the other sites.
+    pub fn open(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Self> {
+        let NodeSpec { conf, layout } = spec;
+        if let Some(links) = layout.links() {
+            return Self::through(layout.uplink_hubs(&conf.node.region), conf, links, tasks);
         }
+        let home = conf.home.as_ref().context(crate::WITNESS)?;
+        let config = remote_config(home).context("cannot use [home]")?;
+        let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
+        let home = Cluster::new(home as Arc<dyn Home>, config::home_login(conf)?);
+        Ok(Self {
+            snapshots: Box::new(DirectSnapshots(home.clone())),
+            home,
+        })
     }
 
-    fn linked(
-        link: &Link,
-        (me, hubs): (&NodeName, Vec<String>),
-        home_login: Option<Credentials>,
+    /// Connects to the first of `hubs` that responds.
+    pub(crate) fn through(
+        hubs: Vec<String>,
+        conf: &Conf,
+        links: &LinkLayout,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
+        let link = link_config(links, &conf.link);
+        let peer = PeerClient::open(&link, &node_name(conf), hubs, tasks)
+            .context("cannot open the link")?;
         // In synchronous mode the home's hub holds back responses until a standby has stored their revisions.
         // Bypass that, because this command may be rebuilding that standby.
         let home = match peer.is_hub() {
             true => Arc::new(UngatedHome(peer.home(tasks))),
             false => peer.home(tasks),
         };
-        let home = Cluster::new(home, home_login);
+        let home = Cluster::new(home, config::home_login(conf)?);
         Ok(Self {
             snapshots: Box::new(HubSnapshots(peer, home.clone())),
             home,
@@ -101,9 +73,9 @@ impl HomeClient {
 }
 
 /// Returns a client for probing hubs with the node's certificate.
-pub fn peer_client(conf: &Conf, link: &Link, tasks: &TaskGroup) -> Result<Arc<PeerClient>> {
+pub fn peer_client(conf: &Conf, links: &LinkLayout, tasks: &TaskGroup) -> Result<Arc<PeerClient>> {
     Ok(PeerClient::open(
-        &link_config(link),
+        &link_config(links, &conf.link),
         &node_name(conf),
         Vec::new(),
         tasks,

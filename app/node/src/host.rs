@@ -5,7 +5,7 @@ use std::{
     fs,
     net::{SocketAddr, TcpListener, UdpSocket},
     os::unix::fs::PermissionsExt,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -22,6 +22,8 @@ use meridian_runtime::{
 };
 use rustix::fs::{Access, access, statvfs};
 
+use crate::NodeSpec;
+
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 86_400;
 const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
@@ -31,12 +33,23 @@ const DISK_BYTES_LOW: u64 = 1 << 30;
 /// Nodes send their findings to each other.
 const CLIENTS_MAX: usize = 20;
 
+const NODE_CERTIFICATE: &str = "the node's certificate";
+
+/// What is at a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Roots,
+    Chain,
+    Secret,
+    State,
+}
+
 /// Repeats the checks, so that a status request never waits for a disk. Never returns.
-pub(crate) async fn monitor(conf: Arc<Conf>, store: impl Fn(HostReport)) {
+pub(crate) async fn monitor(spec: Arc<NodeSpec>, store: impl Fn(HostReport)) {
     let mut published = BTreeMap::new();
     loop {
-        let conf = conf.clone();
-        let check = move || (inspect(&conf), expiring_clients(&conf));
+        let spec = spec.clone();
+        let check = move || (inspect(&spec), expiring_clients(&spec));
         if let Ok((report, clients)) = tokio::task::spawn_blocking(check).await {
             store(report);
             for name in published.keys().chain(clients.keys()) {
@@ -51,73 +64,49 @@ pub(crate) async fn monitor(conf: Arc<Conf>, store: impl Fn(HostReport)) {
     }
 }
 
-/// Checks the files and directories that `conf` names. Blocks the thread.
-pub fn inspect(conf: &Conf) -> HostReport {
+/// Checks the files and directories that `spec` names. Blocks the thread.
+pub fn inspect(spec: &NodeSpec) -> HostReport {
     let mut report = HostReport {
         time_ms: unix_ms(),
         ..HostReport::default()
     };
-    for (key, value) in settings(conf) {
-        let path = Path::new(&value);
-        let result = match key.rsplit('.').next().unwrap_or_default() {
-            "ca" | "client_ca" | "cert" => check_certificate(&key, path).map(Some),
-            "key" | "password_file" | "token_file" => check_secret(&key, path),
-            "state_dir" => check_disk(&key, path).map(Some),
-            "first" | "durability" => {
-                report.shared_settings.insert(key, value);
-                continue;
-            }
-            _ => continue,
+    for (key, path, contents) in paths(spec) {
+        let result = match contents {
+            Contents::Roots | Contents::Chain => check_certificate(&key, &path, contents).map(Some),
+            Contents::Secret => check_secret(&key, &path),
+            Contents::State => check_disk(&key, &path).map(Some),
         };
         report.findings.extend(result.unwrap_or_else(|error| {
             let fix = "Make sure that the path exists and that the node's user has access.";
             Some(Check::Configuration.error(format!("cannot use {key}: {error}"), fix))
         }));
     }
-    report.findings.extend(expiring_clients(conf).into_iter().map(|(name, ms)| {
+    report.findings.extend(expiring_clients(spec).into_iter().map(|(name, ms)| {
         let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()));
         Check::Certificates.warning(
             format!("the certificate of the client {name} is valid until {date}"),
             &format!("Give it a new one from `meridian credentials {name} --out DIR`. If it is gone, run `meridian credentials {name} --revoke`."),
         )
     }));
-    if conf.roles.hub().is_some() {
+    if spec.layout.site().is_some() {
         let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR));
         report.findings.extend(found.map(|found| Finding {
             level: found.level.min(Level::Warning),
             ..found
         }));
-    }
-    if let Some(site) = conf.roles.moving() {
-        let regions = Vec::from_iter(site.sites.keys().map(String::as_str)).join(", ");
-        let arbiter = if site.arbiter.is_some() {
-            "set"
-        } else {
-            "not set"
-        };
-        let on_standby_loss = match site.continues_without_standby() {
-            true => "continue",
-            false => "wait",
-        };
-        let home_lease = humantime::format_duration(site.home_lease);
-        report.shared_settings.extend([
-            ("move.on_standby_loss".into(), on_standby_loss.into()),
-            ("move.home_lease".into(), home_lease.to_string()),
-            ("move.sites".into(), regions),
-            ("move.arbiter".into(), arbiter.into()),
-        ]);
-        // The hubs of an installation follow its record, while `conf` has the values at their start.
-        let is_recorded = |key: &str| ["move.first", "move.sites", "move.arbiter"].contains(&key);
-        report
-            .shared_settings
-            .retain(|key, _| conf.node.installation.is_none() || !is_recorded(key));
+        let mut shared = settings(&spec.conf);
+        shared.retain(|key, _| ["move.durability", "move.on_standby_loss"].contains(&key.as_str()));
+        // A duration can be written in several ways.
+        let home_lease = humantime::format_duration(spec.conf.moving.home_lease);
+        shared.insert("move.home_lease".into(), home_lease.to_string());
+        report.shared_settings = shared;
     }
     report
 }
 
 /// On a hub, returns the clients that most urgently need a new certificate, with the expiry in Unix milliseconds.
-fn expiring_clients(conf: &Conf) -> BTreeMap<String, i64> {
-    let path = conf.roles.hub().and(conf.node.installation.as_ref());
+fn expiring_clients(spec: &NodeSpec) -> BTreeMap<String, i64> {
+    let path = spec.layout.site().and(spec.conf.node.installation.as_ref());
     let record = path.and_then(|path| Directory::new(path).ok()?.record().ok());
     let now = unix_ms();
     let mut all = Vec::from_iter(
@@ -127,6 +116,41 @@ fn expiring_clients(conf: &Conf) -> BTreeMap<String, i64> {
     );
     all.sort_by_key(|(_, expiry)| expiry.abs_diff(now));
     all.into_iter().take(CLIENTS_MAX).collect()
+}
+
+/// Returns the paths to check, each with its name in messages.
+fn paths(spec: &NodeSpec) -> Vec<(String, PathBuf, Contents)> {
+    let mut all = Vec::new();
+    for (key, value) in settings(&spec.conf) {
+        let contents = match key.rsplit('.').next().unwrap_or_default() {
+            "ca" | "client_ca" => Contents::Roots,
+            "cert" => Contents::Chain,
+            "key" | "password_file" | "token_file" => Contents::Secret,
+            _ => continue,
+        };
+        all.push((key, value.into(), contents));
+    }
+    if let Some(dir) = &spec.conf.node.installation {
+        for (name, file, contents) in [
+            ("the installation's root", Directory::ROOT, Contents::Roots),
+            (
+                NODE_CERTIFICATE,
+                Directory::NODE_CERTIFICATE,
+                Contents::Chain,
+            ),
+            (Directory::NODE_KEY, Directory::NODE_KEY, Contents::Secret),
+        ] {
+            all.push((name.to_owned(), dir.join(file), contents));
+        }
+    }
+    if let Some(site) = spec.layout.site() {
+        all.push((
+            "the state directory".to_owned(),
+            site.state_dir.clone(),
+            Contents::State,
+        ));
+    }
+    all
 }
 
 /// Returns all settings whose value is a string, by dotted key.
@@ -148,7 +172,7 @@ fn settings(conf: &Conf) -> BTreeMap<String, String> {
     settings
 }
 
-fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
+fn check_certificate(key: &str, path: &Path, contents: Contents) -> Result<Finding> {
     let mut findings = Vec::new();
     for der in pem::certificates(path)? {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
@@ -162,7 +186,7 @@ fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
     }
     // Report the worst result for a chain, and the best for a CA bundle, which may contain expired CAs.
     findings.sort_by_key(|finding| finding.level);
-    Ok(findings.swap_remove(if key.ends_with("cert") {
+    Ok(findings.swap_remove(if contents == Contents::Chain {
         findings.len() - 1
     } else {
         0
@@ -172,7 +196,7 @@ fn check_certificate(key: &str, path: &Path) -> Result<Finding> {
 /// Checks a certificate's validity period. All times are Unix seconds.
 fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
     let fix = match key {
-        "link.cert" | "etcd.cert" => {
+        NODE_CERTIFICATE => {
             "The node renews it when it reaches a hub. If your own CA expires, see docs/security.md#use-your-own-ca."
         }
         _ => "Replace the file. See docs/security.md#encrypt-client-ports.",
@@ -232,7 +256,7 @@ pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
 }
 
 /// Checks that a stopped node could bind its ports.
-pub fn check_ports_free(conf: &Conf) -> Vec<Finding> {
+pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
     let check = |(key, value): (String, String)| {
         let address: SocketAddr = value.parse().ok()?;
         let (tcp, udp) = (
@@ -240,7 +264,7 @@ pub fn check_ports_free(conf: &Conf) -> Vec<Finding> {
             || UdpSocket::bind(address).map(drop),
         );
         let bound = match key.as_str() {
-            "hub.listen" | "link.listen" | "move.listen" => udp(),
+            "hub.listen" | "link.listen" => udp(),
             "gateway.consul.dns" => tcp().and(udp()),
             key if key.ends_with(".http") || key.ends_with("listen") => tcp(),
             _ => return None,
@@ -253,7 +277,14 @@ pub fn check_ports_free(conf: &Conf) -> Vec<Finding> {
             ),
         })
     };
-    settings(conf).into_iter().filter_map(check).collect()
+    let mut all = settings(&spec.conf);
+    for (key, address) in [
+        ("hub.listen", spec.hub_address()),
+        ("link.listen", spec.relay_address()),
+    ] {
+        all.extend(address.map(|address| (key.to_owned(), address.to_string())));
+    }
+    all.into_iter().filter_map(check).collect()
 }
 
 #[cfg(test)]
@@ -270,7 +301,12 @@ mod tests {
             (7, 4, Level::Ok),
             (7, 6, Level::Warning),
         ] {
-            let found = check_validity("link.cert", 0, lifetime * DAY_SECONDS, day * DAY_SECONDS);
+            let found = check_validity(
+                NODE_CERTIFICATE,
+                0,
+                lifetime * DAY_SECONDS,
+                day * DAY_SECONDS,
+            );
             assert_eq!(found.level, level, "day {day} of {lifetime}");
         }
     }

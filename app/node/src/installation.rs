@@ -1,75 +1,65 @@
 //! Connects the installation's driver to the node's configuration and to its hub.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use meridian_conf::{Conf, EtcdMember, FilePair, Roles};
+use meridian_conf::Conf;
 use meridian_installation::{
-    Driver, LocalRecord, Record, Settings, SiteHub,
-    etcd::{Kind, Launch, MemberConfig, Members, find_etcd},
+    Directory, Driver, Layout, LocalRecord, Record, RecordFollower, SiteHub, etcd::MemberOptions,
 };
-use meridian_runtime::{TaskGroup, connect, tls::Identity};
+use meridian_runtime::{TaskGroup, connect};
 use meridian_site::Site;
 
 use crate::{
+    Node, NodeSpec,
     config::{operators_login, own_logins, remote_config},
     home_client::HomeClient,
     site,
     status::Components,
 };
 
-/// Starts the driver, and the etcd members that `conf` lists.
-pub async fn start_driver(conf: &Conf, local: Option<Arc<LocalRecord>>) -> Result<Arc<Driver>> {
-    let record = local.as_ref().map(|local| local.get()).unwrap_or_default();
-    let members = members(conf, &record)?;
-    if let Some(member) = members.site.as_ref().or(members.arbiter.as_ref()) {
-        find_etcd(member.launch.binary.as_deref()).await?;
-    }
-    Driver::start(local, members)
+/// Starts the driver, and the machine's etcd members.
+pub async fn start_driver(conf: &Conf, local: Arc<LocalRecord>) -> Result<Arc<Driver>> {
+    let home = conf.home.as_ref().map(remote_config).transpose();
+    let home = home.context("cannot use [home]")?;
+    let options = MemberOptions {
+        binary: conf.etcd.binary.clone(),
+        flags: conf.etcd.flags.clone(),
+        login: home.and_then(|home| home.credentials),
+    };
+    Driver::start(local, options).await
 }
 
-/// Returns the settings in `file`, from which `conf` was loaded. A witness has no `node`.
-pub fn settings(file: &Path, conf: &Conf, node: Option<&crate::Node>) -> Box<dyn Settings> {
-    Box::new(ConfigurationFile {
-        path: file.to_owned(),
-        loaded: conf.clone(),
-        applied: conf.clone(),
+/// Returns what applies later records to a node that has started with `layout`. A witness has no `node`.
+pub fn follower(driver: &Driver, layout: &Layout, node: Option<&Node>) -> Box<dyn RecordFollower> {
+    Box::new(LayoutUpdater {
+        dir: driver.directory().clone(),
+        applied: layout.clone(),
         node: node.map(|node| node.components.clone()),
     })
 }
 
-/// Gives the driver the hub of a site, and serves the record if there is one.
+/// Gives the driver the hub of a site, and serves the record.
 pub(crate) fn attach(
     driver: &Arc<Driver>,
     site: &Arc<Site>,
-    conf: &Conf,
+    spec: &NodeSpec,
     tasks: &TaskGroup,
 ) -> Result<()> {
-    let Some(moving) = conf.roles.moving() else {
-        return Ok(());
-    };
+    let conf = &spec.conf;
+    let links = spec.layout.links().context("a site has links")?.clone();
     let hub = site.clone();
     let at_start = conf.clone();
     let connect = move |tasks: &TaskGroup| {
-        // A third site may respond although it does not reach the home.
-        let newest = hub.host().topology().clone();
-        let at_home = newest.and_then(|record| record.sites.get(&record.home).cloned());
-        let conf = with_current_hubs(at_start.clone(), &hub);
-        let client = HomeClient::open_preferring(&at_home.unwrap_or_default(), &conf, tasks)?;
+        let client = HomeClient::through(other_sites_hubs(&hub), &at_start, &links, tasks)?;
         Ok((client.home, client.snapshots))
     };
     driver.attach(SiteHub::new(
         site.clone(),
-        &moving.repair_command,
+        &conf.moving.repair_command,
         Box::new(connect),
     ));
-    if driver.record().is_none() {
-        return Ok(());
-    }
     // The driver has the site.
     let source = Arc::downgrade(driver);
     site.grant_frontends(Box::new(move || {
@@ -85,108 +75,50 @@ pub(crate) fn attach(
     meridian_installation::listen(driver, site.hub().local_addr(), password_file, tasks)
 }
 
-/// Adds the hubs that have joined or moved since the start.
-fn with_current_hubs(mut conf: Conf, site: &Site) -> Conf {
-    let recorded = site.host().topology().clone().map(|record| record.sites);
-    if let Roles::Hub {
-        moving: Some(moving),
-        ..
-    } = &mut conf.roles
-    {
-        for (region, hubs) in recorded.iter().flatten().chain(&site.config().sites) {
-            let known = moving.sites.entry(region.clone()).or_default();
-            for hub in hubs.iter().flat_map(|hub| hub.parse()) {
-                if !known.contains(&hub) {
-                    known.push(hub);
-                }
-            }
+/// Returns the current hubs of the other sites.
+fn other_sites_hubs(site: &Site) -> Vec<String> {
+    let config = site.config();
+    let newest = site.host().topology().clone();
+    let recorded = newest.iter().flat_map(|record| &record.sites);
+    let mut sites: Vec<_> = config.sites.iter().chain(recorded).collect();
+    sites.retain(|(region, _)| **region != config.region);
+    // The home goes first, because a third site may respond although it does not reach the home.
+    sites.sort_by_key(|(region, _)| newest.as_ref().is_none_or(|it| it.home != **region));
+    let mut hubs = Vec::new();
+    for hub in sites.into_iter().flat_map(|(_, hubs)| hubs) {
+        if !hubs.contains(hub) {
+            hubs.push(hub.clone());
         }
     }
-    conf
+    hubs
 }
 
-fn members(conf: &Conf, record: &Record) -> Result<Members> {
-    let Some(etcd) = &conf.etcd else {
-        return Ok(Members::default());
-    };
-    let region = &conf.node.region;
-    let config = |kind, member: &EtcdMember, flags, login| {
-        let FilePair { cert, key } = etcd.identity.clone();
-        MemberConfig {
-            launch: Launch {
-                kind,
-                name: format!("{}@{region}", conf.node.name),
-                generation: record.generation(kind, region),
-                dir: etcd.dir.clone(),
-                binary: etcd.binary.clone(),
-                flags,
-                ca: etcd.ca.clone(),
-                identity: Identity { cert, key },
-                crl: etcd.crl.clone(),
-                client: member.client.clone(),
-                peer: member.peer.clone(),
-            },
-            others: member.others.clone(),
-            removed: [member.removed.clone(), record.former_peers(kind, region)].concat(),
-            restart_version: record.restart_version(kind),
-            login,
-        }
-    };
-    let home = conf.roles.home().map(remote_config).transpose();
-    let login = home
-        .context("cannot use [home]")?
-        .and_then(|home| home.credentials);
-    Ok(Members {
-        site: (etcd.site.as_ref())
-            .map(|member| config(Kind::Site, member, etcd.flags.clone(), login)),
-        arbiter: (etcd.arbiter.as_ref())
-            .map(|member| config(Kind::Arbiter, member, Vec::new(), None)),
-    })
-}
-
-/// Only the lists of hubs and members are applied. `settings` applies what the operator changes.
-struct ConfigurationFile {
-    path: PathBuf,
-    loaded: Conf,
-    applied: Conf,
+struct LayoutUpdater {
+    dir: Directory,
+    applied: Layout,
     node: Option<Arc<Components>>,
 }
 
 #[async_trait]
-impl Settings for ConfigurationFile {
-    fn load(&mut self, record: &Record) -> Result<Members> {
-        let conf = meridian_conf::load(&self.path)?;
-        let members = members(&conf, record)?;
-        self.loaded = conf;
-        Ok(members)
-    }
-
+impl RecordFollower for LayoutUpdater {
     async fn apply(&mut self, record: &Record) -> Result<()> {
-        let Some(upstream) = self.node.as_ref().map(|node| &node.upstream) else {
+        let Some(node) = &self.node else {
             return Ok(());
         };
-        let conf = &self.loaded;
-        let hubs = match (conf.roles.moving(), conf.roles.uplink()) {
-            (Some(moving), _) => site::other_sites_hubs(moving, &conf.node.region),
-            (_, uplink) => uplink
-                .iter()
-                .flat_map(|uplink| &uplink.hubs)
-                .map(ToString::to_string)
-                .collect(),
-        };
-        if let Some(links) = &upstream.links {
+        let layout = tokio::task::block_in_place(|| self.dir.layout(record))?;
+        if let Some(links) = &node.upstream.links {
+            let hubs = layout.uplink_hubs(&node.name.region);
             links.node().add_hubs(hubs).await;
         }
-        if let (Some(site), Some(old), Some(new)) = (
-            upstream.site(),
-            self.applied.roles.moving(),
-            conf.roles.moving(),
-        ) && ((&old.sites, &old.arbiter) != (&new.sites, &new.arbiter)
-            || site.config().recovery != record.recovery)
+        if let Some(site) = node.upstream.site()
+            && let Some((old, new)) = self.applied.site().zip(layout.site())
+            && (old.links.hubs != new.links.hubs
+                || old.arbiter != new.arbiter
+                || site.config().recovery != new.recovery)
         {
-            site::reconfigure(site, conf, new, record.recovery.clone())?;
+            site::reconfigure(site, new)?;
         }
-        self.applied = conf.clone();
+        self.applied = layout;
         Ok(())
     }
 }

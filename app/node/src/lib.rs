@@ -1,4 +1,4 @@
-//! A node: its configuration goes in, and running components come out. Only this crate connects components.
+//! A node: its layout and its settings go in, and running components come out. Only this crate connects components.
 //!
 //! Files and ports are checked before anything starts. Shutdown goes from the clients towards the home:
 //! frontends, engine, mirror, upstream, and the admin port last.
@@ -20,6 +20,7 @@ mod moves;
 mod settings;
 mod shutdown;
 mod site;
+mod spec;
 mod standby;
 mod status;
 pub mod systemd;
@@ -44,8 +45,8 @@ use meridian_admin::{
     NodeStatus,
     server::{self, AdminServer},
 };
-use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
-use meridian_delegate::{HubConfig, NodeConfig};
+use meridian_conf::{ClientTls, Cluster, Scheme};
+use meridian_delegate::NodeConfig;
 use meridian_engine::{Engine, EngineConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
 use meridian_home::load::Destination;
@@ -57,12 +58,12 @@ use meridian_runtime::{
     telemetry::Metrics,
     tls::{self, TlsError},
 };
-use meridian_site::Recovery;
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
 pub use settings::ConfiguredNode;
 pub use shutdown::{StopReason, all_ended};
 pub use site::space_quota;
+pub use spec::NodeSpec;
 pub use standby::{connect_cluster, logical_scope, site_cluster};
 use status::Components;
 pub use upstream::Upstream;
@@ -85,15 +86,15 @@ pub struct Ports {
 
 impl Ports {
     /// Binds all listeners, and reports every failure.
-    pub fn open(conf: &Conf) -> Result<Self> {
+    pub fn open(spec: &NodeSpec) -> Result<Self> {
         let (mut frontends, mut problems) = (Vec::new(), Vec::new());
         for protocol in PROTOCOLS {
-            match (protocol.open)(conf) {
+            match (protocol.open)(spec) {
                 Ok(opened) => frontends.extend(opened.map(|opened| (protocol.name, opened))),
                 Err(error) => problems.push(format!("{error:#}")),
             }
         }
-        let admin = listener::bind_admin(&conf.admin);
+        let admin = listener::bind_admin(&spec.conf.admin);
         problems.extend(admin.as_ref().err().map(ToString::to_string));
         ensure!(problems.is_empty(), "{}", problems.join("\nerror: "));
         Ok(Self {
@@ -111,42 +112,38 @@ impl Ports {
 }
 
 /// Checks the certificates, password files and mirror rules that the configuration refers to.
-pub fn file_problems(conf: &Conf) -> Vec<String> {
-    let (roles, scope) = (&conf.roles, key_scope(conf));
-    let (home, arbiter) = (
-        roles.home(),
-        roles.moving().and_then(|moving| moving.arbiter.as_ref()),
-    );
+pub fn file_problems(spec: &NodeSpec) -> Vec<String> {
+    let scope = key_scope(spec);
+    let home = spec.conf.home.as_ref();
     let tls = |table: &str, cluster: Option<&Cluster>| {
         Some(format!("{table}.tls: {}", client_tls_problem(cluster?)?))
     };
     let login =
         |table, cluster: Option<&Cluster>| config::login_problem(table, cluster?.login.as_ref());
-    let tracing = conf
+    let tracing = spec
+        .conf
         .tracing
         .as_ref()
         .and_then(|tracing| traces::load_tls(tracing).err());
     let files = [
-        listener::tls_problem("admin.tls", conf.admin.tls.as_ref()),
-        listener::token_problem(&conf.admin),
-        tls("home", home).or_else(|| config::certificate_problem(conf)),
+        listener::tls_problem("admin.tls", spec.conf.admin.tls.as_ref()),
+        listener::token_problem(&spec.conf.admin),
+        tls("home", home).or_else(|| config::certificate_problem(&spec.conf)),
         login("home", home),
         scope.as_ref().err().map(|error| format!("link: {error}")),
         tls(
             "mirror.standby",
-            roles.mirror().map(|mirror| &mirror.standby),
+            spec.conf.mirror.as_ref().map(|mirror| &mirror.standby),
         ),
         tracing.map(|error| format!("tracing.tls: {error}")),
-        (conf.archive.as_ref())
-            .and_then(|table| Some(format!("archive: {}", archive::open(conf, table).err()?))),
-        tls("move.arbiter", arbiter),
-        login("move.arbiter", arbiter),
+        (spec.conf.archive.as_ref())
+            .and_then(|table| Some(format!("archive: {}", archive::open(spec, table).err()?))),
     ];
     let scope = scope.unwrap_or_default();
     let frontends = PROTOCOLS
         .into_iter()
-        .flat_map(|protocol| (protocol.check)(conf, &scope));
-    let mirror = roles.mirror().into_iter().flat_map(standby::problems);
+        .flat_map(|protocol| (protocol.check)(&spec.conf, &scope));
+    let mirror = spec.conf.mirror.iter().flat_map(standby::problems);
     frontends
         .chain(files.into_iter().flatten())
         .chain(mirror)
@@ -175,65 +172,38 @@ pub struct Node {
     drain: Duration,
 }
 
-/// Connects to the home as configured.
-async fn connect(conf: &Conf, recovery: Option<Recovery>, tasks: &TaskGroup) -> Result<Upstream> {
-    let me = node_name(conf);
-    let upstream = match &conf.roles {
-        Roles::Direct { home, .. } => {
-            let config = RemoteConfig {
-                forwards_clients: config::forwards_clients(conf),
-                ..remote_config(home).context("cannot use [home]")?
-            };
-            Upstream::direct(RemoteHome::connect(config, tasks).context("cannot use [home]")?)
-        }
-        Roles::Hub {
-            home,
-            hub,
-            link,
-            gateway,
-            moving,
-        } => {
-            if moving.is_some()
-                && hub.certificate_users.is_empty()
-                && gateway
-                    .as_ref()
-                    .is_some_and(|gateway| gateway.auth.client_cert_auth)
-            {
-                tracing::warn!(
-                    "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `meridian config set`"
-                );
-            }
-            let config = HubConfig {
-                me,
-                certificate_users: hub.certificate_users.clone(),
-                listen: hub.listen,
-                link: link_config(link),
-                window_bytes: config::window_bytes(conf),
-            };
-            Upstream::from_site(site::start(conf, config, home, recovery, tasks).await?)
-        }
-        Roles::Witness => anyhow::bail!(WITNESS),
-        Roles::Region { link, uplink, .. } => {
-            let config = NodeConfig {
-                me,
-                hubs: uplink.hubs.iter().map(ToString::to_string).collect(),
-                listen: Some(uplink.listen),
-                advertise: uplink.advertise.as_ref().map(ToString::to_string),
-                link: link_config(link),
-                window_bytes: config::window_bytes(conf),
-            };
-            Upstream::from_node(
-                meridian_delegate::Node::start(config, tasks).context("cannot open the link")?,
-            )
-        }
+/// Connects to the home, directly or through hubs.
+async fn connect(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Upstream> {
+    let NodeSpec { conf, layout } = spec;
+    let Some(links) = layout.links() else {
+        let home = conf.home.as_ref().context(WITNESS)?;
+        let config = RemoteConfig {
+            forwards_clients: config::forwards_clients(conf),
+            ..remote_config(home).context("cannot use [home]")?
+        };
+        let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
+        return Ok(Upstream::direct(home));
     };
-    Ok(upstream)
+    let uplink = NodeConfig {
+        me: node_name(conf),
+        hubs: layout.uplink_hubs(&conf.node.region),
+        listen: spec.relay_address(),
+        advertise: Some(links.advertise.clone()),
+        link: link_config(links, &conf.link),
+        window_bytes: config::window_bytes(spec),
+    };
+    Ok(match layout.site() {
+        Some(site) => Upstream::from_site(site::start(spec, site, uplink, tasks).await?),
+        None => Upstream::from_node(
+            meridian_delegate::Node::start(uplink, tasks).context("cannot open the link")?,
+        ),
+    })
 }
 
 impl Node {
-    /// Starts the node of `conf`. Its tasks run in `root`, which stops with the node.
+    /// Starts the node of `spec`. Its tasks run in `root`, which stops with the node.
     pub async fn start(
-        conf: &Conf,
+        spec: &NodeSpec,
         ports: Ports,
         metrics: Metrics,
         root: &TaskGroup,
@@ -241,37 +211,37 @@ impl Node {
     ) -> Result<Self> {
         metrics::describe_metrics();
         let tasks = root.child("upstream");
-        let recovery = driver.and_then(|driver| driver.record()?.recovery.clone());
-        let upstream = connect(conf, recovery, &tasks).await?;
-        let mirror = conf
-            .roles
-            .mirror()
-            .map(|mirror| MirrorPlan::new(conf, mirror, &upstream, &tasks));
+        let upstream = connect(spec, &tasks).await?;
+        let mirror = spec
+            .conf
+            .mirror
+            .as_ref()
+            .map(|mirror| MirrorPlan::new(&spec.conf, mirror, &upstream, &tasks));
         let parts = (upstream, mirror.transpose()?, driver.cloned());
-        Self::start_with(conf, ports, parts, metrics, root)
+        Self::start_with(spec, ports, parts, metrics, root)
     }
 
     /// Starts a gateway whose connection to the home the caller provides.
     pub fn start_behind(
         upstream: Upstream,
-        conf: &Conf,
+        spec: &NodeSpec,
         ports: Ports,
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        Self::start_with(conf, ports, (upstream, None, None), metrics, root)
+        Self::start_with(spec, ports, (upstream, None, None), metrics, root)
     }
 
     fn start_with(
-        conf: &Conf,
+        spec: &NodeSpec,
         ports: Ports,
         (upstream, mirror, driver): (Upstream, Option<MirrorPlan>, Option<Arc<Driver>>),
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
         metrics::describe_metrics();
-        traces::start(conf, root)?;
-        audit::start(conf, root)?;
+        traces::start(spec, root)?;
+        audit::start(&spec.conf, root)?;
         let (engine_tasks, mirror_tasks, client_urls) = (
             root.child("gateway"),
             root.child("mirror"),
@@ -280,13 +250,13 @@ impl Node {
         let opened = ports.frontends.iter().map(|(_, opened)| opened);
         let config = EngineConfig {
             credentials: opened.clone().rev().find_map(|opened| opened.login.clone()),
-            scope: key_scope(conf)?,
+            scope: key_scope(spec)?,
             trust: upstream.trust(),
             destination: upstream
                 .links
                 .as_ref()
                 .map_or(Destination::Etcd, |_| Destination::Hub),
-            ..engine_config(conf)
+            ..engine_config(spec)
         };
         let derived = opened.filter_map(|opened| opened.derived.clone()).collect();
         let engine = Engine::start_with_derived(
@@ -296,12 +266,12 @@ impl Node {
             derived,
             &engine_tasks,
         );
-        let memory_mib = config::memory_bytes(conf) >> 20;
+        let memory_mib = config::memory_bytes(spec) >> 20;
         tracing::info!(
             memory_mib,
             "history and client limits derived from the node's memory"
         );
-        let limiter = Limiter::new(config::client_limits(conf).fit_to_process());
+        let limiter = Limiter::new(config::client_limits(spec).fit_to_process());
         let shared = Shared {
             engine: &engine,
             limiter: &limiter,
@@ -314,30 +284,28 @@ impl Node {
             .into_iter()
             .map(|(name, opened)| Ok((name, (opened.start)(&shared)?)));
         let node = Arc::new(Components {
-            name: node_name(conf),
+            name: node_name(&spec.conf),
             frontends: frontends.collect::<Result<_>>()?,
             mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
-            archiver: archive::start(conf, &upstream, &engine, driver.clone(), &mirror_tasks)?,
+            archiver: archive::start(spec, &upstream, &engine, driver.clone(), &mirror_tasks)?,
             driver,
             engine,
             limiter,
             upstream,
-            ready_staleness: conf
-                .roles
-                .gateway()
+            ready_staleness: spec
+                .conf
+                .gateway
+                .as_ref()
                 .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
-            local_reads: tokio::sync::watch::Sender::new(conf.local_reads.clone()),
-            site_size: conf.site.size.into(),
+            local_reads: tokio::sync::watch::Sender::new(spec.conf.local_reads.clone()),
+            site_size: spec.conf.site.size.into(),
             started: Instant::now(),
             is_stopping: Default::default(),
             stored: Default::default(),
             past: Default::default(),
         });
         if let Some(links) = &node.upstream.links {
-            let seeds = match &conf.roles {
-                Roles::Region { uplink, .. } => &uplink.neighbours[..],
-                Roles::Direct { .. } | Roles::Hub { .. } | Roles::Witness => &[],
-            };
+            let seeds = &spec.conf.link.neighbours;
             (links.node()).link_neighbours(seeds.iter().map(ToString::to_string).collect());
             let mirror = node.mirror.as_ref().map(|running| running.mirror.clone());
             let position = mirror.map(|mirror| {
@@ -353,9 +321,9 @@ impl Node {
             );
         }
         if let Some((driver, site)) = node.driver.as_ref().zip(node.upstream.site()) {
-            installation::attach(driver, site, conf, root)?;
+            installation::attach(driver, site, spec, root)?;
         }
-        let admin = start_admin(conf, ports.admin, &node, metrics, &mirror_tasks)?;
+        let admin = start_admin(spec, ports.admin, &node, metrics, &mirror_tasks)?;
         let ports = node.frontends.iter().flat_map(|(name, frontend)| {
             frontend
                 .status()
@@ -365,7 +333,7 @@ impl Node {
         });
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
-            region = conf.node.region,
+            region = spec.conf.node.region,
             clients = Vec::from_iter(ports).join(", "),
             admin_socket = admin.socket().and_then(|path| path.to_str()),
             admin = admin.address().map(tracing::field::display),
@@ -379,7 +347,7 @@ impl Node {
                 ("node", root.clone()),
             ],
             admin,
-            drain: conf.node.drain_timeout,
+            drain: spec.conf.node.drain_timeout,
         })
     }
 
@@ -426,54 +394,47 @@ pub const RECOVER_PATH: &str = "/recover";
 
 /// Starts the admin port with its actions, and the tasks that refresh the status.
 fn start_admin(
-    conf: &Conf,
+    spec: &NodeSpec,
     ports: server::Ports,
     node: &Arc<Components>,
     metrics: Metrics,
     tasks: &TaskGroup,
 ) -> Result<AdminServer> {
-    let (site, access) = (conf.roles.moving(), listener::admin_access(&conf.admin)?);
+    let access = listener::admin_access(&spec.conf.admin)?;
     let mut actions = Vec::from_iter(
         node.mirror
             .as_ref()
             .map(|mirror| ("/mirror/verify", mirror.verify.clone())),
     );
-    actions.extend(
-        site.and(node.upstream.site())
-            .into_iter()
-            .flat_map(|site| moves::actions(site, node.driver.clone(), tasks)),
-    );
-    if let Some(site) = site.and(node.upstream.site()) {
+    if let Some(site) = node.upstream.site() {
+        actions.extend(moves::actions(site, node.driver.clone(), tasks));
         tasks.spawn_until_stopped(
             "local-reads",
             local_reads::maintain(site.clone(), node.local_reads.subscribe()),
         );
     }
-    if let Some(driver) = node
-        .driver
-        .clone()
-        .filter(|driver| driver.record().is_some())
-    {
+    if let Some(driver) = node.driver.clone() {
         actions.push((RECOVER_PATH, moves::recover(driver, tasks)));
-    } else if let Some((_, moving)) = actions.iter().find(|(path, _)| *path == "/move") {
-        actions.push((RECOVER_PATH, moves::adopt(moving.clone())));
     }
-    let keys = keys::action(conf, node, tasks)?;
+    let keys = keys::action(&spec.conf, node, tasks)?;
     // Start this after all certificates are loaded, so that its first expiry check covers them all.
     metrics.start_upkeep(tasks);
     let admin = server::serve(ports, access, node.routes(metrics, actions, keys))
         .context("cannot start the admin port")?;
     *node.stored.lock() = NodeStatus {
         admin: admin.address(),
-        admin_tls: conf.admin.tls.is_some(),
+        admin_tls: spec.conf.admin.tls.is_some(),
         ..NodeStatus::default()
     };
-    let journal_file = site.map(|site| site.state_dir.join("moves.json"));
+    let journal_file = spec
+        .layout
+        .site()
+        .map(|site| site.state_dir.join("moves.json"));
     tasks.spawn_until_stopped("history", history::record(node.clone(), journal_file));
     let checked = node.clone();
     tasks.spawn_until_stopped(
         "host-checks",
-        host::monitor(Arc::new(conf.clone()), move |report| {
+        host::monitor(Arc::new(spec.clone()), move |report| {
             checked.stored.lock().host = report
         }),
     );

@@ -81,14 +81,6 @@ pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
     })
 }
 
-/// Returns what `meridian recover` does on a hub without an installation. `moving` is the action behind `POST /move`.
-pub(crate) fn adopt(moving: Action) -> Action {
-    Arc::new(move |query| match confirmed(query) {
-        Some(_) => moving("adopt"),
-        None => moving(&format!("adopt&{query}")),
-    })
-}
-
 /// Returns the plan that an operator has confirmed.
 fn confirmed(query: &str) -> Option<String> {
     let text = BASE64_URL_SAFE

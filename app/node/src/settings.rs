@@ -9,11 +9,11 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_trait::async_trait;
-use meridian_conf::{Conf, LoadError};
+use meridian_conf::{Conf, Inherited, LoadError};
 use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
 
-use crate::{archive, audit, config, listener, status::Components};
+use crate::{NodeSpec, archive, audit, config, listener, status::Components};
 
 /// The node that a configuration file describes.
 pub struct ConfiguredNode {
@@ -43,8 +43,9 @@ impl ConfiguredNode {
         })
     }
 
-    /// Tries the ports, paths and programs that `conf` needs and that the node does not use yet.
-    async fn check_machine(&self, conf: &Conf) -> Result<()> {
+    /// Tries the ports, paths and programs that `spec` needs and that the node does not use yet.
+    async fn check_machine(&self, spec: &NodeSpec) -> Result<()> {
+        let conf = &spec.conf;
         let running = self.running.as_ref();
         let open = running.map(client_ports).unwrap_or_default();
         for (key, address) in client_ports(conf) {
@@ -60,13 +61,10 @@ impl ConfiguredNode {
         if let Some(table) = &conf.archive
             && running.is_none_or(|old| old.archive != conf.archive)
         {
-            archive::check(conf, table).await?;
+            archive::check(spec, table).await?;
         }
-        let old_flags = running.and_then(|old| Some(&old.etcd.as_ref()?.flags));
-        if let Some(etcd) = &conf.etcd
-            && !etcd.flags.is_empty()
-            && old_flags != Some(&etcd.flags)
-        {
+        let etcd = &conf.etcd;
+        if !etcd.flags.is_empty() && running.is_none_or(|old| old.etcd.flags != etcd.flags) {
             check_flags(etcd.binary.as_deref(), &etcd.flags)
                 .await
                 .context("etcd.flags")?;
@@ -77,24 +75,24 @@ impl ConfiguredNode {
 
 #[async_trait]
 impl LocalNode for ConfiguredNode {
-    async fn check(&self, generated: &str, runs_here: bool) -> Result<()> {
-        let conf =
-            meridian_conf::load_over(generated, &self.file).map_err(|error| match error {
+    async fn check(&self, inherited: Inherited, runs_here: bool) -> Result<()> {
+        let spec =
+            NodeSpec::load_with(&self.file, |_| Ok(inherited)).map_err(|error| match error {
                 LoadError::Invalid(_, problems) => anyhow!(problems.join(". ")),
                 other => other.into(),
             })?;
-        let problems = crate::file_problems(&conf);
+        let problems = crate::file_problems(&spec);
         ensure!(problems.is_empty(), "{}", problems.join(". "));
         // Other machines have the same keys in their directories.
-        conf.audit.iter().try_for_each(audit::check_contents)?;
+        spec.conf.audit.iter().try_for_each(audit::check_contents)?;
         if runs_here {
-            self.check_machine(&conf).await?;
+            self.check_machine(&spec).await?;
         }
         Ok(())
     }
 
     fn reload(&self) -> Result<()> {
-        let conf = meridian_conf::load(&self.file)?;
+        let conf = NodeSpec::load(&self.file)?.conf;
         let Some(node) = &self.components else {
             return Ok(());
         };
@@ -120,7 +118,7 @@ impl LocalNode for ConfiguredNode {
     }
 
     async fn has_valid_password(&self) -> Option<bool> {
-        let login = self.running.as_ref()?.roles.home()?.login.as_ref()?;
+        let login = self.running.as_ref()?.home.as_ref()?.login.as_ref()?;
         let newest = Credentials::from_file(&login.user, &login.password_file).ok()?;
         let site = self.components.as_ref()?.upstream.site()?;
         let (version, users) = site.users().await?;
@@ -144,8 +142,8 @@ impl LocalNode for ConfiguredNode {
 }
 
 fn client_ports(conf: &Conf) -> Vec<(&'static str, SocketAddr)> {
-    conf.roles
-        .gateway()
+    conf.gateway
+        .as_ref()
         .map(|gateway| gateway.ports())
         .unwrap_or_default()
 }

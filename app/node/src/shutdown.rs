@@ -39,7 +39,7 @@ pub(crate) async fn hand_over_and_drain(
     let end = Instant::now() + limit;
     let deadline = || end.max(Instant::now() + limit.min(STEP_TIME_MIN));
     let site = node.upstream.site();
-    let driver = node.driver.as_ref().filter(|it| it.record().is_some());
+    let driver = node.driver.as_ref();
     let machine = site.zip(driver).filter(|_| reason != StopReason::Ended);
     let size = node
         .site_size

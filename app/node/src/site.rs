@@ -1,39 +1,53 @@
 //! Starts the hub of a site from its configuration.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::{Cluster as ClusterConf, Conf, Move};
+use meridian_conf::{Move, StandbyLoss};
 use meridian_delegate::{HubConfig, NodeConfig};
 use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
-use meridian_home::Durability;
+use meridian_home::{Durability, cluster::Cluster};
+use meridian_installation::SiteLayout;
 use meridian_revlog::topology::Trust;
 use meridian_runtime::TaskGroup;
-use meridian_site::{Clusters, FailoverConfig, Recovery, Site, SiteConfig, Threads, Timeouts};
+use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
 
 use super::{
+    NodeSpec,
     config::{THE_HOME, read_login, remote_config},
     standby::{connect_members, connect_with_log},
 };
 
-/// Connects to `home`, the site's cluster, and starts its hub.
+/// Connects to the site's cluster, and starts its hub. `uplink` leads to the other sites.
 pub(super) async fn start(
-    conf: &Conf,
-    hub: HubConfig,
-    home: &ClusterConf,
-    recovery: Option<Recovery>,
+    spec: &NodeSpec,
+    site: &SiteLayout,
+    uplink: NodeConfig,
     tasks: &TaskGroup,
 ) -> Result<Arc<Site>> {
-    let (moving, trust) = (
-        conf.roles.moving(),
-        hub.link
-            .trust()
-            .context("cannot use the node's certificate")?,
-    );
+    let conf = &spec.conf;
+    let home = conf.home.as_ref().context("a site needs [home]")?;
+    let has_certificate_users = conf.gateway.iter().any(|it| it.auth.client_cert_auth);
+    if has_certificate_users && conf.hub.certificate_users.is_empty() {
+        tracing::warn!(
+            "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `meridian config set`"
+        );
+    }
+    let hub = HubConfig {
+        me: uplink.me.clone(),
+        certificate_users: conf.hub.certificate_users.clone(),
+        listen: conf.hub.listen.unwrap_or(site.listen),
+        link: uplink.link.clone(),
+        window_bytes: uplink.window_bytes,
+    };
+    let trust = hub
+        .link
+        .trust()
+        .context("cannot use the node's certificate")?;
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
     let connect = || {
         let config = RemoteConfig {
-            local_socket: local_socket(conf),
+            local_socket: local_socket(site),
             ..remote_config(home)?
         };
         let clients = RemoteConfig {
@@ -48,85 +62,56 @@ pub(super) async fn start(
         ))
     };
     let (clients, (replication, log), authority) = connect().context("cannot use [home]")?;
-    let arbiter = moving.and_then(|moving| moving.arbiter.as_ref());
-    let arbiter = arbiter.map(|arbiter| connect_members(arbiter, &threads.authority));
-    let arbiter = arbiter
-        .transpose()
-        .context("cannot connect to the arbiter")?;
     let clusters = Clusters {
         clients,
         replication,
         log,
         authority,
-        arbiter: arbiter.unwrap_or_default(),
+        arbiter: connect_arbiter(site, &threads)?,
         home_login: read_login(home.login.as_ref(), THE_HOME)?,
     };
-    let mut uplink = NodeConfig::uplink_of(&hub);
-    let config = match moving {
-        Some(moving) => {
-            uplink.hubs = other_sites_hubs(moving, &conf.node.region);
-            uplink.listen = Some(moving.listen);
-            uplink.advertise = moving.advertise.as_ref().map(ToString::to_string);
-            SiteConfig {
-                recovery,
-                ..site_config(conf, moving, trust)
-            }
-        }
-        None => SiteConfig {
-            maintenance: has_member(conf),
-            is_managed: has_member(conf),
-            space_quota: space_quota(conf),
-            ..SiteConfig::alone(&conf.node.region, &conf.node.name, trust)
-        },
-    };
+    let config = site_config(spec, site, trust);
     Site::start(config, (hub, uplink), clusters, threads)
         .await
         .context("cannot start the hub")
 }
 
-/// Applies the sites and the arbiter in `moving` to a running hub.
-pub(super) fn reconfigure(
-    site: &Site,
-    conf: &Conf,
-    moving: &Move,
-    recovery: Option<Recovery>,
-) -> Result<()> {
-    let arbiter = moving
-        .arbiter
-        .as_ref()
-        .map(|arbiter| connect_members(arbiter, &site.threads().authority));
-    let members = arbiter
-        .transpose()
-        .context("cannot connect to the arbiter")?;
-    let (mut config, new) = (
-        site.config().clone(),
-        site_config(conf, moving, Trust::without_ca()),
-    );
-    (config.sites, config.first_home) = (new.sites, new.first_home);
-    config.recovery = recovery;
-    config.failover.has_arbiter = members.is_some();
-    site.reconfigure(config, members.unwrap_or_default());
+/// Applies the sites, the arbiter and the recovery in `layout` to a running hub.
+pub(super) fn reconfigure(site: &Site, layout: &SiteLayout) -> Result<()> {
+    let mut config = site.config().clone();
+    config.sites.clone_from(&layout.links.hubs);
+    config.first_home.clone_from(&layout.first_home);
+    config.recovery.clone_from(&layout.recovery);
+    config.failover.has_arbiter = layout.arbiter.is_some();
+    site.reconfigure(config, connect_arbiter(layout, site.threads())?);
     Ok(())
 }
 
-/// The configuration of a site that is listed in `[move]`.
-fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
+fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Vec<Cluster>> {
+    let Some(arbiter) = &site.arbiter else {
+        return Ok(Vec::new());
+    };
+    connect_members(arbiter, &threads.authority).context("cannot connect to the arbiter")
+}
+
+fn site_config(spec: &NodeSpec, site: &SiteLayout, trust: Trust) -> SiteConfig {
+    let conf = &spec.conf;
+    let moving = &conf.moving;
     SiteConfig {
         name: conf.node.name.clone(),
         region: conf.node.region.clone(),
-        first_home: moving.first.clone(),
-        sites: hubs_by_region(moving),
-        state_dir: Some(moving.state_dir.clone()),
-
-        recovery: None,
+        first_home: site.first_home.clone(),
+        sites: site.links.hubs.clone(),
+        state_dir: site.state_dir.clone(),
+        recovery: site.recovery.clone(),
         lockout: moving.lockout,
-        maintenance: moving.maintenance || has_member(conf),
-        is_managed: has_member(conf),
-        space_quota: space_quota(conf),
+        maintenance: moving.maintenance || site.member.is_some(),
+        is_managed: site.member.is_some(),
+        space_quota: space_quota(spec),
         failover: FailoverConfig {
-            has_arbiter: moving.arbiter.is_some(),
+            has_arbiter: site.arbiter.is_some(),
             durability: durability(moving),
-            continue_without_standby: moving.continues_without_standby(),
+            continue_without_standby: moving.on_standby_loss == StandbyLoss::Continue,
             sites_can_change: conf.node.installation.is_some(),
         },
         timeouts: Timeouts {
@@ -134,33 +119,24 @@ fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
             standby_timeout: moving.standby_timeout,
             max_pause: moving.max_pause,
             peer_wait: moving.peer_wait,
-            ..Timeouts::with_failure_grace(
-                conf.roles
-                    .link()
-                    .map(|link| link.failure_grace)
-                    .unwrap_or_default(),
-            )
+            ..Timeouts::with_failure_grace(conf.link.failure_grace)
         },
         trust,
     }
 }
 
-fn local_socket(conf: &Conf) -> Option<LocalSocket> {
-    let etcd = conf.etcd.as_ref()?;
+fn local_socket(site: &SiteLayout) -> Option<LocalSocket> {
+    let member = site.member.as_ref()?;
     Some(LocalSocket {
-        member: etcd.site.as_ref()?.client.clone(),
-        path: meridian_installation::etcd::site_socket(&etcd.dir),
+        member: member.client.clone(),
+        path: meridian_installation::etcd::site_socket(&member.dir),
     })
 }
 
-fn has_member(conf: &Conf) -> bool {
-    conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some())
-}
-
 /// The quota in bytes that the hub enforces for this node's managed etcd, which itself reports a higher one.
-pub fn space_quota(conf: &Conf) -> Option<u64> {
-    let etcd = conf.etcd.as_ref().filter(|_| has_member(conf))?;
-    meridian_installation::etcd::space_quota(&etcd.flags)
+pub fn space_quota(spec: &NodeSpec) -> Option<u64> {
+    spec.layout.site_member()?;
+    meridian_installation::etcd::space_quota(&spec.conf.etcd.flags)
 }
 
 fn durability(moving: &Move) -> Durability {
@@ -168,20 +144,4 @@ fn durability(moving: &Move) -> Durability {
         meridian_conf::Durability::Home => Durability::Home,
         meridian_conf::Durability::Standby => Durability::Standby,
     }
-}
-
-/// The hubs of all sites but this region's.
-pub(super) fn other_sites_hubs(moving: &Move, region: &str) -> Vec<String> {
-    let elsewhere = moving.sites.iter().filter(|(name, _)| *name != region);
-    let hubs = elsewhere.flat_map(|(_, hubs)| hubs);
-    hubs.map(ToString::to_string).collect()
-}
-
-fn hubs_by_region(moving: &Move) -> BTreeMap<String, Vec<String>> {
-    let each = moving.sites.iter();
-    each.map(|(region, hubs)| {
-        let hubs = hubs.iter().map(ToString::to_string).collect();
-        (region.clone(), hubs)
-    })
-    .collect()
 }

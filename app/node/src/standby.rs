@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule};
+use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf, MirrorMode, MirrorRule};
 use meridian_etcd_client::{PeerPort, RemoteConfig, RemoteHome};
 use meridian_home::cluster::{Cluster, Credentials};
 use meridian_revlog::Log;
@@ -15,7 +15,7 @@ use meridian_standby::{
 };
 
 use super::{
-    Upstream,
+    NodeSpec, Upstream,
     config::{
         remote_config, remote_tls, {self},
     },
@@ -32,9 +32,13 @@ pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> So
     }
 }
 
-/// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
-pub fn site_cluster(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
-    let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
+/// Connects to the site's own cluster. Returns `None` if the node is not a site's machine.
+pub fn site_cluster(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Option<Standby>> {
+    let own = spec
+        .conf
+        .home
+        .as_ref()
+        .filter(|_| spec.layout.site().is_some());
     own.map(|own| connect_cluster(own, tasks).context("cannot use [home]"))
         .transpose()
 }

@@ -66,11 +66,13 @@ impl Components {
 
     /// Returns why the next machine must not be stopped yet.
     pub(crate) fn not_ready(&self) -> Option<String> {
-        match &self.driver {
-            Some(driver) if !self.is_stopping.load(Ordering::Relaxed) => {
-                driver.not_ready(self.health())
-            }
-            Some(_) | None => self.not_serving(),
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return self.not_serving();
+        }
+        match (&self.driver, self.health()) {
+            (Some(driver), health) => driver.not_ready(health),
+            (None, Health::Broken(reason)) => Some(reason),
+            (None, _) => self.not_serving(),
         }
     }
 
@@ -251,7 +253,7 @@ impl Components {
             .chain(hubs)
             .chain(relayed.into_iter().flatten().flatten());
         observation.add(documents.collect(), started..=unix_ms());
-        if let Some(record) = self.driver.as_ref().and_then(|driver| driver.record()) {
+        if let Some(record) = self.driver.as_ref().map(|driver| driver.record()) {
             observation.set_machines(listed_machines(&record));
         }
         for (name, address) in names.into_iter().zip(addresses) {

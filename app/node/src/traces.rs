@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use http::{Request, header};
-use meridian_conf::{Conf, Endpoint, Scheme, Tracing};
+use meridian_conf::{Endpoint, Scheme, Tracing};
 use meridian_etcd_client::RemoteTls;
 use meridian_runtime::http_client::{HttpClient, secure};
 use meridian_runtime::{
@@ -25,6 +25,7 @@ use tokio::{
 };
 
 use super::config::{node_name, remote_tls};
+use crate::NodeSpec;
 
 /// Each export sends at most one full queue, so this also limits the spans exported per second.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,12 +43,12 @@ struct Exporter {
 }
 
 /// Starts recording and exporting spans, if `[tracing]` is configured.
-pub(super) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
-    let Some(tracing) = &conf.tracing else {
+pub(super) fn start(spec: &NodeSpec, tasks: &TaskGroup) -> Result<()> {
+    let Some(tracing) = &spec.conf.tracing else {
         return Ok(());
     };
-    let node = node_name(conf).to_string();
-    let service = if conf.roles.hub().is_some() {
+    let node = node_name(&spec.conf).to_string();
+    let service = if spec.layout.site().is_some() {
         "meridian-hub"
     } else {
         "meridian-gateway"
@@ -59,7 +60,7 @@ pub(super) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
             attribute("service.name", service),
             attribute("service.version", env!("CARGO_PKG_VERSION")),
             attribute("service.instance.id", &node),
-            attribute("cloud.region", &conf.node.region),
+            attribute("cloud.region", &spec.conf.node.region),
         ]}),
     };
     if let Some(queue) = trace::enable(node, tracing.samples_per_million as u32) {

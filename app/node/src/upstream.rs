@@ -189,13 +189,6 @@ impl Links {
             None => self.node().status_all().await,
         }
     }
-
-    /// The node that measures round trips. The hub of a lone site needs none, because all other regions have a link to it.
-    pub(crate) fn rtt_node(&self) -> Option<&Node> {
-        self.site()
-            .is_none_or(|site| !site.config().is_alone())
-            .then(|| self.node())
-    }
 }
 
 struct EngineReplica(Arc<Engine>);

@@ -8,7 +8,6 @@ use meridian_admin::{
     NodeStatus, Observation, Role, overview,
     server::{self, AdminServer, Documents, Routes},
 };
-use meridian_conf::Conf;
 use meridian_delegate::{NodeDocument, NodeName};
 use meridian_history::protocol::Line;
 use meridian_installation::{Driver, Health};
@@ -17,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::mpsc};
 
 use crate::{
+    NodeSpec,
     config::node_name,
     host, listener,
     metrics::{describe_metrics, publish_health},
@@ -40,23 +40,23 @@ struct State {
 impl Witness {
     /// Opens the port.
     pub fn start(
-        conf: &Conf,
+        spec: &NodeSpec,
         driver: &Arc<Driver>,
         metrics: Metrics,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let port = listener::bind_admin(&conf.admin)?;
-        let access = listener::admin_access(&conf.admin)?;
+        let port = listener::bind_admin(&spec.conf.admin)?;
+        let access = listener::admin_access(&spec.conf.admin)?;
         describe_metrics();
         metrics.start_upkeep(tasks);
         let state = Arc::new(State {
-            name: node_name(conf),
+            name: node_name(&spec.conf),
             driver: driver.clone(),
             started: Instant::now(),
             stored: Mutex::new(NodeStatus {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 role: Role::Witness,
-                admin_tls: conf.admin.tls.is_some(),
+                admin_tls: spec.conf.admin.tls.is_some(),
                 ..NodeStatus::default()
             }),
         });
@@ -65,10 +65,10 @@ impl Witness {
         state.stored.lock().admin = admin.address();
         let checked = state.clone();
         let store = move |report| checked.stored.lock().host = report;
-        tasks.spawn_until_stopped("host-checks", host::monitor(Arc::new(conf.clone()), store));
+        tasks.spawn_until_stopped("host-checks", host::monitor(Arc::new(spec.clone()), store));
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
-            region = conf.node.region,
+            region = spec.conf.node.region,
             admin = admin.address().map(tracing::field::display),
             "witness started"
         );
@@ -121,7 +121,7 @@ impl State {
             now_unix: unix_secs(),
             observer: self.name.to_string(),
             incomplete: Some("a witness has no links".to_owned()),
-            machines: listed_machines(&self.driver.record().unwrap_or_default()),
+            machines: listed_machines(&self.driver.record()),
             ..Observation::default()
         };
         observation.add(vec![own], started..=unix_ms());

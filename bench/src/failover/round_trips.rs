@@ -36,16 +36,12 @@ async fn median_of(mut sample: impl AsyncFnMut() -> Result<f64>) -> Result<f64> 
 
 /// Turns local reads on, and waits until `gateway` has them. Returns the median of its reads of `key` in milliseconds.
 pub(super) async fn enable_local_reads(
-    sites: &mut Installation,
+    sites: &Installation,
     gateway: usize,
     key: &'static str,
 ) -> Result<f64> {
-    // These hubs are detached, so `meridian config set` does not reach them.
-    for hub in &mut sites.hubs {
-        hub.set(&format!("local_reads.prefixes = ['{key}']"))?;
-        hub.restart().await?;
-    }
-    sites.ready().await?;
+    let setting = format!("local_reads.prefixes={key}");
+    sites.site("us").run(&["config", "set", &setting]).await?;
     let node = &sites.gateways[gateway];
     let client = node.connect()?;
     let read = async || time(client.range(request::get(key))).await;
@@ -125,12 +121,12 @@ impl Benchmark<'_> {
             rtt: self.rtt * 2,
             ..*self
         };
-        let mut sites = far.asynchronous_sites().await?;
+        let deployment = far.asynchronous_sites().await?;
+        let sites = &deployment.sites;
         let (home, reader) = (sites.site("us").connect()?, sites.gateways[1].connect()?);
         let write = async || time(home.write(KEY, "x")).await;
         let before = median_of(write).await?;
-        enable_local_reads(&mut sites, 1, KEY).await?;
-        eventually(TIMEOUT, "the writer reconnects", || home.revision()).await?;
+        enable_local_reads(sites, 1, KEY).await?;
         let count = 2 * WRITE_INTERVAL.div_duration_f64(READ_INTERVAL) as u32;
         let reader = &reader;
         let reads = try_join_all((0..count).map(|n| async move {

@@ -116,14 +116,12 @@ pub enum History {
     Unchecked,
     /// The cluster had all revisions after this number of [connections](crate::Home::connections).
     CheckedAt(u64),
-    /// There is no standby to compare with.
-    Unreplicated,
 }
 
 impl History {
     /// Whether the comparison still holds after this number of connections.
     pub fn holds(self, connections: u64) -> bool {
-        self == Self::Unreplicated || self == Self::CheckedAt(connections)
+        self == Self::CheckedAt(connections)
     }
 }
 

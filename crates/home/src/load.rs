@@ -664,6 +664,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn flood_of_logins_takes_at_most_half_of_the_cores() {
+        let load = Load::new(Destination::Etcd, SlowEtcd::new(), TaskGroup::root("test"));
+        let guess = |n: u32| login(&load, (n, n), "root", format!("guess{n}"));
+        let flood: FuturesUnordered<_> = (1..=2000).map(guess).collect();
+        let first_round: Vec<_> = flood.take_until(sleep(BCRYPT * 3 / 2)).collect().await;
+        let errors = first_round.into_iter().filter_map(Result::err);
+        let checked = errors
+            .filter(|error| error.is(EtcdError::AUTH_FAILED))
+            .count();
+        let cores = std::thread::available_parallelism().unwrap().get();
+        assert!((1..=cores.div_ceil(2)).contains(&checked), "{checked}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn wrong_passwords_do_not_lock_out_a_client_that_knows_its_own() {
         // The attacker's connections and passwords, and the client's address, name and earlier login.
         let cases = [

@@ -12,8 +12,6 @@ use quinn::{
 pub struct LinkConfig {
     /// PEM file with the trusted certificate authorities.
     pub ca: PathBuf,
-    /// PEM file with certificate revocation lists.
-    pub crl: Option<PathBuf>,
     /// File that lists the only accepted peers, with one line of [`member_line`](super::member_line) for each.
     pub members: Option<PathBuf>,
     /// PEM file with this node's certificate chain.

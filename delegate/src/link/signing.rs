@@ -48,14 +48,13 @@ struct Keys {
     own: CertifiedKey,
     /// This node's chain as it appears in a signature.
     certificates: Vec<String>,
-    with_crls: Arc<WebPkiServerVerifier>,
-    without_crls: Arc<WebPkiServerVerifier>,
+    verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl LinkKeyring {
     fn open(config: LinkConfig) -> Result<Self, TlsError> {
         let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
-        files.extend(config.crl.iter().chain(&config.members).cloned());
+        files.extend(config.members.clone());
         Ok(Self {
             members: config.members.clone(),
             keys: Reloading::new(files, move || Keys::read(&config))?,
@@ -84,19 +83,11 @@ impl LinkKeyring {
 
 impl Keys {
     fn read(config: &LinkConfig) -> Result<Self, TlsError> {
-        let LinkConfig {
-            ca, crl, cert, key, ..
-        } = config;
+        let LinkConfig { ca, cert, key, .. } = config;
         let roots = Arc::new(authorities(ca)?);
-        let verifier = |crls: Vec<_>| {
-            let remedy = "use a version 2 revocation list";
-            WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
-                .with_crls(crls)
-                .allow_unknown_revocation_status()
-                .build()
-                .map_err(|error| TlsError::new(crl.as_ref().unwrap_or(ca), error, remedy))
-        };
-        let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider())
+            .build()
+            .map_err(|error| TlsError::new(ca, error, "add a CA certificate"))?;
         let chain = pem::certificates(cert)?;
         let members = config.members.as_deref().map(Members::read).transpose()?;
         Ok(Self {
@@ -104,8 +95,7 @@ impl Keys {
             certificates: chain.iter().map(|der| STANDARD.encode(der)).collect(),
             own: CertifiedKey::from_der(chain, pem::private_key(key)?, &provider())
                 .map_err(|error| super::tls::mismatch(key, cert, error))?,
-            with_crls: verifier(crls.unwrap_or_default())?,
-            without_crls: verifier(Vec::new())?,
+            verifier,
         })
     }
 }
@@ -113,7 +103,7 @@ impl Keys {
 impl Keyring for LinkKeyring {
     fn sign(&self, message: &[u8], key: KeyVersion) -> Result<Signature, String> {
         let keys = self.keys.current();
-        let schemes = keys.with_crls.supported_verify_schemes();
+        let schemes = keys.verifier.supported_verify_schemes();
         let signer = keys.own.key.choose_scheme(&schemes);
         let signer = signer.ok_or("this node's key has an unsupported type")?;
         let value = signer.sign(message).map_err(|error| error.to_string())?;
@@ -142,9 +132,10 @@ impl Keyring for LinkKeyring {
 
         let keys = self.keys.current();
         let signed_at = UnixTime::since_unix_epoch(Duration::from_secs(signature.time));
-        let (verifier, time) = match validity {
-            Validity::Now => (&keys.with_crls, UnixTime::now()),
-            Validity::WhenSigned => (&keys.without_crls, signed_at),
+        let verifier = &keys.verifier;
+        let time = match validity {
+            Validity::Now => UnixTime::now(),
+            Validity::WhenSigned => signed_at,
         };
         let hub = HUB_NAME.try_into().expect("the hub name is a DNS name");
         if let Err(error) = verifier.verify_server_cert(certificate, issuers, &hub, &[], time) {

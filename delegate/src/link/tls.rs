@@ -45,7 +45,7 @@ pub(super) fn reloading(
 ) -> Result<Reloading<TlsConfig>, TlsError> {
     let transport = transport_config(config.window_bytes, config.congestion);
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
-    files.extend(config.crl.iter().chain(&config.members).cloned());
+    files.extend(config.members.clone());
     let (config, me) = (config.clone(), me.clone());
     // A reloaded certificate must allow the same key prefixes, because the replica contains only those keys.
     let first_scope = OnceLock::new();
@@ -72,27 +72,18 @@ fn read(
     me: &NodeName,
     transport: &Arc<TransportConfig>,
 ) -> Result<TlsConfig, TlsError> {
-    let LinkConfig {
-        ca, crl, cert, key, ..
-    } = config;
+    let LinkConfig { ca, cert, key, .. } = config;
     let chain = pem::chain(cert)?;
     let identity = check_name(cert, &chain, me)?;
     let private = pem::private_key(key)?;
-    let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
     let members = config
         .members
         .as_deref()
         .map(Members::read)
         .transpose()?
         .unwrap_or_default();
-    let (server_verifier, client_verifier) =
-        verifiers(authorities(ca)?, crls.unwrap_or_default(), members).map_err(|error| {
-            TlsError::new(
-                crl.as_ref().unwrap_or(ca),
-                error,
-                "use a version 2 revocation list",
-            )
-        })?;
+    let (server_verifier, client_verifier) = verifiers(authorities(ca)?, members)
+        .map_err(|error| TlsError::new(ca, error, "add a CA certificate"))?;
     let mismatch = |error: rustls::Error| mismatch(key, cert, error);
     let client = client(server_verifier, chain.clone(), private.clone_key()).map_err(mismatch)?;
     let server = server(client_verifier.clone(), chain, private).map_err(mismatch)?;

@@ -21,7 +21,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::identity::{member_line_of, node_name, subject};
 use crate::metrics;
@@ -71,22 +71,16 @@ impl ClientVerifier {
     }
 }
 
-/// Builds both verifiers. An authority without a revocation list has revoked nothing.
+/// Builds both verifiers.
 pub(super) fn verifiers(
     roots: RootCertStore,
-    crls: Vec<CertificateRevocationListDer<'static>>,
     members: Members,
 ) -> Result<(Arc<ServerVerifier>, Arc<ClientVerifier>), VerifierBuilderError> {
     let roots = Arc::new(roots);
     let provider = meridian_runtime::tls::provider();
-    let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
-        .with_crls(crls.clone())
-        .allow_unknown_revocation_status()
-        .build()?;
-    let client = WebPkiClientVerifier::builder_with_provider(roots, provider)
-        .with_crls(crls)
-        .allow_unknown_revocation_status()
-        .build()?;
+    let server =
+        WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
+    let client = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
     Ok((
         Arc::new(ServerVerifier(server, members.clone())),
         Arc::new(ClientVerifier(client, members)),

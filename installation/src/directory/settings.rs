@@ -1,7 +1,7 @@
 //! The shared settings on a machine's disk, and the part of its configuration that follows from them.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs::{File, TryLockError},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
@@ -10,14 +10,15 @@ use std::{
 
 use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use meridian_conf::{INSTALLATION_DEFAULTS, Kind, Setting, insert, is_within};
+use meridian_conf::{Inherited, Kind, NodeKind, Scheme, Setting, insert, is_within};
 use meridian_home::cluster::HUB_USER;
 use meridian_runtime::unix_ms;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use super::{CERTIFICATE, Directory};
+use super::{CERTIFICATE, Directory, ETCD_ROOT};
 use crate::{
+    etcd,
     protocol::{Request, SettingsRequest, hash},
     record::{Machine, Record, Role},
     settings::{
@@ -36,6 +37,13 @@ const FORMER_KEY: &str = "\nformer ";
 const FILES: &str = "settings";
 const CANDIDATE_FILES: &str = "settings-candidate";
 
+/// A machine's settings, in which paths have replaced the contents of files.
+struct Resolved {
+    inherited: Inherited,
+    /// The contents, by the name of the file.
+    files: BTreeMap<String, Vec<u8>>,
+}
+
 impl Directory {
     /// Keeps out a second node, and commands that change settings without one, while the result exists. Returns `None`
     /// if another process has the lock.
@@ -49,7 +57,7 @@ impl Directory {
         }
     }
 
-    /// Generates the configuration for a start of the node. It has the newest settings if they pass `is_usable` and have
+    /// Chooses the settings for a start of the node: the newest, if they pass `is_usable` and have
     /// not failed here.
     pub(crate) async fn prepare_start(
         &self,
@@ -169,12 +177,28 @@ impl Directory {
             })
     }
 
-    /// Returns the machine's configuration, and writes the files that its settings name.
-    pub(super) fn applied_configuration(&self, record: &Record, me: &Machine) -> Result<String> {
-        let values = match self.read_json::<Applied>(APPLIED)? {
+    /// Returns the settings with which the machine runs. It changes no file.
+    pub fn inherited(&self) -> Result<Inherited> {
+        let (record, me) = self.record()?;
+        let values = self.applied_values(&record, &me)?;
+        Ok(self.resolve(&record, &me, &values, FILES)?.inherited)
+    }
+
+    /// Returns the scheme of the port for etcd clients on `machine`, according to the settings in this directory.
+    pub fn client_scheme(&self, machine: &Machine) -> Result<Scheme> {
+        Ok(client_scheme(&self.settings()?.values_for(machine)))
+    }
+
+    fn applied_values(&self, record: &Record, me: &Machine) -> Result<Values> {
+        Ok(match self.read_json::<Applied>(APPLIED)? {
             Some(applied) => applied.values,
             None => self.settings_of_init(record).values_for(me),
-        };
+        })
+    }
+
+    /// Writes the files that the machine's settings name.
+    pub(super) fn store_applied_files(&self, record: &Record, me: &Machine) -> Result<()> {
+        let values = self.applied_values(record, me)?;
         if let Some(keys) = values.get(ARCHIVE_KEY).and_then(Value::as_str)
             && needs_archive_key(&values)
         {
@@ -186,7 +210,7 @@ impl Directory {
             let id = String::from_iter(hash(&key)[..4].iter().map(|byte| format!("{byte:02x}")));
             self.write(&format!("archive-{id}.key"), key)?;
         }
-        self.generate(record, me, &values, FILES)
+        self.store_files(FILES, &self.resolve(record, me, &values, FILES)?.files)
     }
 
     /// Puts the newest of `keys`, which has one in each line, at the start of the archive's key file. The file never loses
@@ -210,37 +234,52 @@ impl Directory {
         self.write_and_reload(Self::ARCHIVE_KEY, &all.join(FORMER_KEY))
     }
 
-    /// Returns the configuration that `values` would give this machine. It is valid until the next call.
-    pub(crate) fn candidate_configuration(&self, values: &Values) -> Result<String> {
+    /// Returns the settings that `values` would give this machine. Their files exist until the next call.
+    pub(crate) fn candidate_configuration(&self, values: &Values) -> Result<Inherited> {
         let (record, me) = self.record()?;
-        self.generate(&record, &me, values, CANDIDATE_FILES)
+        let resolved = self.resolve(&record, &me, values, CANDIDATE_FILES)?;
+        self.store_files(CANDIDATE_FILES, &resolved.files)?;
+        Ok(resolved.inherited)
     }
 
     pub(crate) fn remove_candidate(&self) -> Result<()> {
         Ok(self.disk.remove(&self.path(CANDIDATE_FILES))?)
     }
 
-    fn generate(
-        &self,
-        record: &Record,
-        me: &Machine,
-        values: &Values,
-        files: &str,
-    ) -> Result<String> {
-        let mut conf = Table::try_from(self.configuration(record, me))?;
-        let mut unused = BTreeSet::from_iter(self.disk.list(&self.path(files)));
-        let mut write = |name: &str, contents: &[u8]| {
-            let file = format!("{files}/{name}");
-            self.disk.create_dir(&self.path(files))?;
+    /// Makes `files` the only ones in the subdirectory `dir`.
+    fn store_files(&self, dir: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
+        let mut unused = self.disk.list(&self.path(dir));
+        for (name, contents) in files {
+            let file = format!("{dir}/{name}");
+            self.disk.create_dir(&self.path(dir))?;
             match str::from_utf8(contents) {
                 // A password may have been stolen.
                 Ok(text) if name.starts_with(SECRETS) => self.write_and_reload(&file, text)?,
                 Ok(_) | Err(_) => self.write(&file, contents)?,
             }
-            unused.remove(&self.path(&file));
-            anyhow::Ok(path_value(self.path(&file)))
+            unused.retain(|path| *path != self.path(&file));
+        }
+        for file in unused {
+            self.disk.remove(&file)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the defaults to `values`, and gives their files paths in the subdirectory `dir`.
+    fn resolve(
+        &self,
+        record: &Record,
+        me: &Machine,
+        values: &Values,
+        dir: &str,
+    ) -> Result<Resolved> {
+        let mut conf = Table::new();
+        let mut files = BTreeMap::new();
+        let mut add_file = |name: &str, contents: Vec<u8>| {
+            files.insert(name.to_owned(), contents);
+            path_value(self.path(dir).join(name))
         };
-        for (key, value) in self.defaults(me, values) {
+        for (key, value) in self.defaults(record, me, values) {
             insert(&mut conf, &key, value);
         }
         for (secret, key, is_used) in [
@@ -257,7 +296,7 @@ impl Directory {
                 .and_then(Value::as_str)
                 .filter(|_| is_used)
             {
-                insert(&mut conf, key, write(secret, text.as_bytes())?);
+                insert(&mut conf, key, add_file(secret, text.into()));
             }
         }
         for (key, value) in values {
@@ -266,30 +305,44 @@ impl Directory {
                 continue;
             };
             let resolved = match (setting.kind, setting.port_only(value)) {
-                (Kind::File, _) => write(
+                (Kind::File, _) => add_file(
                     key,
-                    &BASE64_STANDARD.decode(value.as_str().unwrap_or_default())?,
-                )?,
+                    BASE64_STANDARD.decode(value.as_str().unwrap_or_default())?,
+                ),
                 (_, Some(port)) => SocketAddr::new(me.listen, port).to_string().into(),
                 (_, None) => value.clone(),
             };
             insert(&mut conf, key, resolved);
         }
-        for file in unused {
-            self.disk.remove(&file)?;
-        }
-        Ok(toml::to_string(&conf)?)
+        let kind = match me.role {
+            Role::Site => NodeKind::Site,
+            Role::Gateway => NodeKind::Gateway,
+            Role::Witness => NodeKind::Witness,
+        };
+        let inherited = Inherited { kind, values: conf };
+        Ok(Resolved { inherited, files })
     }
 
     /// Returns what an installation provides by itself, unless `values` has the same key.
-    fn defaults(&self, me: &Machine, values: &Values) -> Values {
+    fn defaults(&self, record: &Record, me: &Machine, values: &Values) -> Values {
         let mut defaults = Values::new();
         let mut set = |key: &str, value: Value| drop(defaults.insert(key.to_owned(), value));
         let text = |key: &str| values.get(key).and_then(Value::as_str);
         let file = |name| path_value(self.path(name));
-        if me.role == Role::Site {
-            for (key, value) in INSTALLATION_DEFAULTS {
-                set(key, value.into());
+        set("node.name", me.name.clone().into());
+        set("node.region", me.region.clone().into());
+        if me.in_site_cluster() {
+            for (table, address) in [
+                ("home", me.client_address(etcd::Kind::Site)),
+                ("home.peers", me.peer_address(etcd::Kind::Site)),
+            ] {
+                set(
+                    &format!("{table}.endpoints"),
+                    vec![format!("https://{address}")].into(),
+                );
+                set(&format!("{table}.tls.ca"), file(ETCD_ROOT));
+                set(&format!("{table}.tls.cert"), file(CERTIFICATE));
+                set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
             }
         }
         if uses_hub_user(values) {
@@ -298,24 +351,38 @@ impl Directory {
         if needs_archive_key(values) {
             set("archive.key_file", file(Self::ARCHIVE_KEY));
         }
+        let mut with_tls = Vec::new();
+        if me.role != Role::Witness {
+            let scheme = client_scheme(values);
+            let listen = SocketAddr::new(me.listen, me.client_port);
+            let url = format!("{scheme}://{}", me.address(me.client_port));
+            set("gateway.etcd.listen", listen.to_string().into());
+            set("gateway.etcd.advertise", vec![url].into());
+            if scheme == Scheme::Https {
+                with_tls.push("gateway.etcd");
+                let mode = if record.allows_password_clients {
+                    "optional"
+                } else {
+                    "required"
+                };
+                set("gateway.etcd.tls.client_auth", mode.into());
+            }
+        }
         for (table, listen) in [("gateway.consul", "http"), ("gateway.zookeeper", "listen")] {
             let is_shared = |address: &str| {
                 !address
                     .parse::<SocketAddr>()
                     .is_ok_and(|it| it.ip().is_loopback())
             };
-            let is_plaintext =
-                values.get(&format!("{table}.allow_plaintext")) == Some(&true.into());
-            let has_tls_key = values
-                .keys()
-                .any(|key| is_within(key, &format!("{table}.tls")));
-            if has_tls_key
-                || !is_plaintext && text(&format!("{table}.{listen}")).is_some_and(is_shared)
-            {
-                set(&format!("{table}.tls.cert"), file(CERTIFICATE));
-                set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
-                set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
+            let address = text(&format!("{table}.{listen}"));
+            if has_tls(values, table, address.is_some_and(is_shared)) {
+                with_tls.push(table);
             }
+        }
+        for table in with_tls {
+            set(&format!("{table}.tls.cert"), file(CERTIFICATE));
+            set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
+            set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
         }
         if let Some(("" | "0.0.0.0" | "[::]", port)) =
             text("gateway.consul.http").and_then(|it| it.rsplit_once(':'))
@@ -327,6 +394,21 @@ impl Directory {
             );
         }
         defaults
+    }
+}
+
+/// Whether the port of `table` has TLS. Any of its TLS settings outweighs `allow_plaintext`.
+fn has_tls(values: &Values, table: &str, default: bool) -> bool {
+    let allows_plaintext = values.get(&format!("{table}.allow_plaintext")) == Some(&true.into());
+    let tls = format!("{table}.tls");
+    values.keys().any(|key| is_within(key, &tls)) || default && !allows_plaintext
+}
+
+fn client_scheme(values: &Values) -> Scheme {
+    if has_tls(values, "gateway.etcd", true) {
+        Scheme::Https
+    } else {
+        Scheme::Http
     }
 }
 

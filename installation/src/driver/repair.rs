@@ -64,7 +64,6 @@ impl Duty for Repair {
                 false => self.hub.compare_with_home().await?,
             },
             is_managed: self.hub.repair_command().is_none(),
-            can_rebuild: self.driver.local.is_some() && self.hub.repair_command().is_none(),
             is_recovering: self.is_recovering(),
             has_leftovers,
             is_paused: false,
@@ -202,11 +201,10 @@ impl Repair {
 
     fn is_recovering(&self) -> bool {
         let started = self.hub.newest_home().map(|(epoch, _)| epoch);
-        self.driver.local.as_ref().is_some_and(|local| {
-            let record = local.get();
-            (record.recovery.as_ref())
-                .is_some_and(|last| last.home == local.me.region && started < Some(last.epoch))
-        })
+        let local = &self.driver.local;
+        let record = local.get();
+        (record.recovery.as_ref())
+            .is_some_and(|last| last.home == local.me.region && started < Some(last.epoch))
     }
 
     /// Beside a managed member's data, so that a rename can move the result there.

@@ -49,9 +49,7 @@ impl Driver {
         node: Arc<dyn LocalNode>,
         tasks: &TaskGroup,
     ) -> Result<()> {
-        let Some(local) = self.local.clone() else {
-            return pending().await;
-        };
+        let local = self.local.clone();
         let applied = local.dir.applied()?;
         let exchange = self.open_exchange(local.clone(), node.clone())?;
         let outage = self.clone().watch_outage(local, node.clone());

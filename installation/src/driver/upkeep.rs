@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Driver, Duty, HubMachine, MemberState, Settings};
+use super::{Driver, Duty, HubMachine, MemberState, RecordFollower};
 use crate::{
     disk::blocking,
     etcd::Kind,
@@ -32,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Configuration {
     driver: Arc<Driver>,
     local: Arc<LocalRecord>,
-    settings: Box<dyn Settings>,
+    node: Box<dyn RecordFollower>,
     records: watch::Receiver<Arc<Record>>,
     member: watch::Receiver<MemberState>,
     of_members: Arc<Record>,
@@ -43,7 +43,7 @@ impl Configuration {
     pub(super) fn new(
         driver: Arc<Driver>,
         local: Arc<LocalRecord>,
-        settings: Box<dyn Settings>,
+        node: Box<dyn RecordFollower>,
     ) -> Self {
         Self {
             records: local.subscribe(),
@@ -52,7 +52,7 @@ impl Configuration {
             of_node: driver.initial_record.clone(),
             driver,
             local,
-            settings,
+            node,
         }
     }
 }
@@ -90,14 +90,14 @@ impl Duty for Configuration {
                 if let Some(hub) = self.driver.hub.get() {
                     hub.observe_epoch(record.recovery_epoch());
                 }
-                self.driver
-                    .members
-                    .send_replace(self.settings.load(record)?);
+                let options = &self.driver.member_options;
+                let members = self.local.dir.members(record, options)?;
+                self.driver.members.send_replace(members);
                 self.of_members = record.clone();
                 Ok(())
             }),
             ConfigurationStep::ConfigureNode => {
-                self.settings.apply(&self.of_members).await?;
+                self.node.apply(&self.of_members).await?;
                 self.of_node = self.of_members.clone();
                 Ok(())
             }

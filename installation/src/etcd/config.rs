@@ -62,13 +62,24 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The name of the member's directory and configuration table.
+    /// The name of the member's directory.
     pub fn name(self) -> &'static str {
         match self {
             Self::Site => "site",
             Self::Arbiter => "arbiter",
         }
     }
+}
+
+/// What a machine's settings contribute to its members.
+#[derive(Clone, Default)]
+pub struct MemberOptions {
+    /// The etcd program, unless it is the one in PATH.
+    pub binary: Option<PathBuf>,
+    /// More flags for the site's member.
+    pub flags: Vec<String>,
+    /// A user with the role root in the site's cluster.
+    pub login: Option<Credentials>,
 }
 
 /// A member that this node runs.
@@ -88,7 +99,7 @@ pub struct MemberConfig {
 
 /// The settings of a member's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the keys of `[etcd]`")]
+#[allow(missing_docs, reason = "each is a flag of etcd")]
 pub struct Launch {
     pub kind: Kind,
     /// `NAME@REGION`.

@@ -107,7 +107,7 @@ pub(crate) struct MemberFiles {
 }
 
 impl MemberFiles {
-    /// `dir` is `etcd.dir`.
+    /// `dir` has all the machine's members.
     pub(crate) fn new(disk: &Arc<dyn Disk>, dir: &Path, kind: Kind) -> Self {
         Self {
             disk: disk.clone(),

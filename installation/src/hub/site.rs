@@ -73,16 +73,14 @@ struct RemoteSite {
 impl SiteHub {
     /// `repair_command` is `move.repair_command`, and may be empty.
     pub fn new(site: Arc<Site>, repair_command: &[String], connect: HomeConnector) -> Self {
-        let command = repair_command
-            .split_first()
-            .zip(site.config().state_dir.as_ref());
+        let command = repair_command.split_first();
         Self {
             home: site.home_client(),
             writer: site.home_writer(),
-            command: command.map(|((program, arguments), state_dir)| RepairCommand {
+            command: command.map(|(program, arguments)| RepairCommand {
                 program: program.clone(),
                 arguments: arguments.to_vec(),
-                work: state_dir.join("repair"),
+                work: site.config().state_dir.join("repair"),
             }),
             tasks: site.threads().clients.clone(),
             site,

@@ -20,8 +20,6 @@ pub(crate) struct Facts {
     pub(crate) needs_snapshot: bool,
     pub(crate) comparison: Comparison,
     pub(crate) is_managed: bool,
-    /// Whether `meridian recover` can give this site a new cluster.
-    pub(crate) can_rebuild: bool,
     /// Whether a recovery is making this site the home.
     pub(crate) is_recovering: bool,
     /// Whether an earlier repair has left files.
@@ -195,7 +193,7 @@ impl Planner {
 
     fn doubt(&mut self, reason: &str, facts: &Facts) -> Next<Step> {
         self.needs_operator = true;
-        let fix = match facts.can_rebuild {
+        let fix = match facts.is_managed {
             true => "run `meridian recover` here",
             false => "save a snapshot of it and run `meridian mirror bootstrap`",
         };

@@ -19,7 +19,7 @@ const TWO_SITES: Shape = Shape(&[1, 1], true);
 
 fn dir(world: &World, host: usize) -> Directory {
     let driver = world.lock().driver(host).unwrap();
-    driver.local.as_ref().unwrap().dir.clone()
+    driver.local.dir.clone()
 }
 
 fn has_path(chain: &str, roots: &str) -> bool {
@@ -81,7 +81,7 @@ async fn settle(world: &World, roots: &str) -> Result<()> {
                 "the chain has grown"
             );
             let driver = world.lock().driver(*host).context("it does not run")?;
-            is_done &= driver.enforces(&driver.record().unwrap());
+            is_done &= driver.enforces(&driver.record());
             for other in &present {
                 ensure!(
                     has_path(&chain, &dir(world, *other).read("links-ca.crt")?),

@@ -63,15 +63,7 @@ fn gateways_that_are_gone_are_dropped_and_can_return_after_a_failover() -> Resul
         world.lock().tunnels.push(format!("us/us-{tunnelled}"));
         sleep(GONE_AFTER - secs(60)).await;
         ensure!(listed_gateways(&world.lock())?.len() == 5);
-        let running_version = || {
-            world
-                .lock()
-                .driver(running)
-                .unwrap()
-                .record()
-                .unwrap()
-                .version
-        };
+        let running_version = || world.lock().driver(running).unwrap().record().version;
         sleep(secs(120)).await;
         ensure!(listed_gateways(&world.lock())? == [permanent, running, tunnelled]);
         let version = running_version();
@@ -114,7 +106,7 @@ fn dropped_gateway_needs_a_valid_token_and_gets_its_prefixes() -> Result<()> {
         ensure!(driver.problems().concat().contains("`meridian join TOKEN`"));
 
         invite(world, 2, "b/").await?;
-        driver.local.as_ref().unwrap().dir.keep_token(&[2])?;
+        driver.local.dir.keep_token(&[2])?;
         world.settle().await?;
         ensure!(driver.problems().is_empty());
         world

@@ -294,7 +294,7 @@ fn second_witness_takes_the_seat_of_a_lost_one() -> Result<()> {
         let has_seat = |state: &State| {
             let record = state
                 .driver(new)
-                .and_then(|driver| driver.record())
+                .map(|driver| driver.record())
                 .context("it has not started")?;
             let key = &state.hosts[new].machine.key;
             ensure!(

@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use async_trait::async_trait;
-use meridian_conf::GENERATED_FILE;
+use meridian_conf::Inherited;
 use meridian_runtime::TaskGroup;
-use serde::Deserialize;
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
@@ -18,8 +17,8 @@ use super::{
 };
 use crate::{
     ClientCa, Directory, Driver, Health, Key, LocalNode, LocalRecord, Machine, PublicKey, Record,
-    Refusal, Reply, Request, Role, Settings,
-    etcd::{Kind, Launch, MemberConfig, Members},
+    RecordFollower, Refusal, Reply, Request, Role,
+    etcd::MemberOptions,
     hub::Hub,
     protocol::{CONNECT_TIMEOUT, Caller, HubAddress, Network},
     server::Server,
@@ -60,15 +59,13 @@ impl Env {
             .dir
             .store_settings(&local.dir.settings_with_secrets(&local.me)?)?;
         let record = local.get();
-        let mut settings = Box::new(self.clone());
-        let members = settings.load(&record)?;
         let driver = Driver::start_with(
-            Some(local.clone()),
-            members,
+            local.clone(),
+            MemberOptions::default(),
             env.clone(),
             env.clone(),
             tasks.child("etcd"),
-        );
+        )?;
         if local.me.role == Role::Site {
             env.observe_epoch(record.recovery_epoch());
             driver.attach_hub(env);
@@ -78,7 +75,7 @@ impl Env {
         exchange.publish(Report::default());
         tasks.spawn_until_stopped("exchange", exchange.follow());
         self.lock()?.run(self.host).driver = Some(driver.clone());
-        driver.run(settings, &tasks).await?;
+        driver.run(Box::new(self.clone()), &tasks).await?;
         self.lock()?.run(self.host).hub = None;
         driver.stop().await;
         Ok(())
@@ -217,7 +214,7 @@ struct AnySettings;
 
 #[async_trait]
 impl LocalNode for AnySettings {
-    async fn check(&self, _: &str, _: bool) -> Result<()> {
+    async fn check(&self, _: Inherited, _: bool) -> Result<()> {
         Ok(())
     }
 
@@ -242,64 +239,13 @@ impl LocalNode for AnySettings {
     }
 }
 
-/// `[etcd.site]` or `[etcd.arbiter]`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct MemberTable {
-    client: String,
-    peer: String,
-    others: Vec<String>,
-    removed: Vec<String>,
-}
-
 #[async_trait]
-impl Settings for Env {
-    fn load(&mut self, record: &Record) -> Result<Members> {
-        let dir = self.directory();
-        let me = self.machine();
-        let conf: toml::Table = toml::from_str(&dir.read(GENERATED_FILE)?)?;
+impl RecordFollower for Env {
+    async fn apply(&mut self, record: &Record) -> Result<()> {
         assert!(
             !record.has_arbiter || record.arbiter().count() > 0,
-            "move.arbiter.endpoints is empty"
+            "the arbiter has no member"
         );
-        if me.role == Role::Gateway {
-            return Ok(Members::default());
-        }
-        let etcd = conf.get("etcd").context("there is no [etcd]")?;
-        let member = |kind: Kind| {
-            let table: MemberTable = etcd.get(kind.name())?.clone().try_into().unwrap();
-            let access = dir.access();
-            Some(MemberConfig {
-                launch: Launch {
-                    kind,
-                    name: me.member_name(),
-                    generation: record.generation(kind, &me.region),
-                    dir: dir.path("etcd"),
-                    binary: None,
-                    flags: Vec::new(),
-                    ca: access.ca,
-                    identity: access.identity,
-                    crl: None,
-                    client: table.client.parse().unwrap(),
-                    peer: table.peer.parse().unwrap(),
-                },
-                others: table
-                    .others
-                    .iter()
-                    .map(|other| other.parse().unwrap())
-                    .collect(),
-                removed: [table.removed, record.former_peers(kind, &me.region)].concat(),
-                restart_version: record.restart_version(kind),
-                login: None,
-            })
-        };
-        Ok(Members {
-            site: member(Kind::Site),
-            arbiter: member(Kind::Arbiter),
-        })
-    }
-
-    async fn apply(&mut self, record: &Record) -> Result<()> {
         if let Some(config) = &mut self.lock()?.run(self.host).hub {
             *config = Arc::new(record.clone());
         }

@@ -144,7 +144,7 @@ fn each_role_may_make_only_its_requests() -> Result<()> {
             (1, Standing::Site, None),
         ] {
             let caller = world.lock().hosts[host].machine.clone();
-            let record = world.lock().driver(0).unwrap().record().unwrap();
+            let record = world.lock().driver(0).unwrap().record();
             ensure!(
                 Standing::of(&caller.key, &record, &[]) == standing,
                 "{host} is not {standing:?}"

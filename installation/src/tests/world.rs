@@ -278,7 +278,7 @@ impl World {
 
     pub(super) async fn request(&self, host: usize, request: Request) -> Result<()> {
         let driver = self.lock().driver(host).context("the node does not run")?;
-        let local = driver.local.clone().unwrap();
+        let local = driver.local.clone();
         let reply = self
             .lock()
             .run(host)
@@ -448,7 +448,7 @@ impl State {
                 machine, region, ..
             } = &self.hosts[index];
             let name = &machine.name;
-            let own = self.driver(index).and_then(|driver| driver.record());
+            let own = self.driver(index).map(|driver| driver.record());
             ensure!(
                 own.is_some_and(|own| own.version == record.version),
                 "{name} lacks the record"

@@ -68,14 +68,8 @@ impl Drain {
     async fn drain_writes(&self, deadline: Instant) -> Result<Revision, String> {
         let cluster = &self.cx.copy.cluster;
         // An expiry after the hand-over would make this cluster diverge.
-        let expiring = self
-            .cx
-            .parts
-            .gate
-            .leases
-            .iter()
-            .flat_map(|leases| leases.expiring_in_etcd());
-        let renewing = timeout_at(deadline, leases::renew_leases(cluster, expiring.collect()));
+        let expiring = self.cx.parts.gate.leases.expiring_in_etcd();
+        let renewing = timeout_at(deadline, leases::renew_leases(cluster, expiring));
         let (is_drained, renewed) = tokio::join!(self.pause.drained(deadline), renewing);
         if !is_drained {
             return Err(format!(

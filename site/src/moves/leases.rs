@@ -37,9 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Makes the target copy all leases, and starts to note later changes in [`Move::changed_leases`].
 pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refusal> {
-    let Some(leases) = &cx.parts.gate.leases else {
-        return Ok(());
-    };
+    let leases = &cx.parts.gate.leases;
     let to = &report.status.to.clone();
     let changed = leases.track_changes();
     let preparing = async {

@@ -32,9 +32,7 @@ pub(crate) async fn save(
     divergence: &Divergence,
     end: &mut Option<Cursor>,
 ) -> Result<(), LostTailError> {
-    let Some(dir) = &cx.parts.config.state_dir else {
-        return Ok(());
-    };
+    let dir = &cx.parts.config.state_dir;
     let start = Cursor::start(dir, Revision::new(divergence.base));
     let cursor = match end.take() {
         Some(cached) if cached.path == start.path && cached.path.exists() => cached,
@@ -159,9 +157,9 @@ impl LostTail {
             Ok(last) => History::open(cluster, (base, last)).await.ok(),
             Err(_) => None,
         };
-        let file = match (&history, &cx.parts.config.state_dir) {
-            (None, Some(dir)) => FileReader::open(Cursor::start(dir, base)).await?,
-            _ => None,
+        let file = match history {
+            None => FileReader::open(Cursor::start(&cx.parts.config.state_dir, base)).await?,
+            Some(_) => None,
         };
         Ok(Self {
             home: cx.parts.source().home,

@@ -106,7 +106,7 @@ pub(crate) async fn monitor(cx: Arc<Context>) {
     let mut last_able = Instant::now();
     loop {
         let mut inspection = None;
-        if cx.driver_state.lock().stage == Stage::Following && !cx.parts.config.is_alone() {
+        if cx.driver_state.lock().stage == Stage::Following {
             let (required, _) = cx.arbiter.successor_requirements();
             let revision = check_copy(&cx).await.map(|(_, revision)| revision);
             let automatic = revision

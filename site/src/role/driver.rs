@@ -41,9 +41,6 @@ const NO_RECORD: &str = "this site has no authentic topology record and waits fo
 const DAMAGED_STATE: &str = "this hub's state file was damaged, so it waits until the other sites confirm where the home is. \
                              If they are lost, run `meridian recover`";
 
-const NOT_A_SITE: &str = "this hub rejects all requests: the home can move, and only the machines of sites may serve it. Set \
-                          this machine up with `meridian join`";
-
 pub(crate) struct Driver {
     cx: Arc<Context>,
     machine: Machine,
@@ -438,14 +435,9 @@ impl Driver {
         let mut driver_state = self.cx.driver_state.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());
         if problem.is_none() && stage == Stage::Following && epoch > Epoch::ZERO && is_unknown {
-            let text = if self.cx.parts.config.is_alone() {
-                NOT_A_SITE
-            } else {
-                NO_RECORD
-            };
-            problem = Some(text.to_owned());
+            problem = Some(NO_RECORD.to_owned());
             if driver_state.problem != problem {
-                tracing::warn!("{text}");
+                tracing::warn!("{NO_RECORD}");
             }
         }
         if stage == Stage::QueryingPeers && self.cx.state.get().was_damaged {

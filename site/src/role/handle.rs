@@ -20,7 +20,7 @@ use crate::{
     moves::{
         self,
         accepted_loss::AcceptedLoss,
-        adopt, checks,
+        checks,
         lost::{LostTail, history::LostTailError},
         progress::{Move, MoveKind, Progress, Refusal},
         recovery, takeover,
@@ -61,8 +61,6 @@ pub enum MoveRequest {
         /// How much may be lost.
         accept_loss: Option<AcceptedLoss>,
     },
-    /// Make this site's cluster, which was restored from a backup, the home.
-    Adopt,
 }
 
 /// The driver of a site, on its elected hub.
@@ -80,7 +78,7 @@ impl SiteHandle {
         tasks: &TaskGroup,
     ) -> Result<Self, StateError> {
         let (config, arbiter) = (&parts.config, parts.arbiter.lock().clone());
-        let state = state::StateFile::open(config.state_dir.as_deref())?;
+        let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
         // The driver's own writes stop with the tenure, as those of clients do.
         let (elected, grace) = (tenure.clone(), config.timeouts.send_grace);
@@ -103,7 +101,7 @@ impl SiteHandle {
                     .lockout
                     .then(|| local.cluster.with_users_of(&copy.cluster)),
             ),
-            verification: verification::LastVerification::open(config.state_dir.as_deref()),
+            verification: verification::LastVerification::open(&config.state_dir),
             read_requests: Notify::new(),
             driver_state: Mutex::new(DriverState {
                 epoch: state.get().epoch,
@@ -203,9 +201,7 @@ impl SiteHandle {
         let cx = self.cx.clone();
         let (mut report, progress) = match &request {
             MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
-            MoveRequest::Failover { .. } | MoveRequest::Adopt => {
-                Move::new(MoveKind::Failover, &cx.parts.config.region)
-            }
+            MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.parts.config.region),
         };
         self.cx.spawn("move", async move {
             let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
@@ -222,7 +218,6 @@ impl SiteHandle {
                 MoveRequest::Failover { accept_loss } => {
                     checks::failover(&cx, &mut report, accept_loss, dry_run).await
                 }
-                MoveRequest::Adopt => adopt::check(&cx, &mut report).await,
             };
             if let Err(Refusal { reason, fix }) = checked {
                 return report.fail(format!("refused: {reason}"), fix);
@@ -245,10 +240,6 @@ impl SiteHandle {
                 }
                 report.compacted = compacted;
                 cx.parts.gate.expect_pause(pause);
-            } else if report.shared_revision.is_some() {
-                if let Err(Refusal { reason, fix }) = adopt::prepare(&cx, &mut report).await {
-                    return report.fail(reason, fix);
-                }
             } else if cx.parts.config.failover.has_arbiter {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
                 if let Err(Refusal { reason, fix }) =

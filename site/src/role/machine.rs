@@ -18,8 +18,6 @@ pub(crate) enum Role {
     /// Not determined yet.
     #[default]
     Unknown,
-    /// The only site is the home, without a topology record.
-    Alone,
     /// The site is the home.
     Leading(Topology),
     /// The site is the home, and a switchover is in progress.
@@ -32,7 +30,7 @@ impl Role {
     pub(crate) fn record(&self) -> Option<&Topology> {
         match self {
             Self::Leading(record) | Self::Paused(record) | Self::Standby(record) => Some(record),
-            Self::Unknown | Self::Alone => None,
+            Self::Unknown => None,
         }
     }
 }
@@ -305,17 +303,6 @@ impl Machine {
                 (self.epoch, self.persisted_epoch, self.newest_known) = (epoch, epoch, known);
                 vec![Command::SetRole(Role::Unknown), Command::Read]
             }
-            // A site without a list of sites cannot take part in a move, so any record closes it for good.
-            (_, Event::PeerRecord(record) | Event::Read(Some((record, _)), _))
-                if self.config.sites.is_empty() =>
-            {
-                self.epoch = self.epoch.max(record.epoch);
-                self.enter(State::Following, [Command::SetRole(Role::Unknown)])
-            }
-            (_, Event::Read(None, _)) if self.config.sites.is_empty() => match self.epoch {
-                Epoch::ZERO => self.enter(State::Leading, [Command::SetRole(Role::Alone)]),
-                _ => Vec::new(),
-            },
             (_, Event::PeerRecord(record)) => self.handle_peer_record(record),
             (_, Event::Read(local, at)) => self.handle_read(local, at),
             (State::Reading, Event::ReadFailed) => {

@@ -48,16 +48,12 @@ async fn read_on_request(cx: &Context) {
         let local = loop {
             match cx.read_local().await {
                 Ok(local) => break local,
-                // The login of a lone site needs no access to the record, because the log delivers it too.
-                Err(error) if cx.parts.config.is_alone() && !error.is_transient() => {
-                    break record::LocalState::default();
-                }
                 Err(error) => cx.send(Input::Read(Err(error))).await,
             }
             backoff.pause().await;
         };
         // The cluster was restored to an earlier revision.
-        if local.revision < audited && !cx.parts.config.is_alone() {
+        if local.revision < audited {
             cx.parts.audit.restart(local.revision);
         }
         let (cluster, trust) = (&cx.local.cluster, &cx.parts.config.trust);
@@ -149,7 +145,6 @@ async fn poll_health(cx: &Context) {
 pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     let dir = cx.parts.config.state_dir.clone();
     let disk = cx.disk_check.run(move || {
-        let dir = dir?;
         let error = check_disk(&dir).err()?;
         Some(format!("{}: {error}", dir.display()))
     });
@@ -229,7 +224,7 @@ pub(crate) async fn check_auth(cx: &Context) -> Option<bool> {
 /// Finds etcd's request limits at all sites, and makes the gate reject the writes that a standby could not store.
 async fn poll_limits(cx: &Context) {
     let (members, mut probed) = (&cx.local.members, None);
-    while !cx.parts.config.is_alone() {
+    loop {
         // A member's flags change only when it restarts.
         let connections: u64 = members
             .iter()

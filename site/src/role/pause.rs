@@ -45,7 +45,7 @@ impl Setting {
 
 /// One hub's copy of the setting.
 pub(crate) struct Pause {
-    file: Option<PathBuf>,
+    file: PathBuf,
     setting: Mutex<Setting>,
     /// What the file contains. Locked during a write.
     saved: tokio::sync::Mutex<Setting>,
@@ -55,14 +55,14 @@ pub(crate) struct Pause {
 
 impl Pause {
     /// Reads the file. A damaged one counts as a pause, until another hub or the arbiter provides the setting.
-    pub(crate) fn open(dir: Option<&Path>) -> Self {
-        let file = dir.map(|dir| dir.join(FILE));
-        let setting = match file.as_ref().map(std::fs::read) {
-            Some(Ok(bytes)) => serde_json::from_slice(&bytes).unwrap_or(Setting {
+    pub(crate) fn open(dir: &Path) -> Self {
+        let file = dir.join(FILE);
+        let setting = match std::fs::read(&file) {
+            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(Setting {
                 serial: 0,
                 paused_since: Some(unix_secs()),
             }),
-            Some(Err(_)) | None => Setting::default(),
+            Err(_) => Setting::default(),
         };
         Self {
             file,
@@ -119,7 +119,8 @@ impl Pause {
     pub(crate) async fn save(&self) -> io::Result<()> {
         let mut saved = self.saved.lock().await;
         let setting = self.get();
-        if let Some(file) = self.file.clone().filter(|_| setting != *saved) {
+        if setting != *saved {
+            let file = self.file.clone();
             let json = serde_json::to_vec(&setting)?;
             meridian_runtime::spawn_blocking(move || replace_file(&file, &json)).await??;
             *saved = setting;
@@ -166,7 +167,7 @@ mod tests {
     #[test]
     fn no_serial_outranks_a_later_command() {
         for serial in [unix_ms() + 60_000, i64::MAX] {
-            let (pause, paused_since) = (Pause::open(None), Some(1));
+            let (pause, paused_since) = (Pause::open(Path::new("absent")), Some(1));
             let forged = Setting {
                 serial,
                 paused_since,

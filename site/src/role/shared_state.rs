@@ -19,10 +19,10 @@ pub(crate) struct StateCopy {
     verification: Option<String>,
 }
 
-/// A hub's `move.state_dir`. It must not be changed through this type while the site's driver runs.
+/// A hub's state directory. It must not be changed through this type while the site's driver runs.
 #[derive(Clone, Debug)]
 pub(crate) struct StateDir {
-    path: Option<PathBuf>,
+    path: PathBuf,
     trust: Trust,
     reads: state::DiskSlot,
     /// Separate from `reads`, so that a hung read does not stop the reports to the other hubs.
@@ -52,7 +52,7 @@ impl StateDir {
 
     /// Returns a value that changes with the files of a [`StateCopy`].
     pub(crate) async fn fingerprint(&self) -> Option<[u64; 2]> {
-        let dir = self.path.clone()?;
+        let dir = self.path.clone();
         let digest = move |name| fnv1a(&fs::read(dir.join(name)).unwrap_or_default());
         let files = [state::FILE, verification::FILE];
         self.polls.run(move || files.map(digest)).await.ok()
@@ -61,7 +61,7 @@ impl StateDir {
     /// Reads the directory.
     pub(crate) async fn export(&self) -> Result<StateCopy, StateError> {
         let dir = self.path.clone();
-        let read = move || fs::read_to_string(dir?.join(verification::FILE)).ok();
+        let read = move || fs::read_to_string(dir.join(verification::FILE)).ok();
         let verification = self.reads.run(read).await.ok().flatten();
         Ok(StateCopy {
             site: self.open().await?.get(),
@@ -81,10 +81,10 @@ impl StateDir {
             own.was_damaged &= site.was_damaged || own.epoch < site.epoch;
         })
         .await?;
-        let (Some(text), Some(dir)) = (copy.verification, &self.path) else {
+        let Some(text) = copy.verification else {
             return Ok(());
         };
-        let path = dir.join(verification::FILE);
+        let path = self.path.join(verification::FILE);
         let file = path.clone();
         let written = meridian_runtime::spawn_blocking(move || fs::write(file, text)).await;
         written
@@ -94,13 +94,8 @@ impl StateDir {
 
     async fn open(&self) -> Result<StateFile, StateError> {
         let path = self.path.clone();
-        let opened = self
-            .reads
-            .run(move || StateFile::open(path.as_deref()))
-            .await;
-        let file = opened.map_err(|error| {
-            StateError::Io(self.path.clone().unwrap_or_default(), error.into())
-        })??;
+        let opened = self.reads.run(move || StateFile::open(&path)).await;
+        let file = opened.map_err(|error| StateError::Io(self.path.clone(), error.into()))??;
         file.verify(&self.trust);
         Ok(file)
     }
@@ -118,7 +113,7 @@ mod tests {
     async fn import_copies_the_state_but_never_lowers_the_epoch() {
         let root = TempDir::new().unwrap();
         let [elected, waiting] = ["a", "b"].map(|name| StateDir {
-            path: Some(root.path().join(name)),
+            path: root.path().join(name),
             reads: state::DiskSlot::default(),
             polls: state::DiskSlot::default(),
             trust: Trust::insecure(),

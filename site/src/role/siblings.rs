@@ -51,10 +51,6 @@ pub(crate) const REPORTS_REQUEST: &str = "reports";
 struct HubState {
     /// When the hub passed its checks at startup.
     started: Option<SystemTime>,
-
-    /// Whether other nodes probably lack this hub's address. That is assumed if this hub's `[move.sites]`
-    /// omits the hub itself, or omits a sibling and so differs from the rest of the site's configuration.
-    is_unlisted: bool,
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     has_queried_sites: bool,
     is_stopping: bool,
@@ -174,10 +170,6 @@ impl Siblings {
         *self.driver.lock() = driver;
     }
 
-    pub(crate) fn is_unlisted(&self) -> bool {
-        self.own.lock().is_unlisted
-    }
-
     pub(crate) fn note_stopping(&self) {
         self.own.lock().is_stopping = true;
     }
@@ -246,11 +238,9 @@ impl Siblings {
             .pop()
     }
 
-    /// The random ids ([`Sibling::instance`]) of the other hubs that respond and are listed in `[move.sites]`.
-    pub(crate) fn listed_instances(&self) -> Vec<u64> {
-        self.responding(|sibling, report| {
-            (report.hub.started.is_some() && !report.hub.is_unlisted).then(|| sibling.instance())
-        })
+    /// The random ids ([`Sibling::instance`]) of the other hubs that have started and respond.
+    pub(crate) fn instances(&self) -> Vec<u64> {
+        self.responding(|sibling, report| report.hub.started.map(|_| sibling.instance()))
     }
 
     pub(crate) fn status(&self) -> ElectionStatus {
@@ -273,9 +263,6 @@ impl Siblings {
 
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(self.election_problem.lock().clone());
-        if self.own.lock().is_unlisted {
-            problems.push("the list of machines omits this hub or another hub of this site. Stop that hub, and add it with `meridian join`".to_owned());
-        }
         if let Some(down) = self.unresponsive() {
             problems.push(format!(
                 "a hub of this site does not respond at {}. Start it, or run `meridian remove` for it once the home works",
@@ -408,16 +395,6 @@ impl Siblings {
     fn set_address_state(&self, address: &str, found: AddressState) {
         self.addresses.send_modify(|all| {
             all.insert(address.to_owned(), found);
-            let other = |address: &String| match all.get(address)? {
-                AddressState::Other(sibling, _) => Some(sibling.name().name.clone()),
-                AddressState::Own | AddressState::Unreachable => None,
-            };
-            let listed: Vec<_> = self.configured().iter().filter_map(other).collect();
-            let is_missing = |name| !listed.contains(&name);
-            // In an installation, a hub that is missing from the list has been removed.
-            self.own.lock().is_unlisted = !self.parts.config.failover.sites_can_change
-                && (listed.len() == self.configured().len()
-                    || all.keys().filter_map(other).any(is_missing));
         });
     }
 }

@@ -72,10 +72,9 @@ pub enum StateError {
 }
 
 /// A shared handle to the file.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct StateFile {
-    /// `None` keeps the contents in memory.
-    dir: Option<PathBuf>,
+    dir: PathBuf,
     contents: Arc<Mutex<Contents>>,
     /// Held during a write, so that changes reach the disk in order. Readers never wait for it.
     write_lock: Arc<Mutex<()>>,
@@ -83,10 +82,7 @@ pub(crate) struct StateFile {
 
 impl StateFile {
     /// Reads the file. A missing file is a new site.
-    pub(crate) fn open(dir: Option<&Path>) -> Result<Self, StateError> {
-        let Some(dir) = dir else {
-            return Ok(Self::default());
-        };
+    pub(crate) fn open(dir: &Path) -> Result<Self, StateError> {
         let path = dir.join(FILE);
         let io = |error| StateError::Io(path.clone(), error);
         fs::create_dir_all(dir).map_err(io)?;
@@ -104,7 +100,7 @@ impl StateFile {
             Err(error) => return Err(io(error)),
         };
         Ok(Self {
-            dir: Some(dir.to_owned()),
+            dir: dir.to_owned(),
             contents: Arc::new(Mutex::new(contents)),
             write_lock: Arc::default(),
         })
@@ -152,10 +148,7 @@ impl StateFile {
         &self,
         change: impl FnOnce(&mut Contents) + Send + 'static,
     ) -> Result<(), StateError> {
-        let Some(dir) = self.dir.clone() else {
-            change(&mut self.contents.lock());
-            return Ok(());
-        };
+        let dir = self.dir.clone();
         let (file, path) = (self.clone(), dir.join(FILE));
         let changing = meridian_runtime::spawn_blocking(move || {
             let _writing = file.write_lock.lock();
@@ -225,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn state_is_readable_during_an_update() {
         let dir = TempDir::new().unwrap();
-        let state = StateFile::open(Some(dir.path())).unwrap();
+        let state = StateFile::open(dir.path()).unwrap();
         let contents = state.contents.clone();
         let update = state.update(move |_| assert!(!contents.is_locked()));
         update.await.unwrap();
@@ -248,16 +241,16 @@ mod tests {
     #[tokio::test]
     async fn saved_epoch_survives_a_restart_and_never_decreases() {
         let dir = TempDir::new().unwrap();
-        let state = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        let state = StateFile::open(&dir.path().join("deep/er")).unwrap();
         assert_eq!(state.get().epoch, Epoch::ZERO);
         state.save_record(record(Epoch::new(4))).await.unwrap();
         state.save_record(record(Epoch::new(3))).await.unwrap();
-        let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
         assert_eq!(again.get().epoch, Epoch::new(4));
         assert_eq!(again.get().record, Some(record(Epoch::new(4))));
         // An interrupted write is ignored.
         fs::write(dir.path().join("deep/er/site.json.new"), b"{").unwrap();
-        let again = StateFile::open(Some(&dir.path().join("deep/er"))).unwrap();
+        let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
         assert_eq!(again.get().epoch, Epoch::new(4));
         again.save_record(record(Epoch::new(5))).await.unwrap();
         assert!(!dir.path().join("deep/er/site.json.new").exists());
@@ -276,17 +269,17 @@ mod tests {
             b"{\"v\":1,\"epoch\":1,\"other\":1}",
         ] {
             fs::write(dir.path().join(FILE), bytes).unwrap();
-            let state = StateFile::open(Some(dir.path())).unwrap();
+            let state = StateFile::open(dir.path()).unwrap();
             assert_eq!(state.get().epoch, Epoch::FIRST);
             state.save_record(record(Epoch::new(4))).await.unwrap();
-            let again = StateFile::open(Some(dir.path())).unwrap().get();
+            let again = StateFile::open(dir.path()).unwrap().get();
             assert_eq!(again.epoch, Epoch::new(4));
             assert!(again.was_damaged);
         }
         fs::remove_file(dir.path().join(FILE)).unwrap();
         fs::create_dir(dir.path().join(FILE)).unwrap();
         assert!(matches!(
-            StateFile::open(Some(dir.path())),
+            StateFile::open(dir.path()),
             Err(StateError::Io(..))
         ));
     }
@@ -294,14 +287,14 @@ mod tests {
     #[tokio::test]
     async fn a_hand_over_survives_a_restart() {
         let dir = TempDir::new().unwrap();
-        let state = StateFile::open(Some(dir.path())).unwrap();
+        let state = StateFile::open(dir.path()).unwrap();
         let (to, id) = ("eu".to_owned(), "1".to_owned());
         let handed = record(Epoch::FIRST).with_phase(Phase::HandedOver { to, id });
         for seen in [record(Epoch::FIRST), handed.clone(), record(Epoch::FIRST)] {
             state.save_record(seen).await.unwrap();
         }
         assert_eq!(
-            StateFile::open(Some(dir.path())).unwrap().get().record,
+            StateFile::open(dir.path()).unwrap().get().record,
             Some(handed)
         );
     }

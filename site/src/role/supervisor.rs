@@ -66,18 +66,7 @@ impl Supervisor {
 
     /// Runs until its tasks stop, then resigns.
     pub(crate) async fn run(mut self) {
-        let stop = self.tasks.token();
-        let result = match self.parts.config.is_alone() {
-            true => match self.lead(Deadline::Never).await {
-                Ok(()) => {
-                    stop.cancelled().await;
-                    Ok(())
-                }
-                failed => failed,
-            },
-            false => self.take_part().await,
-        };
-        if let Err(error) = result {
+        if let Err(error) = self.take_part().await {
             tracing::error!("cannot start the site: {error}");
         }
         self.resign().await;
@@ -87,27 +76,19 @@ impl Supervisor {
         let (stop, mut last_read) = (self.tasks.token(), Instant::now());
         loop {
             self.apply_next_config().await;
-            let (listed, is_unlisted) = (
-                self.siblings.listed_instances(),
-                self.siblings.is_unlisted(),
-            );
-            if is_unlisted && !listed.is_empty() && self.driver.is_some() {
-                self.resign().await;
-            }
+            let others = self.siblings.instances();
             let candidacy = Candidacy {
-                delay: if is_unlisted {
-                    self.timeouts.unlisted_delay
-                } else if self.siblings.is_stopping() {
+                delay: if self.siblings.is_stopping() {
                     // A hub that stays goes first.
                     self.timeouts.election_interval * 2
                 } else {
                     Duration::ZERO
                 },
                 // If etcd is too full to hold an election, the hub with the lowest instance id serves.
-                is_fallback: listed
+                is_fallback: others
                     .iter()
                     .all(|other| *other > self.parts.hub.instance()),
-                deposes: !is_unlisted && self.should_depose(),
+                deposes: self.should_depose(),
                 ..Candidacy::default()
             };
             let cut_off = wait_until_cut_off(
@@ -250,11 +231,9 @@ impl Supervisor {
             return Ok(());
         }
         let lock = siblings.state_lock.clone().lock_owned().await;
-        if !parts.config.is_alone() {
-            tracing::info!("hub elected");
-            // Earlier hubs wrote the revisions up to here.
-            parts.audit.restart(self.election.revision());
-        }
+        tracing::info!("hub elected");
+        // Earlier hubs wrote the revisions up to here.
+        parts.audit.restart(self.election.revision());
         let (tenure, tasks) = (parts.authority.elect(), self.tasks.child("driver"));
         extend(&tenure);
         self.driver = Some((tenure.clone(), tasks.clone(), lock));

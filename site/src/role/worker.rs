@@ -306,7 +306,7 @@ mod tests {
     #[tokio::test]
     async fn mismatch_is_saved_once_even_if_its_text_changes() {
         let dir = TempDir::new().unwrap();
-        let state = StateFile::open(Some(dir.path())).unwrap();
+        let state = StateFile::open(dir.path()).unwrap();
         let polls = watch::Sender::new(0);
         let found = || {
             polls.send_modify(|polls| *polls += 1);
@@ -319,14 +319,14 @@ mod tests {
         }
         let first = "somebody wrote at revision 1";
         assert_eq!(state.mismatch().as_deref(), Some(first));
-        let again = StateFile::open(Some(dir.path())).unwrap();
+        let again = StateFile::open(dir.path()).unwrap();
         assert_eq!(again.mismatch().as_deref(), Some(first));
     }
 
     #[tokio::test]
     async fn saving_a_mismatch_backs_off_after_disk_errors() {
         let dir = TempDir::new().unwrap();
-        let state = StateFile::open(Some(&dir.path().join("gone"))).unwrap();
+        let state = StateFile::open(&dir.path().join("gone")).unwrap();
         std::fs::remove_dir(dir.path().join("gone")).unwrap();
         let tries = Cell::new(0);
         let found = || {

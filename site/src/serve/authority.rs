@@ -76,13 +76,12 @@ impl Facts {
         }
     }
 
-    /// The hub's role as `status` shows it. `None` for a lone site that serves.
-    pub(crate) fn label(&self) -> Option<&'static str> {
+    /// The hub's role as `status` shows it.
+    pub(crate) fn label(&self) -> &'static str {
         let Some(tenure) = self.tenure() else {
-            return Some("waiting");
+            return "waiting";
         };
-        Some(match (&tenure.role, decide(self)) {
-            (Role::Alone, Authority::Serve { .. }) => return None,
+        match (&tenure.role, decide(self)) {
             (
                 _,
                 Authority::Serve {
@@ -94,7 +93,7 @@ impl Facts {
             (_, Authority::Forward) => "standby",
             (Role::Unknown, Authority::Closed) => "unknown",
             (_, Authority::Closed) => "superseded",
-        })
+        }
     }
 }
 
@@ -106,25 +105,17 @@ pub(crate) fn decide(facts: &Facts) -> Authority {
         Election::Waiting => return Authority::Forward,
         Election::Elected(tenure) => tenure,
     };
-    let (cluster, policy, history) = match &tenure.role {
+    let record = match &tenure.role {
         Role::Unknown => return Authority::Closed,
         Role::Standby(_) => return Authority::Forward,
-        Role::Alone => {
-            let policy = Policy {
-                lease: Deadline::Never,
-                ..Policy::default()
-            };
-            (VirtualCluster::default(), policy, History::Unreplicated)
-        }
-        Role::Leading(record) | Role::Paused(record) => {
-            let (id, epoch) = (record.cluster_id, record.epoch());
-            (
-                VirtualCluster { id, epoch },
-                of_epoch(&tenure.policy, epoch),
-                of_epoch(&tenure.history, epoch),
-            )
-        }
+        Role::Leading(record) | Role::Paused(record) => record,
     };
+    let cluster = VirtualCluster {
+        id: record.cluster_id,
+        epoch: record.epoch(),
+    };
+    let policy = of_epoch(&tenure.policy, cluster.epoch);
+    let history = of_epoch(&tenure.history, cluster.epoch);
     if facts.newest_epoch > cluster.epoch {
         return Authority::Closed;
     }

@@ -51,14 +51,14 @@ pub(crate) async fn run(cx: Arc<Context>) {
         *cx.continuity.lock() = Findings::default();
         let work = async {
             match epoch {
-                Some(epoch) if !cx.parts.config.is_alone() => {
+                Some(epoch) => {
                     local_reads::load(&cx, true).await;
                     tokio::select! {
                         () = check_home(&cx, epoch) => {}
                         () = local_reads::run(&cx) => {}
                     }
                 }
-                _ => std::future::pending().await,
+                None => std::future::pending().await,
             }
         };
         tokio::select! {

@@ -114,8 +114,7 @@ pub(crate) struct Gate {
     users: Arc<UserState>,
     pub(crate) load: ClusterLoad,
     pub(crate) space_alarm: SpaceAlarm,
-    /// `None` at a lone site, whose etcd expires its leases.
-    pub(crate) leases: Option<Leases>,
+    pub(crate) leases: Leases,
     is_managed: bool,
     send_grace: Duration,
     failover_timeout: Duration,
@@ -148,7 +147,7 @@ impl Gate {
             users,
             load: ClusterLoad::new(&config.timeouts, etcd.clone(), host, &tasks),
             space_alarm: SpaceAlarm::new(config.space_quota),
-            leases: (!config.is_alone()).then(Leases::default),
+            leases: Leases::default(),
             etcd,
             uplink,
             standbys,

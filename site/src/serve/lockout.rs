@@ -106,7 +106,7 @@ impl Lockout {
             Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
                 LockState::Locked
             }
-            Role::Paused(_) | Role::Unknown | Role::Alone => return,
+            Role::Paused(_) | Role::Unknown => return,
         };
         // If the site is demoted during its promotion, the target is already `Locked`. Send a new request
         // anyway: it clears `may_unlock`, so that the end of the promotion does not unlock direct clients.

@@ -210,19 +210,17 @@ impl Standbys {
 
     /// Notes commits of this hub's own cluster, before they enter the log.
     pub(crate) fn observe(&self, commits: &[Commit]) {
-        if !self.config.is_alone() {
-            let checksums = Vec::from_iter(
-                commits
-                    .iter()
-                    .map(|commit| (commit.revision, checksum(commit))),
-            );
-            let state = &mut *self.state.lock();
-            if state.epoch.is_none() {
-                self.clear_outdated_trail(state);
-            }
-            state.trail.extend(checksums);
-            state.trail.trim(state.trail.last(), TRAIL_COMMITS);
+        let checksums = Vec::from_iter(
+            commits
+                .iter()
+                .map(|commit| (commit.revision, checksum(commit))),
+        );
+        let state = &mut *self.state.lock();
+        if state.epoch.is_none() {
+            self.clear_outdated_trail(state);
         }
+        state.trail.extend(checksums);
+        state.trail.trim(state.trail.last(), TRAIL_COMMITS);
     }
 
     /// A cluster that is not the home can be rebuilt at any time.

@@ -90,22 +90,18 @@ impl Site {
 
     /// Copies the lost revisions to a file that outlives the cluster. Fails unless that has all of them.
     pub async fn preserve(&self, writes: LostWrites) -> Result<(), LostTailError> {
-        let dir = self.config().state_dir.as_ref();
-        let dir = dir.ok_or(LostTailError::NotSaved(writes.divergence.base))?;
+        let dir = &self.config().state_dir;
         lost::preserve(dir, &writes.divergence, writes.epoch, !writes.is_unseen).await
     }
 
     /// Stops collecting lost revisions, once the cluster has been replaced.
     pub async fn archive_tail(&self, writes: LostWrites) {
-        if let Some(dir) = &self.config().state_dir {
-            lost::archive(dir, &writes.divergence).await;
-        }
+        lost::archive(&self.config().state_dir, &writes.divergence).await;
     }
 
     /// The files of [`Site::preserve`] that no operator has acknowledged. Blocks.
     pub fn unacknowledged_tails(&self) -> Vec<PathBuf> {
-        let dir = self.config().state_dir.as_deref();
-        dir.map(lost::unacknowledged).unwrap_or_default()
+        lost::unacknowledged(&self.config().state_dir)
     }
 
     /// Opens those of `paths` that are files of [`Site::preserve`]. None while the cluster has a lost tail of its own.

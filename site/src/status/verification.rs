@@ -18,16 +18,16 @@ struct SavedVerification {
 }
 
 pub(crate) struct LastVerification {
-    path: Option<PathBuf>,
+    path: PathBuf,
     on_disk: Mutex<Option<VerifySummary>>,
     /// Verifications record their result here.
     pub(crate) tracker: StatusTracker,
 }
 
 impl LastVerification {
-    pub(crate) fn open(dir: Option<&Path>) -> Self {
-        let path = dir.map(|dir| dir.join(FILE));
-        let read = path.as_ref().and_then(|path| std::fs::read(path).ok());
+    pub(crate) fn open(dir: &Path) -> Self {
+        let path = dir.join(FILE);
+        let read = std::fs::read(&path).ok();
         let saved: Option<SavedVerification> =
             read.and_then(|bytes| meridian_standby::versioned::decode(&bytes[..]).ok());
         let tracker = StatusTracker::new("verification", Mode::Parity);
@@ -52,9 +52,10 @@ impl LastVerification {
     /// Writes the last result to disk if it has changed.
     pub(crate) async fn save(&self) {
         let last = self.last();
-        let Some(path) = self.path.clone().filter(|_| last != *self.on_disk.lock()) else {
+        if last == *self.on_disk.lock() {
             return;
-        };
+        }
+        let path = self.path.clone();
         let saved = SavedVerification {
             cluster_id: self.tracker.standby_id(),
             verification: last.clone(),
@@ -81,7 +82,7 @@ mod tests {
     #[tokio::test]
     async fn latest_result_survives_a_restart() {
         let dir = TempDir::new().unwrap();
-        let store = LastVerification::open(Some(dir.path()));
+        let store = LastVerification::open(dir.path());
         assert_eq!(store.last(), None);
         store.save().await;
         store
@@ -90,29 +91,29 @@ mod tests {
         let first = store.last().unwrap();
         assert_eq!(first.revision, 7);
         store.save().await;
-        let again = LastVerification::open(Some(dir.path()));
+        let again = LastVerification::open(dir.path());
         assert_eq!(again.last(), Some(first));
         let differs = VerifyVerdict::Different;
         again
             .tracker
             .record_verification(Revision::new(9), 1, differs, "1 key differs");
         again.save().await;
-        let newest = LastVerification::open(Some(dir.path())).last().unwrap();
+        let newest = LastVerification::open(dir.path()).last().unwrap();
         assert_eq!((newest.revision, newest.differences), (9, 1));
         std::fs::write(dir.path().join(FILE), b"{").unwrap();
-        assert_eq!(LastVerification::open(Some(dir.path())).last(), None);
+        assert_eq!(LastVerification::open(dir.path()).last(), None);
     }
 
     #[tokio::test]
     async fn failed_verification_does_not_hide_an_earlier_difference() {
         let dir = TempDir::new().unwrap();
-        let store = LastVerification::open(Some(dir.path()));
+        let store = LastVerification::open(dir.path());
         let differs = VerifyVerdict::Different;
         store
             .tracker
             .record_verification(Revision::new(9), 12, differs, "12 keys differ");
         store.save().await;
-        let again = LastVerification::open(Some(dir.path()));
+        let again = LastVerification::open(dir.path());
         for reason in ["connection refused", "timed out"] {
             again.tracker.record_failed_verification(reason);
             let last = again.last().unwrap();
@@ -131,14 +132,14 @@ mod tests {
     async fn a_verification_does_not_apply_to_a_rebuilt_cluster() {
         for verdict in [VerifyVerdict::Equal, VerifyVerdict::Different] {
             let dir = TempDir::new().unwrap();
-            let store = LastVerification::open(Some(dir.path()));
+            let store = LastVerification::open(dir.path());
             store.tracker.set_standby_id(u64::MAX);
             store
                 .tracker
                 .record_verification(Revision::new(7), 0, verdict, "");
             store.save().await;
             for (id, applies) in [(u64::MAX, true), (2, false), (2, false)] {
-                let restarted = LastVerification::open(Some(dir.path()));
+                let restarted = LastVerification::open(dir.path());
                 restarted.tracker.set_standby_id(id);
                 assert_eq!(restarted.last().is_some(), applies);
                 restarted.save().await;

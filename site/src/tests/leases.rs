@@ -12,7 +12,7 @@ use meridian_etcd_api::{
     etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest},
     fields::Fields,
 };
-use meridian_home::{Call, EtcdError, Method};
+use meridian_home::{Call, EtcdError, Method, cluster::WriteOp};
 use meridian_keyspace::LeaseId;
 use meridian_standby::leases::{MARKER, extension, override_id};
 use parking_lot::Mutex;
@@ -196,6 +196,18 @@ fn reused_id_has_its_new_ttl_after_an_immediate_failover() {
 #[test]
 fn silent_region_is_replaced_within_three_seconds() {
     scenario(AUTOMATIC, async |world| {
+        // Keys with a lease must not lengthen the pause.
+        let writer = world.client(world.gateway(US));
+        for batch in 0..50 {
+            let lease = writer.put_with_lease("event", 3_600).await.unwrap();
+            let put = |n| WriteOp::Put {
+                key: format!("event/{batch}/{n}").into(),
+                value: "x".into(),
+                lease,
+            };
+            let ops: Vec<_> = (0..100).map(put).collect();
+            writer.engine().cluster().transact(&[], &ops).await.unwrap();
+        }
         let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());
         let client = world.client(world.hub(EU));
         while timeout(ms(200), client.put("after")).await.is_err() || world.home() != Some(EU) {

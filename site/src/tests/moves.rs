@@ -3,7 +3,7 @@
 use std::{cell::Cell, sync::Arc};
 
 use meridian_engine::{Level, Reader};
-use meridian_home::{EtcdError, Method, ReadIndex, authority::Authority, cluster::WriteOp};
+use meridian_home::{EtcdError, Method, ReadIndex, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::{
     Epoch,
@@ -430,31 +430,6 @@ fn asynchronous_home_restarts_without_its_standby_even_if_single_writes_would_wa
             world.resumes(|node| node.region != EU).await
         },
     );
-}
-
-#[test]
-fn hub_without_a_list_of_sites_never_serves_a_cluster_with_a_record() {
-    scenario(SMALL, async |world| {
-        *world.configure.lock() = Some(Box::new(|config| {
-            (config.sites, config.state_dir) = Default::default()
-        }));
-        drop(world.hub(US).crash());
-        let explains = |status: crate::SiteStatus| {
-            status
-                .problem
-                .is_some_and(|problem| problem.contains("meridian join"))
-        };
-        never_serves(
-            world,
-            US,
-            world.until_site(US, "explains the problem", explains),
-        )
-        .await?;
-        assert_eq!(world.hub(US).site().unwrap().authority(), Authority::Closed);
-        *world.configure.lock() = None;
-        drop(world.hub(US).crash());
-        Ok(())
-    });
 }
 
 /// Each lost key of `site`, with its old and new value and whether the home has overwritten it.

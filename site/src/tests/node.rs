@@ -65,7 +65,6 @@ impl Installer {
         };
         let link = LinkConfig {
             ca: write("ca", self.issuer.pem()),
-            crl: None,
             members: None,
             cert: write("cert", certificate.pem()),
             key: write("key", key.serialize_pem()),
@@ -255,7 +254,7 @@ impl Node {
         let (Some(environment), tasks) = (self.environment.upgrade(), &running.tasks) else {
             return;
         };
-        let mut uplink = NodeConfig {
+        let uplink = NodeConfig {
             me: self.name.clone(),
             hubs: environment.hubs(self.is_hub.then_some(self.region)),
             listen: Some(SocketAddr::new(self.ip, UPLINK_PORT)),
@@ -272,9 +271,6 @@ impl Node {
                 window_bytes: LOG_WINDOW_BYTES,
             };
             let (config, clusters) = environment.site(&self, tasks);
-            if config.is_alone() {
-                uplink = NodeConfig::uplink_of(&hub);
-            }
             let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks))
                 .await
                 .unwrap();

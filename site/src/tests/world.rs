@@ -445,7 +445,7 @@ impl Environment for World {
             sites: BTreeMap::from_iter(
                 (0..setup.sites).map(|site| (REGIONS[site].to_owned(), addresses(site))),
             ),
-            state_dir: Some(node.state_dir().to_owned()),
+            state_dir: node.state_dir().to_owned(),
 
             recovery: None,
             lockout: false,

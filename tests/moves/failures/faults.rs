@@ -124,9 +124,13 @@ impl Trial {
                     if self.disk.is_none() {
                         self.disk = Some(SmallDisk::mount(dir.join("disk"))?);
                     }
-                    let state = dir.join("disk/state");
-                    self.machine(target)
-                        .set(&format!("move.state_dir = {state:?}"))?;
+                    self.process(target).kill();
+                    let state = self.machine(target).dir.join("site");
+                    if state.exists() {
+                        fs::remove_dir_all(&state)?;
+                        fs::create_dir_all(dir.join("disk/state"))?;
+                        symlink(dir.join("disk/state"), state)?;
+                    }
                     let log = self.machine(target).log_file();
                     fs::remove_file(&log)?;
                     symlink(

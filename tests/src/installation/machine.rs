@@ -18,9 +18,10 @@ use crate::{
     client::{Client, as_root},
     expect,
     node::NodeProcess,
+    pki::{Authority, NodeCertificate},
     plain_http::{self, admin_json},
     wait::{TIMEOUT, eventually, poll, within},
-    wan::{Host, Port, TcpWan},
+    wan::{Host, Port, TcpWan, UdpWan},
 };
 
 /// Longer than any command waits for another machine while there is little data.
@@ -112,40 +113,30 @@ impl Machine {
         Ok(())
     }
 
-    /// Restarts the node from a copy of its whole configuration, which `edit` can change in ways that no setting can. From
-    /// then on, the node does not follow the installation.
-    pub async fn detach(&mut self, edit: impl FnOnce(&mut Table)) -> Result<()> {
+    /// Restarts a gateway so that it reaches the links of `hub`, but cannot follow the installation. A thief would do that.
+    pub async fn stop_following(&mut self, hub: &Self) -> Result<UdpWan> {
+        /// Has only UDP.
+        const DETOUR_PORT: u16 = 27379;
         self.kill().await?;
-        let mut all = self.detached_config()?;
-        edit(&mut all);
-        fs::write(self.process.file(), toml::to_string(&all)?)?;
-        self.start()
+        let file = self.dir.join("installation.json");
+        let mut record: Value = serde_json::from_slice(&fs::read(&file)?)?;
+        record["machines"][hub.number]["port"] = DETOUR_PORT.into();
+        fs::write(file, record.to_string())?;
+        let [detour, private] = [DETOUR_PORT, PRIVATE_PORT].map(|port| (hub.address, port).into());
+        let proxy = UdpWan::start_at(detour, private, 0)?;
+        self.start()?;
+        Ok(proxy)
     }
 
-    /// Returns the node's whole configuration, without the reference to the installation.
-    pub fn detached_config(&self) -> Result<Table> {
-        let mut all = fs::read_to_string(self.dir.join("generated.toml"))?.parse()?;
-        merge(&mut all, fs::read_to_string(self.process.file())?.parse()?);
-        all["node"]
-            .as_table_mut()
-            .context("no [node]")?
-            .remove("installation");
-        all.insert("generated".to_owned(), true.into());
-        Ok(all)
-    }
-
-    /// Like [`Self::detach`], and the client port loses its TLS, for a fair comparison with etcd in a benchmark.
-    pub async fn detach_without_tls(&mut self, edit: impl FnOnce(&mut Table)) -> Result<()> {
-        self.credentials = None;
-        self.detach(|all| {
-            let port = all["gateway"]["etcd"]
-                .as_table_mut()
-                .expect("it is a table");
-            port.remove("tls");
-            port.remove("advertise");
-            edit(all);
-        })
-        .await
+    /// Gives the node another certificate for its key, and keeps it from storing a renewed one.
+    pub fn replace_certificate(
+        &self,
+        authority: &Authority,
+        certificate: &NodeCertificate,
+    ) -> Result<()> {
+        fs::create_dir(self.dir.join("node.crt.new"))?;
+        let chain = authority.certify_node(certificate, &self.dir.join("node.key"))?;
+        Ok(fs::write(self.dir.join("node.crt"), chain)?)
     }
 
     /// Puts the machine behind the emulator, as if behind a NAT.
@@ -180,7 +171,7 @@ impl Machine {
     }
 
     /// Waits until the installation has noted the first start. A node opens its ports after that.
-    pub(super) async fn wait_started(&mut self) -> Result<()> {
+    pub async fn wait_started(&mut self) -> Result<()> {
         if self.role != Role::Witness {
             let admin = self.admin();
             let responds = || async move { plain_http::get(admin, "/readyz").await.map(drop) };
@@ -282,7 +273,7 @@ impl Machine {
         self.process.admin
     }
 
-    /// Returns the port for etcd clients, which requires TLS.
+    /// Returns the port for etcd clients.
     pub fn client_address(&self) -> SocketAddr {
         (self.address, CLIENT_PORT).into()
     }

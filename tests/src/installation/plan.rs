@@ -47,6 +47,8 @@ pub struct Plan {
     pub peer_ports: bool,
     /// Whether machines join with reusable tokens.
     pub has_reusable_tokens: bool,
+    /// Whether the ports for etcd clients have no TLS.
+    pub is_plaintext: bool,
 }
 
 impl Plan {
@@ -139,6 +141,11 @@ impl Plan {
     pub fn managed(mut self) -> Self {
         self.etcd = None;
         self.has_users = false;
+        self
+    }
+
+    pub fn without_tls(mut self) -> Self {
+        self.is_plaintext = true;
         self
     }
 

@@ -206,7 +206,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         Some(status) if !status.problems.is_empty() => (Level::Warning, "degraded"),
         Some(_) => (Level::Ok, "ready"),
     };
-    let hub = match current.and(node.site()).filter(|site| !site.is_alone) {
+    let hub = match current.and(node.site()) {
         Some(_) if last.is_elected() => "elected hub",
         Some(_) => "waiting hub",
         None => "hub",

@@ -642,7 +642,7 @@ fn differences_between_nodes_are_reported_under_their_check() {
                     hubs.node(at)
                         .host
                         .shared_settings
-                        .insert("move.first".into(), REGIONS[at].into());
+                        .insert("move.durability".into(), REGIONS[at].into());
                 }
             },
             Some(Check::Configuration),

@@ -156,7 +156,7 @@ async fn collected(node: Node, select: fn(Documents) -> Bytes) -> Response {
 
 async fn mirror(node: Node) -> Response {
     let NodeStatus { mirror, site, .. } = (node.status)();
-    let idle = site.filter(|site| !site.is_alone).map(|site| MirrorStatus {
+    let idle = site.map(|site| MirrorStatus {
         state: MirrorState::Waiting,
         reason: match site.election.elected {
             Some(_) => "this site is the home, so nothing is mirrored into its cluster".to_owned(),

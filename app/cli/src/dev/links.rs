@@ -78,7 +78,6 @@ impl Links {
         )?;
         self.dir.write(&key, private.to_pem())?;
         let link = LinkConfig {
-            crl: None,
             members: None,
             ca: self.dir.path(Directory::ROOT),
             cert: self.dir.path(&cert),

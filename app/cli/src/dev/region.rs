@@ -8,8 +8,8 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use meridian_conf::{AdminAddress, Conf, Environment, Roles};
-use meridian_node::{Node, Ports, Upstream};
+use meridian_conf::{AdminAddress, Environment};
+use meridian_node::{Node, NodeSpec, Ports, Upstream};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 const US: SocketAddr = loopback(2379);
@@ -63,14 +63,14 @@ pub(super) struct PortOptions {
 
 /// The configuration and the open ports of one region.
 pub(super) struct RegionPorts {
-    conf: Conf,
+    spec: NodeSpec,
     ports: Ports,
 }
 
 impl RegionPorts {
     /// Makes the region's node write an archive.
     pub(super) fn archive_to(&mut self, dir: &Path) -> Result<()> {
-        self.conf.archive = Some(meridian_conf::Archive {
+        self.spec.conf.archive = Some(meridian_conf::Archive {
             ca: None,
             url: format!("file://{}", std::path::absolute(dir)?.display()),
             key_file: None,
@@ -146,10 +146,7 @@ impl PortOptions {
         let mut conf =
             meridian_conf::parse(&text, Path::new("meridian dev"), Environment::default())?;
         // Set after parsing, because the flags allow what a file would have to request with several keys.
-        if let Roles::Direct {
-            gateway: Some(gateway),
-            ..
-        } = &mut conf.roles
+        if let Some(gateway) = &mut conf.gateway
             && let (Some(api), Some(consul), Some(zk)) = (
                 &mut gateway.etcd,
                 &mut gateway.consul,
@@ -167,12 +164,13 @@ impl PortOptions {
             ("gateway.consul.http", "consul"),
             ("gateway.consul.dns", "consul"),
         ];
-        let ports = Ports::open(&conf).map_err(|error| {
+        let spec = NodeSpec::standalone(conf);
+        let ports = Ports::open(&spec).map_err(|error| {
             anyhow!(flags.iter().fold(error.to_string(), |text, (key, flag)| {
                 text.replace(key, &format!("--{region}-{flag}"))
             }))
         })?;
-        Ok(RegionPorts { conf, ports })
+        Ok(RegionPorts { spec, ports })
     }
 }
 
@@ -185,14 +183,14 @@ pub(super) struct Region {
 
 impl Region {
     pub(super) fn start(
-        RegionPorts { conf, ports }: RegionPorts,
+        RegionPorts { spec, ports }: RegionPorts,
         upstream: Upstream,
         metrics: &Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
         let node = Node::start_behind(
             upstream,
-            &conf,
+            &spec,
             ports,
             metrics.clone(),
             &root.child("region"),
@@ -201,7 +199,7 @@ impl Region {
             .admin_address()
             .context("the admin port has no address")?;
         Ok(Self {
-            name: conf.node.region,
+            name: spec.conf.node.region,
             node,
             admin,
         })

@@ -10,18 +10,20 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_conf::{Conf, Environment};
+use meridian_conf::{Environment, Inherited, NodeKind};
 use meridian_delegate::LinkConfig;
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_engine::{Engine, EngineConfig, Frontend};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
 use meridian_home::cluster::Cluster;
-use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, Ports, StopReason, Upstream};
+use meridian_installation::{Layout, LinkLayout, SiteLayout};
+use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, NodeSpec, Ports, StopReason, Upstream};
 use meridian_runtime::{
     TaskGroup, accept,
     limits::{ClientLimits, Limiter},
     telemetry::Metrics,
+    tls::Identity,
 };
 use meridian_site::{SiteStatus, Stage};
 use tokio::net::TcpSocket;
@@ -45,6 +47,8 @@ pub(super) struct Demo {
     pub(super) sites: Vec<Site>,
     metrics: Metrics,
     one_way: Duration,
+    home_lease: Duration,
+    arbiter_address: SocketAddr,
     root: TaskGroup,
 }
 
@@ -52,8 +56,6 @@ pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: LinkConfig,
-    /// TOML that every site appends to its `[move]` table: more keys, subtables, and the start of `[link]`.
-    shared_toml: String,
     /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
     /// The hub's own address, which changes at each start.
@@ -77,31 +79,14 @@ impl Demo {
         root: &TaskGroup,
     ) -> Result<Self> {
         // A lease must outlast several round trips. The links get as much more time as the lease.
-        let lease_ms = options.home_lease.max(8 * options.rtt).as_millis();
-        let grace_ms = lease_ms.saturating_sub(2000).min(8000) as u64;
+        let home_lease = options.home_lease.max(8 * options.rtt);
+        let grace_ms = home_lease.as_millis().saturating_sub(2000).min(8000) as u64;
         let links = Links::new(dir, Duration::from_millis(grace_ms), root.child("links"))?;
         let (address, _reserved) = reserve_tcp(ANY_PORT)?;
         let arbiter = Some(start_cluster("arbiter", &MemoryDisk::default(), address)?);
-        let mut addresses = Vec::new();
-        let mut shared_toml = format!(
-            "durability = \"standby\"\nhome_lease = \"{lease_ms}ms\"\n[move.arbiter]\nendpoints = [\"http://{address}\"]\n[move.sites]\n"
-        );
-        for region in REGIONS {
-            let public_address = free_udp()?;
-            shared_toml += &format!("{region} = [\"{public_address}\"]\n");
-            addresses.push((region, public_address));
-        }
-        shared_toml += &format!("[link]\nfailure_grace = \"{grace_ms}ms\"");
         let mut sites = Vec::new();
-        for (region, public_address) in addresses {
-            sites.push(Site::new(
-                region,
-                public_address,
-                dir,
-                &links,
-                &shared_toml,
-                root,
-            )?);
+        for region in REGIONS {
+            sites.push(Site::new(region, dir, &links, root)?);
         }
         let mut demo = Self {
             links,
@@ -109,6 +94,8 @@ impl Demo {
             sites,
             metrics,
             one_way: options.rtt / 2,
+            home_lease,
+            arbiter_address: address,
             root: root.clone(),
         };
         for site in &mut demo.sites {
@@ -120,8 +107,8 @@ impl Demo {
         Ok(demo)
     }
 
-    pub(super) async fn start_hub(&mut self, site: usize) -> Result<()> {
-        let site = &mut self.sites[site];
+    pub(super) async fn start_hub(&mut self, index: usize) -> Result<()> {
+        let site = &mut self.sites[index];
         if let Some(proxy) = site.proxy.take() {
             proxy.stop(COMPONENT_STOP_TIMEOUT).await;
         }
@@ -132,12 +119,74 @@ impl Demo {
         wan::start(site.public_address, hub, self.one_way, &proxy).await?;
         site.proxy = Some(proxy);
         site.hub_address = hub;
-        let conf = site.conf(hub)?;
-        let ports = Ports::open(&conf)?;
         let root = TaskGroup::root(format!("hub-{}", site.region));
-        let node = Node::start(&conf, ports, self.metrics.clone(), &root, None).await?;
-        site.hub = Some(node);
+        let spec = self.spec(&self.sites[index])?;
+        let ports = Ports::open(&spec)?;
+        let node = Node::start(&spec, ports, self.metrics.clone(), &root, None).await?;
+        self.sites[index].hub = Some(node);
         Ok(())
+    }
+
+    fn spec(&self, site: &Site) -> Result<NodeSpec> {
+        let milliseconds = |time: Duration| format!("{}ms", time.as_millis());
+        let mut values = toml::Table::new();
+        for (key, value) in [
+            ("node.name", "hub"),
+            ("node.region", site.region),
+            ("node.drain_timeout", "1s"),
+            (
+                "home.endpoints",
+                &format!("http://{}", site.cluster_address),
+            ),
+            (
+                "link.failure_grace",
+                &milliseconds(site.files.failure_grace),
+            ),
+            ("move.home_lease", &milliseconds(self.home_lease)),
+            ("move.peer_wait", "1s"),
+            ("admin.listen", &site.admin_address.to_string()),
+        ] {
+            meridian_conf::insert(&mut values, key, value.into());
+        }
+        // Without the user's MERIDIAN__ variables, which must not affect the demo.
+        let environment = Environment {
+            inherited: Inherited {
+                kind: NodeKind::Site,
+                values,
+            },
+            ..Environment::default()
+        };
+        Ok(NodeSpec {
+            conf: meridian_conf::parse("", Path::new("meridian dev"), environment)?,
+            layout: self.layout(site)?,
+        })
+    }
+
+    fn layout(&self, site: &Site) -> Result<Layout> {
+        let LinkConfig { ca, cert, key, .. } = site.files.clone();
+        let relay = free_udp()?;
+        let hub = |one: &Site| (one.region.to_owned(), vec![one.public_address.to_string()]);
+        Ok(Layout::Site(Box::new(SiteLayout {
+            links: LinkLayout {
+                ca,
+                identity: Identity { cert, key },
+                members: None,
+                listen: relay,
+                advertise: relay.to_string(),
+                hubs: self.sites.iter().map(hub).collect(),
+            },
+            listen: site.hub_address,
+            first_home: REGIONS[0].to_owned(),
+            state_dir: site.dir.join("site"),
+            member: None,
+            arbiter: Some(meridian_conf::Cluster {
+                endpoints: vec![format!("http://{}", self.arbiter_address).parse()?],
+                login: None,
+                tls: None,
+                peers: None,
+            }),
+            recovery: None,
+        })))
     }
 
     /// Connects the gateway of a site's region to the hubs of all sites. Until its own hub restarts, it reaches that one
@@ -168,14 +217,7 @@ impl Demo {
 }
 
 impl Site {
-    fn new(
-        region: &'static str,
-        public_address: SocketAddr,
-        dir: &Path,
-        links: &Links,
-        shared_toml: &str,
-        root: &TaskGroup,
-    ) -> Result<Self> {
+    fn new(region: &'static str, dir: &Path, links: &Links, root: &TaskGroup) -> Result<Self> {
         let (_, files) = links.identity(region, true)?;
         let ports = [reserve_tcp(ANY_PORT)?, reserve_tcp(ANY_PORT)?];
         let [cluster_address, admin_address] = ports.each_ref().map(|port| port.0);
@@ -183,8 +225,7 @@ impl Site {
             region,
             dir: dir.join(region),
             files,
-            shared_toml: shared_toml.to_owned(),
-            public_address,
+            public_address: free_udp()?,
             hub_address: ANY_PORT,
             proxy: None,
             cluster_address,
@@ -195,33 +236,6 @@ impl Site {
             hub: None,
             client_tasks: root.child("calls"),
         })
-    }
-
-    fn conf(&self, hub: SocketAddr) -> Result<Conf> {
-        let Self {
-            region,
-            dir,
-            files: LinkConfig { ca, cert, key, .. },
-            shared_toml,
-            cluster_address,
-            admin_address,
-            ..
-        } = self;
-        let (relay, state) = (free_udp()?, dir.join("site"));
-        let text = format!(
-            "generated = true\n[node]\nname = \"hub\"\nregion = \"{region}\"\ndrain_timeout = \"1s\"\n\n\
-             [home]\nendpoints = [\"http://{cluster_address}\"]\n\n[hub]\nlisten = \"{hub}\"\n\n\
-             [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{relay}\"\npeer_wait = \"1s\"\n\n\
-             {shared_toml}\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n\
-             [admin]\nlisten = \"{admin_address}\"\n",
-            REGIONS[0],
-        );
-        // Use an empty environment, so that the user's MERIDIAN__ variables do not affect the demo.
-        Ok(meridian_conf::parse(
-            &text,
-            &dir.join("hub.toml"),
-            Environment::default(),
-        )?)
     }
 
     pub(super) fn start_cluster(&mut self) -> Result<()> {

@@ -12,9 +12,10 @@ use meridian_admin::{
     Check, Finding, Level, Observation,
     overview::{MTU_FIX, etcd_bugs},
 };
-use meridian_conf::{Cluster, Conf};
+use meridian_conf::Cluster;
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
+use meridian_node::NodeSpec;
 use meridian_runtime::{TaskGroup, connect, unix_ms};
 use tokio::net::lookup_host;
 
@@ -23,36 +24,27 @@ const MTU_MIN: u32 = 1280;
 
 /// Probes every hub, and adds the nodes that it reports to `observation`.
 pub(super) async fn probe_hubs(
-    conf: &Conf,
+    spec: &NodeSpec,
     is_stopped: bool,
     observation: &mut Observation,
     tasks: &TaskGroup,
 ) -> Vec<Finding> {
+    let Some(links) = spec.layout.links() else {
+        return Vec::new();
+    };
     let mut hubs = Vec::new();
-    if let Some(uplink) = conf.roles.uplink() {
-        hubs.extend(uplink.hubs.iter().map(|hub| (None, hub.to_string())));
+    for (region, addresses) in &links.hubs {
+        hubs.extend(addresses.iter().map(|hub| (region, hub)));
     }
-    for (region, addresses) in conf.roles.moving().iter().flat_map(|site| &site.sites) {
-        hubs.extend(
-            addresses
-                .iter()
-                .map(|hub| (Some(region.to_string()), hub.to_string())),
-        );
-    }
-    let client = match conf
-        .roles
-        .link()
-        .map(|link| meridian_node::peer_client(conf, link, tasks))
-    {
-        Some(Ok(client)) => client,
-        Some(Err(error)) => {
+    let client = match meridian_node::peer_client(&spec.conf, links, tasks) {
+        Ok(client) => client,
+        Err(error) => {
             return vec![Check::Ports.finding(
                 Level::Unknown,
                 format!("cannot probe the hubs: {error}"),
                 "Run this as the node's user.",
             )];
         }
-        None => return Vec::new(),
     };
     let probes = hubs.iter().map(async |(_, address)| {
         let started = unix_ms();
@@ -66,7 +58,11 @@ pub(super) async fn probe_hubs(
     let mut findings = Vec::new();
     // If this node is a stopped hub, its own address is unreachable. Assume that it is the first unreachable
     // address of its site, and do not report it.
-    let mut own_site = is_stopped.then(|| conf.node.region.to_string());
+    let mut own_site = spec
+        .layout
+        .site()
+        .filter(|_| is_stopped)
+        .map(|_| &spec.conf.node.region);
     for ((region, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
             let message = format!("the route to {address} has an MTU of {mtu}");
@@ -78,11 +74,7 @@ pub(super) async fn probe_hubs(
         }
         let (hub, nodes) = match result {
             Ok(response) => response,
-            Err(_)
-                if own_site
-                    .take_if(|own| Some(&*own) == region.as_ref())
-                    .is_some() =>
-            {
+            Err(_) if own_site.take_if(|own| own == region).is_some() => {
                 continue;
             }
             Err(error) => {
@@ -92,7 +84,7 @@ pub(super) async fn probe_hubs(
                 continue;
             }
         };
-        let is_misplaced = region.as_deref().is_some_and(|region| region != hub.region);
+        let is_misplaced = **region != hub.region;
         let message = format!("hub {hub} responds at {address}");
         findings.push(Check::Ports.finding(
             Level::Critical.when(is_misplaced),
@@ -139,24 +131,23 @@ async fn route_mtu(address: &str) -> Result<u32> {
 }
 
 /// Probes the home, the standby and the arbiter.
-pub(super) async fn probe_clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Finding> {
-    let roles = &conf.roles;
+pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Finding> {
     let clusters = [
-        (Check::Etcd, "home", roles.home()),
+        (Check::Etcd, "[home]", spec.conf.home.as_ref()),
         (
             Check::Etcd,
-            "mirror.standby",
-            roles.mirror().map(|mirror| &mirror.standby),
+            "[mirror.standby]",
+            spec.conf.mirror.as_ref().map(|mirror| &mirror.standby),
         ),
         (
             Check::Arbiter,
-            "move.arbiter",
-            roles.moving().and_then(|site| site.arbiter.as_ref()),
+            "the arbiter",
+            spec.layout.site().and_then(|site| site.arbiter.as_ref()),
         ),
     ];
     let probes = clusters.map(async |(check, key, settings)| {
         let mut findings = Vec::new();
-        let quota = meridian_node::space_quota(conf).filter(|_| key == "home");
+        let quota = meridian_node::space_quota(spec).filter(|_| key == "[home]");
         let id = probe_cluster(check, key, settings?, quota, &mut findings, tasks).await;
         Some((check, key, id, findings))
     });
@@ -166,18 +157,18 @@ pub(super) async fn probe_clusters(conf: &Conf, tasks: &TaskGroup) -> Vec<Findin
         match id {
             Ok(id) if ids.contains(&id) => {
                 findings.push(check.error(
-                    format!("[{key}] is the same cluster as [home]"),
+                    format!("{key} is the same cluster as [home]"),
                     "Use a separate etcd cluster.",
                 ));
             }
             Ok(id) => ids.push(id),
             Err(error) => findings.push(check.error(
-                format!("cannot read from [{key}]: {error}"),
+                format!("cannot read from {key}: {error}"),
                 "Check the user and password, and that a majority of the members is running.",
             )),
         }
     }
-    if let (Some(home), Some(mirror)) = (roles.home(), roles.mirror()) {
+    if let (Some(home), Some(mirror)) = (spec.conf.home.as_ref(), spec.conf.mirror.as_ref()) {
         findings.extend(compare_limits(home, &mirror.standby, tasks).await);
     }
     findings
@@ -216,9 +207,11 @@ async fn probe_cluster(
         .flat_map(|peers| &peers.endpoints)
         .map(
             async |url| match with_timeout(connect::tcp(url.address().to_string())).await {
-                Ok(_) => Check::Ports.ok(format!("{url} ({key}.peers) accepts connections")),
+                Ok(_) => {
+                    Check::Ports.ok(format!("{url} (a peer port of {key}) accepts connections"))
+                }
                 Err(error) => Check::Ports.warning(
-                    format!("cannot connect to {url} ({key}.peers): {error}"),
+                    format!("cannot connect to {url} (a peer port of {key}): {error}"),
                     "Allow TCP to etcd's peer port. Mirroring is slower without it.",
                 ),
             },
@@ -242,13 +235,13 @@ async fn probe_cluster(
                 if *id.get_or_insert(status.header.cluster_id) != status.header.cluster_id =>
             {
                 findings.push(check.error(
-                    format!("{url} ({key}.endpoints) belongs to another cluster"),
+                    format!("{url} (a member of {key}) belongs to another cluster"),
                     "List the members of one cluster.",
                 ));
             }
             Ok(status) => findings.extend(check_member(check, &url.to_string(), &status, quota)),
             Err(error) => findings.push(check.error(
-                format!("cannot query {url} ({key}.endpoints): {error}"),
+                format!("cannot query {url} (a member of {key}): {error}"),
                 "Check that this member is running, and check the firewall and the TLS settings.",
             )),
         }

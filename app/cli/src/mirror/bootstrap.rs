@@ -8,8 +8,8 @@ use std::{
 use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use meridian_conf::{Cluster, Conf};
-use meridian_node::HomeClient;
+use meridian_conf::Cluster;
+use meridian_node::{HomeClient, NodeSpec};
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
@@ -76,12 +76,12 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.node.path(), async |conf, tasks| {
-        let target = TargetCluster::from_conf(conf).with_context(|| {
+    with_config(&options.node.path(), async |spec, tasks| {
+        let target = TargetCluster::of(spec).with_context(|| {
             let file = options.node.path().display().to_string();
             format!("{file} configures neither a mirror nor a site's machine. Run the command at the standby")
         })?;
-        run(options, conf, &target, tasks).await
+        run(options, spec, &target, tasks).await
     })
 }
 
@@ -103,11 +103,11 @@ struct TargetCluster {
 
 impl TargetCluster {
     /// Returns a mirror's standby, or a site's own cluster.
-    fn from_conf(conf: &Conf) -> Option<Self> {
+    fn of(spec: &NodeSpec) -> Option<Self> {
         let urls = |cluster: &Cluster| cluster.endpoints.iter().map(ToString::to_string).collect();
-        let (roles, region) = (&conf.roles, &conf.node.region);
-        let standby = roles.mirror().map(|mirror| &mirror.standby);
-        let clusters = || roles.home().into_iter().chain(standby);
+        let region = &spec.conf.node.region;
+        let standby = spec.conf.mirror.as_ref().map(|mirror| &mirror.standby);
+        let clusters = || spec.conf.home.iter().chain(standby);
         let has_client_certificate = clusters().any(|cluster| {
             cluster
                 .tls
@@ -116,7 +116,7 @@ impl TargetCluster {
         });
         let has_tls = (clusters().flat_map(|cluster| &cluster.endpoints))
             .any(|url| url.to_string().starts_with("https:"));
-        let mirror = roles.mirror().map(|mirror| Self {
+        let mirror = spec.conf.mirror.as_ref().map(|mirror| Self {
             has_client_certificate,
             has_tls,
             name: mirror.name.clone(),
@@ -126,14 +126,14 @@ impl TargetCluster {
             endpoints_key: "mirror.standby.endpoints",
         });
         mirror.or_else(|| {
-            roles.moving()?;
+            spec.layout.site()?;
             Some(Self {
                 has_client_certificate,
                 has_tls,
                 name: region.clone(),
                 token: format!("meridian-{region}"),
                 hold: meridian_standby::leases::Hold::EXTENDED.duration(),
-                client_urls: urls(roles.home()?),
+                client_urls: urls(spec.conf.home.as_ref()?),
                 endpoints_key: "home.endpoints",
             })
         })
@@ -142,11 +142,11 @@ impl TargetCluster {
 
 async fn run(
     options: &Options,
-    conf: &Conf,
+    spec: &NodeSpec,
     target: &TargetCluster,
     tasks: &TaskGroup,
 ) -> Result<Exit> {
-    let client = HomeClient::open(conf, tasks)?;
+    let client = HomeClient::open(spec, tasks)?;
     let bootstrap = bootstrap_options(options, target);
     let peers = options.member.iter().map(|member| &member.peer_url);
     let mut urls = peers.chain(&target.client_urls);
@@ -383,6 +383,8 @@ impl Progress for ProgressDisplay {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use meridian_installation::{Layout, LinkLayout, SiteLayout};
+    use meridian_runtime::tls::Identity;
 
     use super::*;
 
@@ -424,22 +426,41 @@ mod tests {
 
     #[test]
     fn default_token_differs_between_clusters() {
+        let read =
+            |text| meridian_conf::parse(text, "c.toml".as_ref(), Default::default()).unwrap();
         let site = |region: &str| {
-            // The files only have to exist.
-            format!(
-                "generated = true
-                node = {{ name = 'a', region = '{region}' }}
-                home.endpoints = 'http://h:1'
-                hub = {{}}
-                link = {{ ca = 'Cargo.toml', cert = 'Cargo.toml', key = 'Cargo.toml' }}
-                move = {{ first = 'us', state_dir = 'site', sites = {{ us = 'a:1', eu = 'b:1' }} }}"
-            )
+            let listen = "127.0.0.1:1".parse().unwrap();
+            let site = SiteLayout {
+                links: LinkLayout {
+                    ca: "ca".into(),
+                    identity: Identity {
+                        cert: "cert".into(),
+                        key: "key".into(),
+                    },
+                    members: None,
+                    listen,
+                    advertise: String::new(),
+                    hubs: Default::default(),
+                },
+                listen,
+                first_home: "us".into(),
+                state_dir: "site".into(),
+                member: None,
+                arbiter: None,
+                recovery: None,
+            };
+            let mut conf = read(include_str!("../../../../conf/examples/gateway.toml"));
+            conf.node.region = region.to_owned();
+            NodeSpec {
+                conf,
+                layout: Layout::Site(Box::new(site)),
+            }
         };
         let standby = include_str!("../../../../conf/examples/standby.toml");
-        let token = |text: &str, words: &str| {
-            let conf = meridian_conf::parse(text, "c.toml".as_ref(), Default::default()).unwrap();
+        let standby = &NodeSpec::standalone(read(standby));
+        let token = |spec: &NodeSpec, words: &str| {
             let options = parse(&format!("--config c.toml --member a=http://h:1 {words}"));
-            bootstrap_options(&options.unwrap(), &TargetCluster::from_conf(&conf).unwrap()).token
+            bootstrap_options(&options.unwrap(), &TargetCluster::of(spec).unwrap()).token
         };
         assert_eq!(token(&site("us"), ""), "meridian-us");
         assert_eq!(token(&site("eu"), ""), "meridian-eu");

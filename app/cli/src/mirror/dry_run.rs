@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::Conf;
-use meridian_node::HomeClient;
+use meridian_node::{HomeClient, NodeSpec};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     MirrorMode, Source, bootstrap,
@@ -18,14 +17,14 @@ use crate::command::{
     Exit, {self},
 };
 
-pub(crate) async fn show_startup_plan(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
-    let mirror = conf.roles.mirror();
+pub(crate) async fn show_startup_plan(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Exit> {
+    let mirror = spec.conf.mirror.as_ref();
     let mirror = mirror.context("--dry-run needs a configuration with a [mirror] section")?;
-    let home = HomeClient::open(conf, tasks)?.home;
+    let home = HomeClient::open(spec, tasks)?.home;
     let source = Source {
         log: Arc::new(home.clone()),
         home,
-        trust: meridian_node::trust(conf)?,
+        trust: meridian_node::trust(spec)?,
     };
     let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
         .context("cannot use [mirror.standby]")?;

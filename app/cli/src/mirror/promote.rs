@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::client;
-use meridian_conf::Conf;
+use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     leases::Hold,
@@ -34,22 +34,22 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.node.path(), async |conf, tasks| {
-        run(options, conf, tasks).await
+    with_config(&options.node.path(), async |spec, tasks| {
+        run(options, spec, tasks).await
     })
 }
 
-async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
-    if conf.etcd.as_ref().is_some_and(|etcd| etcd.site.is_some()) {
+async fn run(options: &Options, spec: &NodeSpec, tasks: &TaskGroup) -> Result<Exit> {
+    if spec.layout.site_member().is_some() {
         bail!(
             "this site's etcd runs only with its node, so it cannot be promoted. To make it the home, run `meridian move switchover --to {}`. \
              To use the data without Meridian, restore it into your own etcd (docs/backup.md)",
-            conf.node.region
+            spec.conf.node.region
         );
     }
     let (standby, promotion, path) = match (
-        conf.roles.mirror(),
-        meridian_node::site_cluster(conf, tasks)?,
+        spec.conf.mirror.as_ref(),
+        meridian_node::site_cluster(spec, tasks)?,
     ) {
         (Some(mirror), _) => {
             let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
@@ -78,7 +78,7 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> 
             );
         }
     };
-    let admin = client::AdminClient::default().or_configured(&conf.admin)?;
+    let admin = client::AdminClient::default().or_configured(&spec.conf.admin)?;
     match client::get(&admin, path).await {
         Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
         Err(error) if client::is_inconclusive(&error) => bail!(

@@ -6,8 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::{client, verification::Line};
-use meridian_conf::Conf;
-use meridian_node::{HomeClient, Verification, VerifyRequest};
+use meridian_node::{HomeClient, NodeSpec, Verification, VerifyRequest};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     status::{Mode, StatusTracker},
@@ -47,16 +46,16 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let request = VerifyRequest {
         continuous: options.continuous,
     };
-    let conf = match options.config.as_deref().map(read_config) {
+    let spec = match options.config.as_deref().map(read_config) {
         Some(None) => return Ok(Exit::InvalidConfig),
-        conf => conf.flatten(),
+        spec => spec.flatten(),
     };
     let mut printer = Printer::new(options.continuous);
     block_on(async |tasks| {
         let verifying = async {
-            match &conf {
-                Some(conf) => {
-                    verify_from_config(&options.admin, conf, request, &mut printer, tasks).await
+            match &spec {
+                Some(spec) => {
+                    verify_from_config(&options.admin, spec, request, &mut printer, tasks).await
                 }
                 None => verify_on_node(&options.admin, request, &mut printer).await,
             }
@@ -80,20 +79,20 @@ async fn verify_on_node(
 
 async fn verify_from_config(
     admin: &client::AdminClient,
-    conf: &Conf,
+    spec: &NodeSpec,
     request: VerifyRequest,
     printer: &mut Printer,
     tasks: &TaskGroup,
 ) -> Result<()> {
-    if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
+    if spec.conf.mirror.is_none() && spec.layout.site().is_none() {
         bail!("this node is neither a mirror nor a site's machine. Run the command at the standby");
     }
-    let admin = admin.or_configured(&conf.admin)?;
+    let admin = admin.or_configured(&spec.conf.admin)?;
     if client::get(&admin, PATH).await.is_ok() {
         return verify_on_node(&admin, request, printer).await;
     }
-    let verification = verification(conf, tasks)?;
-    let tracker = StatusTracker::new(conf.node.name.clone(), Mode::Parity);
+    let verification = verification(spec, tasks)?;
+    let tracker = StatusTracker::new(spec.conf.node.name.clone(), Mode::Parity);
     let mut lines = verification.start(request, &tracker, tasks);
     while let Some(line) = lines.recv().await {
         printer.print(line.trim_end())?;
@@ -101,14 +100,14 @@ async fn verify_from_config(
     Ok(())
 }
 
-fn verification(conf: &Conf, tasks: &TaskGroup) -> Result<Verification> {
-    let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
-    if let Some(mirror) = conf.roles.mirror() {
+fn verification(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Verification> {
+    let HomeClient { home, .. } = HomeClient::open(spec, tasks)?;
+    if let Some(mirror) = spec.conf.mirror.as_ref() {
         let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
             .context("cannot use [mirror.standby]")?;
         return Verification::new(mirror, &home, &standby);
     }
-    let own = meridian_node::site_cluster(conf, tasks)?.context("a site needs [home]")?;
+    let own = meridian_node::site_cluster(spec, tasks)?.context("a site needs [home]")?;
     Ok(Verification::between(&home, &own))
 }
 

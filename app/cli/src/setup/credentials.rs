@@ -74,8 +74,8 @@ async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
     meridian_conf::check_name(name).or_else(|problem| bail!("the name {problem}"))?;
     let (record, me) = dir.record()?;
     let endpoints = match options.region.is_empty() {
-        true => endpoints(&record, &[me.region])?,
-        false => endpoints(&record, &options.region)?,
+        true => endpoints(dir, &record, &[me.region])?,
+        false => endpoints(dir, &record, &options.region)?,
     };
     let out = Directory::new(options.out.as_deref().unwrap_or(name.as_ref()))?;
     let [ca, cert, key, env] =
@@ -169,7 +169,7 @@ async fn add_to_list(dir: &Directory, record: &Record, new: Clients) -> Result<(
     Ok(())
 }
 
-fn endpoints(record: &Record, regions: &[String]) -> Result<Vec<String>> {
+fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec<String>> {
     let mut endpoints = Vec::new();
     for region in regions {
         let serves =
@@ -187,7 +187,8 @@ fn endpoints(record: &Record, regions: &[String]) -> Result<Vec<String>> {
             // The gateways behind a load balancer come and go.
             let host = one.grant.hosts.first().unwrap_or(&one.host).clone();
             let url = format!(
-                "https://{}",
+                "{}://{}",
+                dir.client_scheme(one)?,
                 Machine {
                     host,
                     ..one.clone()

@@ -551,11 +551,12 @@ impl Options {
             "--endpoints".as_ref(),
             Default::default(),
         )?;
-        if let Some(problem) = meridian_node::file_problems(&conf).first() {
+        let spec = meridian_node::NodeSpec::standalone(conf);
+        if let Some(problem) = meridian_node::file_problems(&spec).first() {
             bail!("cannot use --cacert, --cert, --key or --password-file: {problem}");
         }
         let check = async |tasks: &TaskGroup| {
-            let cluster = meridian_node::HomeClient::open(&conf, tasks)?.home;
+            let cluster = meridian_node::HomeClient::open(&spec, tasks)?.home;
             let has_auth = async {
                 match login {
                     Some(_) => cluster.auth_inventory().await.map(|users| users.enabled),
@@ -865,8 +866,9 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
             };
         }
     }
+    let scheme = dir.client_scheme(machine)?;
     let endpoint = (role != Role::Witness)
-        .then(|| format!("https://{}", machine.address(machine.client_port)));
+        .then(|| format!("{scheme}://{}", machine.address(machine.client_port)));
     report(
         &text,
         json!({

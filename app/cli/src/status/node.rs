@@ -101,7 +101,6 @@ pub(super) fn page(status: &NodeStatus) -> Rows {
     status
         .site
         .iter()
-        .filter(|site| !site.is_alone)
         .for_each(|site| add_site(&mut rows, site));
     status
         .link

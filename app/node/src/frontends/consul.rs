@@ -17,9 +17,7 @@ use meridian_catalog::{
     regions::{Regions, RegionsConfig, StalePolicy},
     rtt::{NoRttSource, RttSource, RttTarget},
 };
-use meridian_conf::{
-    Conf, Consul, ConsulQuery, ConsulZone, DefaultPolicy, Roles, Secret, StaleRegions,
-};
+use meridian_conf::{Conf, Consul, ConsulQuery, ConsulZone, DefaultPolicy, Secret, StaleRegions};
 use meridian_delegate::{NeighbourChannel, NodeName};
 use meridian_engine::{Engine, Reader};
 use meridian_gateway_consul::{
@@ -33,6 +31,7 @@ use tokio::sync::mpsc;
 
 use super::{Opened, Protocol, scope_problem};
 use crate::{
+    NodeSpec,
     config::{self, to_usize},
     listener,
     upstream::Links,
@@ -49,7 +48,7 @@ pub(super) const PROTOCOL: Protocol = Protocol {
 const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn configured(conf: &Conf) -> Option<&Consul> {
-    conf.roles.gateway()?.consul.as_deref()
+    conf.gateway.as_ref()?.consul.as_deref()
 }
 
 fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
@@ -76,7 +75,8 @@ fn check(conf: &Conf, scope: &KeyScope) -> Vec<String> {
     problems.into_iter().flatten().collect()
 }
 
-fn open(conf: &Conf) -> Result<Option<Opened>> {
+fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
+    let conf = &spec.conf;
     let Some(consul) = configured(conf) else {
         return Ok(None);
     };
@@ -90,7 +90,7 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
         dns_tls = listener::tls(Some(&port.tls), tls::Protocol::Dns)?
             .map(|tls| TlsPort { listener, tls });
     }
-    let (settings, catalog_config) = settings(conf, consul, listener.local_addr()?)?;
+    let (settings, catalog_config) = settings(spec, consul, listener.local_addr()?)?;
     // Keys contain the region in lowercase.
     let region = conf.node.region.to_lowercase();
     let zone = ZoneConfig {
@@ -158,7 +158,11 @@ fn open(conf: &Conf) -> Result<Option<Opened>> {
     }))
 }
 
-fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<(Settings, CatalogConfig)> {
+fn settings(
+    spec: &NodeSpec,
+    consul: &Consul,
+    listen: SocketAddr,
+) -> Result<(Settings, CatalogConfig)> {
     let usable = match listen.ip() {
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
@@ -202,7 +206,11 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<(Setting
         kv_prefix: consul.kv_prefix.clone().into_bytes(),
         global_prefixes: consul.global_prefixes.as_deref().map(Arc::from),
         wan_address: consul.wan_address.clone(),
-        agent: consul.agent.as_ref().unwrap_or(&conf.node.name).clone(),
+        agent: consul
+            .agent
+            .as_ref()
+            .unwrap_or(&spec.conf.node.name)
+            .clone(),
         address: consul
             .address
             .clone()
@@ -215,7 +223,7 @@ fn settings(conf: &Conf, consul: &Consul, listen: SocketAddr) -> Result<(Setting
             deny_networks: checks.deny_networks.clone(),
             allow_methods: checks.allow_methods.clone(),
             allow_headers: checks.allow_headers.clone(),
-            protected: protected_addresses(&conf.roles),
+            protected: protected_addresses(spec),
         },
     };
     Ok((settings, catalog))
@@ -252,21 +260,17 @@ fn neighbours(mut channels: mpsc::Receiver<NeighbourChannel>) -> BoxStream<'stat
 }
 
 /// The configured etcd clusters and link ports, which health checks may not connect to.
-fn protected_addresses(roles: &Roles) -> Vec<String> {
+fn protected_addresses(spec: &NodeSpec) -> Vec<String> {
     let clusters = [
-        roles.home(),
-        roles.mirror().map(|mirror| &mirror.standby),
-        roles.moving().and_then(|moving| moving.arbiter.as_ref()),
+        spec.conf.home.as_ref(),
+        spec.conf.mirror.as_ref().map(|mirror| &mirror.standby),
+        spec.layout.site().and_then(|site| site.arbiter.as_ref()),
     ];
     let endpoints = clusters.into_iter().flatten().flat_map(|cluster| {
         let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
         cluster.endpoints.iter().chain(peers)
     });
-    let links = [
-        roles.hub().map(|hub| hub.listen),
-        roles.uplink().map(|uplink| uplink.listen),
-        roles.moving().map(|moving| moving.listen),
-    ];
+    let links = [spec.hub_address(), spec.relay_address()];
     endpoints
         .map(ToString::to_string)
         .chain(links.iter().flatten().map(ToString::to_string))
@@ -319,13 +323,10 @@ struct LinkRtt(Links);
 
 impl RttSource for LinkRtt {
     fn address(&self) -> Option<String> {
-        Some(self.0.rtt_node()?.rtt_address().to_owned())
+        Some(self.0.node().rtt_address().to_owned())
     }
 
     fn set_targets(&self, targets: &[RttTarget]) {
-        let Some(node) = self.0.rtt_node() else {
-            return;
-        };
         let targets = targets.iter().map(|target| {
             let name = NodeName {
                 region: target.region.clone(),
@@ -333,7 +334,7 @@ impl RttSource for LinkRtt {
             };
             (name, target.address.clone())
         });
-        node.rtt_monitor().set_targets(targets.collect());
+        self.0.node().rtt_monitor().set_targets(targets.collect());
     }
 
     fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
@@ -348,10 +349,8 @@ impl RttSource for LinkRtt {
                 add(region, rtt);
             }
         }
-        if let Some(node) = self.0.rtt_node() {
-            for (name, rtt) in node.rtt_monitor().measured() {
-                add(&name.region, rtt);
-            }
+        for (name, rtt) in self.0.node().rtt_monitor().measured() {
+            add(&name.region, rtt);
         }
         measured
     }
@@ -359,35 +358,48 @@ impl RttSource for LinkRtt {
 
 #[cfg(test)]
 mod tests {
+    use meridian_installation::{Layout, LinkLayout, SiteLayout};
+
     use super::*;
 
     #[test]
     fn checks_cannot_reach_any_etcd_in_the_configuration() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let path = file.path();
-        let common = "node = { name = 'hub', region = 'us' }
-            home = { endpoints = ['http://10.0.0.1:2379'] }";
-        let site = format!(
-            "hub = {{ listen = '127.0.0.1:7379' }}
-            link = {{ ca = {path:?}, cert = {path:?}, key = {path:?} }}
-            [move]
-            first = 'us'
-            state_dir = '/tmp/site'
-            sites = {{ us = ['10.0.0.1:7379'], eu = ['10.0.1.1:7379'] }}
-            arbiter = {{ endpoints = ['http://10.0.2.1:2379', 'http://10.0.2.2:2379'] }}"
-        );
-        let mirror = "[mirror]
-            name = 'standby'
-            [mirror.standby]
-            endpoints = ['http://10.0.3.1:2379']
-            peers = { endpoints = ['http://10.0.3.1:2380'] }";
-        for tables in [&site, mirror] {
-            let text = format!("{common}\n{tables}");
-            let conf = meridian_conf::parse(&text, path, Default::default()).unwrap();
-            let protected = protected_addresses(&conf.roles);
-            for url in text.split('\'').filter(|part| part.starts_with("http://")) {
-                assert!(protected.contains(&url.to_owned()), "{url}: {protected:?}");
-            }
+        let parse = |tables: &str| {
+            let text = format!("node = {{ name = 'hub', region = 'us' }}\n{tables}\n[gateway]");
+            meridian_conf::parse(&text, "test".as_ref(), Default::default()).unwrap()
+        };
+        let arbiter = "home.endpoints = ['http://10.0.2.1:2379', 'http://10.0.2.2:2379']";
+        let others = "home.endpoints = ['http://10.0.0.1:2379']
+            mirror.name = 'standby'
+            mirror.standby.endpoints = ['http://10.0.3.1:2379']
+            mirror.standby.peers.endpoints = ['http://10.0.3.1:2380']";
+        let listen = "127.0.0.1:7379".parse().unwrap();
+        let site = SiteLayout {
+            links: LinkLayout {
+                ca: "ca".into(),
+                identity: tls::Identity {
+                    cert: "cert".into(),
+                    key: "key".into(),
+                },
+                members: None,
+                listen,
+                advertise: String::new(),
+                hubs: BTreeMap::new(),
+            },
+            listen,
+            first_home: "us".into(),
+            state_dir: "site".into(),
+            member: None,
+            arbiter: parse(arbiter).home,
+            recovery: None,
+        };
+        let protected = protected_addresses(&NodeSpec {
+            conf: parse(others),
+            layout: Layout::Site(Box::new(site)),
+        });
+        let parts = arbiter.split('\'').chain(others.split('\''));
+        for url in parts.filter(|part| part.starts_with("http://")) {
+            assert!(protected.contains(&url.to_owned()), "{url}: {protected:?}");
         }
     }
 }

@@ -3,30 +3,31 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use meridian_conf::{Advertise, Conf};
+use meridian_conf::Advertise;
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, METRICS, Peer, serve};
 use meridian_runtime::tls;
 
 use super::{Opened, Protocol};
-use crate::{config::to_usize, listener};
+use crate::{NodeSpec, config::to_usize, listener};
 
 pub(super) const PROTOCOL: Protocol = Protocol {
     name: "etcd",
     metrics: METRICS,
     check: |conf, _| {
         let files = conf
-            .roles
-            .gateway()
+            .gateway
+            .as_ref()
             .and_then(|gateway| gateway.etcd.as_ref()?.tls.as_ref());
         Vec::from_iter(listener::tls_problem("gateway.etcd.tls", files))
     },
     open,
 };
 
-fn open(conf: &Conf) -> Result<Option<Opened>> {
-    let Some(etcd) = conf
-        .roles
-        .gateway()
+fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
+    let Some(etcd) = spec
+        .conf
+        .gateway
+        .as_ref()
         .and_then(|gateway| gateway.etcd.as_ref())
     else {
         return Ok(None);

@@ -13,7 +13,7 @@ use meridian_keyspace::KeyScope;
 use meridian_runtime::tls;
 
 use super::{Opened, Protocol, scope_problem};
-use crate::{config, listener};
+use crate::{NodeSpec, config, listener};
 
 pub(super) const PROTOCOL: Protocol = Protocol {
     name: "ZooKeeper",
@@ -23,7 +23,7 @@ pub(super) const PROTOCOL: Protocol = Protocol {
 };
 
 fn configured(conf: &Conf) -> Option<&ZooKeeper> {
-    conf.roles.gateway()?.zookeeper.as_deref()
+    conf.gateway.as_ref()?.zookeeper.as_deref()
 }
 
 fn login(conf: &Conf) -> Option<Login> {
@@ -61,7 +61,8 @@ fn load_sasl(conf: &ZooKeeper) -> Result<Option<Sasl>, tls::TlsError> {
     config.map(Sasl::new).transpose()
 }
 
-fn open(node: &Conf) -> Result<Option<Opened>> {
+fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
+    let node = &spec.conf;
     let Some(conf) = configured(node) else {
         return Ok(None);
     };

@@ -90,7 +90,7 @@ pub(super) fn publish(status: &NodeStatus) {
         publish_site(status.is_elected().then_some(site), &site.election);
         gauge!(PAUSED).set(site.paused_seconds.map_or(0, |seconds| seconds.max(1)) as f64);
     }
-    if status.mirror.is_some() || status.site.as_ref().is_some_and(|site| !site.is_alone) {
+    if status.mirror.is_some() || status.site.is_some() {
         publish_standby(status);
     }
 }

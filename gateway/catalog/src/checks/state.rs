@@ -538,6 +538,28 @@ mod tests {
         assert!(matches!(action, Some(Action::Probe(_))));
     }
 
+    /// The target may be reachable only from the runner's machine.
+    #[test]
+    fn check_of_another_gateway_is_neither_probed_nor_taken_over_in_a_cut() {
+        let now = Instant::now();
+        let mut check = check(CheckDefinition {
+            interval: 1_000_000_000,
+            ..CheckDefinition::default()
+        });
+        check.record.runner = "other".into();
+        for (live, settled) in [(&["me", "other"][..], true), (&["me"][..], false)] {
+            let gateways = Gateways {
+                settled,
+                delay: None,
+                ..live_gateways(live)
+            };
+            let mut state = CheckState::new(&check, now);
+            for seconds in 0..60 {
+                assert_eq!(state.poll(&gateways, now + SECOND * seconds), None);
+            }
+        }
+    }
+
     #[test]
     fn thresholds_continue_after_a_takeover() {
         let now = Instant::now();

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use anyhow::{Result, bail, ensure};
 use async_trait::async_trait;
 use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_conf::Inherited;
 use meridian_runtime::unix_ms;
 use tokio::sync::Mutex;
 
@@ -19,9 +20,9 @@ use crate::{
 /// What settings need from the node on this machine.
 #[async_trait]
 pub trait LocalNode: Send + Sync {
-    /// Checks the configuration that the node would have with this generated file. If it `runs_here`, also checks that
+    /// Checks the configuration that the node would have with these settings. If it `runs_here`, also checks that
     /// this machine has the ports and paths.
-    async fn check(&self, generated: &str, runs_here: bool) -> Result<()>;
+    async fn check(&self, inherited: Inherited, runs_here: bool) -> Result<()>;
 
     /// Loads the configuration, and applies what needs no restart. Blocks.
     fn reload(&self) -> Result<()>;
@@ -57,7 +58,7 @@ impl Editor {
         }
     }
 
-    /// Generates the configuration for a start of the node, with the newest settings that may work here.
+    /// Chooses the settings for a start of the node: the newest that may work here.
     pub async fn prepare_start(&self) -> Result<()> {
         self.dir
             .prepare_start(async |values| self.objection(values, true).await.is_none())
@@ -139,7 +140,7 @@ impl Editor {
     pub(super) async fn objection(&self, values: &Values, runs_here: bool) -> Option<String> {
         let _checking = self.checking.lock().await;
         let checked = match blocking(|| self.dir.candidate_configuration(values)) {
-            Ok(generated) => self.node.check(&generated, runs_here).await,
+            Ok(inherited) => self.node.check(inherited, runs_here).await,
             Err(error) => Err(error),
         };
         let removed = blocking(|| self.dir.remove_candidate());

@@ -216,16 +216,15 @@ pub(super) struct LeaseTtls;
 
 impl Layer for LeaseTtls {
     fn before(&self, exchange: &mut Exchange<'_>, sent: &mut Call) -> Result<(), CallError> {
-        let leases = exchange.gate.leases.as_ref();
-        leases.map_or(Ok(()), |leases| leases.rewrite_request(sent))
+        exchange.gate.leases.rewrite_request(sent)
     }
 
     fn after<'a>(&self, exchange: &'a mut Exchange<'_>, response: &'a mut Response) -> Wait<'a> {
         let Exchange { gate, call, .. } = *exchange;
-        let leases = gate
-            .leases
-            .as_ref()
-            .filter(|_| call.method.service() == Service::Lease)?;
+        if call.method.service() != Service::Lease {
+            return None;
+        }
+        let leases = &gate.leases;
         leases.note_result(call, response);
         let message = &mut response.as_mut().ok()?.message;
         Some(leases.rewrite_response(call, message).map(Ok).boxed())

@@ -448,9 +448,7 @@ impl Leases {
 impl Gate {
     /// Revokes expired leases in every epoch that this hub serves. `cluster` is the site's own. Never returns.
     pub(crate) async fn expire_leases(&self, cluster: &Cluster) {
-        let Some(leases) = &self.leases else {
-            return std::future::pending().await;
-        };
+        let leases = &self.leases;
         let gate = self.this();
         // Unlike a client's write, a revocation gets no grace: the next hub may already be renewing that lease.
         let cluster = cluster.with_send_by(Arc::new(move || {

@@ -207,9 +207,9 @@ impl Gate {
     ) -> Result<Bytes, CallError> {
         let responded = Instant::now();
         let mut renewal = None;
-        if let (Method::LeaseKeepAlive, Some(leases)) = (method, &self.leases) {
+        if method == Method::LeaseKeepAlive {
             let renewal = renewal.insert(decode_response(&message)?);
-            leases.rewrite_renewal(renewal).await;
+            self.leases.rewrite_renewal(renewal).await;
             if self.standbys.is_gated() {
                 renewal.header.revision = renewal.header.revision.min(self.standbys.released());
             }

@@ -1,0 +1,83 @@
+//! What a node starts from.
+
+use std::{net::SocketAddr, path::Path};
+
+use meridian_conf::{Conf, Inherited, LoadError};
+use meridian_installation::{Directory, Layout};
+
+/// A node's settings and its layout.
+#[derive(Clone, Debug)]
+pub struct NodeSpec {
+    /// What the operator has set.
+    pub conf: Conf,
+    /// What follows from the installation's list of machines.
+    pub layout: Layout,
+}
+
+impl NodeSpec {
+    /// Describes a node that is in no installation.
+    pub fn standalone(conf: Conf) -> Self {
+        Self {
+            conf,
+            layout: Layout::Standalone,
+        }
+    }
+
+    /// Loads the configuration in `file`, and the installation that it names. Changes no file. Blocks.
+    pub fn load(file: &Path) -> Result<Self, LoadError> {
+        Self::load_with(file, Directory::inherited)
+    }
+
+    /// Like [`Self::load`], with other `settings` of the installation.
+    pub(crate) fn load_with(
+        file: &Path,
+        settings: impl FnOnce(&Directory) -> anyhow::Result<Inherited>,
+    ) -> Result<Self, LoadError> {
+        let Some(path) = meridian_conf::installation_of(file) else {
+            return meridian_conf::load(file, Inherited::default()).map(Self::standalone);
+        };
+        let read = || {
+            let dir = Directory::new(&path)?;
+            let (record, _) = dir.record()?;
+            anyhow::Ok((dir.layout(&record)?, settings(&dir)?))
+        };
+        let invalid = |problem| LoadError::Invalid(file.to_owned(), vec![problem]);
+        let (layout, inherited) =
+            read().map_err(|error| invalid(format!("node.installation: {error:#}")))?;
+        let conf = meridian_conf::load(file, inherited)?;
+        let spec = Self { conf, layout };
+        spec.check_managed().map_err(invalid)?;
+        Ok(spec)
+    }
+
+    /// Returns where the hub listens, if the node has one.
+    pub(crate) fn hub_address(&self) -> Option<SocketAddr> {
+        let site = self.layout.site()?;
+        Some(self.conf.hub.listen.unwrap_or(site.listen))
+    }
+
+    /// Returns where the node listens for its region, if it has links.
+    pub(crate) fn relay_address(&self) -> Option<SocketAddr> {
+        let links = self.layout.links()?;
+        Some(self.conf.link.listen.unwrap_or(links.listen))
+    }
+
+    /// Rejects the keys for an external cluster on a machine with a managed one.
+    fn check_managed(&self) -> Result<(), String> {
+        let Some(member) = self.layout.site_member() else {
+            return Ok(());
+        };
+        let own = format!("https://{}", member.client);
+        let mut endpoints = self.conf.home.iter().flat_map(|home| &home.endpoints);
+        let key = if endpoints.any(|url| url.to_string() != own) {
+            "home.endpoints"
+        } else if !self.conf.moving.repair_command.is_empty() {
+            "move.repair_command"
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "{key}: is not allowed with managed etcd; remove it"
+        ))
+    }
+}

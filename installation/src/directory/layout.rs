@@ -1,0 +1,232 @@
+//! What one machine runs and whom it talks to, derived from the record.
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+
+use anyhow::{Result, ensure};
+use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
+use meridian_runtime::tls::Identity;
+use meridian_site::Recovery;
+
+use super::{Directory, ETCD_CRL, LINK_MEMBERS, LINK_ROOTS};
+use crate::{
+    etcd::{Access, Kind, Launch, MemberConfig, MemberOptions, Members},
+    record::{Machine, Record, Role},
+};
+
+/// A node's place among other machines. No setting changes it.
+#[derive(Clone, Debug)]
+pub enum Layout {
+    /// The node is in no installation, and uses `[home]` directly.
+    Standalone,
+    /// A gateway behind hubs.
+    Gateway(LinkLayout),
+    /// A machine of a site.
+    Site(Box<SiteLayout>),
+    /// Only a member of the arbiter.
+    Witness,
+}
+
+/// A node's links.
+#[derive(Clone, Debug)]
+pub struct LinkLayout {
+    /// The roots that it trusts (PEM).
+    pub ca: PathBuf,
+    /// Its certificate, which contains its region and name.
+    pub identity: Identity,
+    /// The only nodes that are accepted, with their public keys.
+    pub members: Option<PathBuf>,
+    /// Where it listens for the other nodes of its region.
+    pub listen: SocketAddr,
+    /// Where they reach it, as `HOST:PORT`.
+    pub advertise: String,
+    /// The hubs of all sites by region, as `HOST:PORT`.
+    pub hubs: BTreeMap<String, Vec<String>>,
+}
+
+/// A machine of a site.
+#[derive(Clone, Debug)]
+pub struct SiteLayout {
+    /// Its links. Their hubs include its own.
+    pub links: LinkLayout,
+    /// Where its hub listens, for UDP and TCP.
+    pub listen: SocketAddr,
+    /// The home of a new installation.
+    pub first_home: String,
+    /// The directory for the highest epoch, and for lost writes.
+    pub state_dir: PathBuf,
+    /// Its member of the site's cluster. `None` if that cluster is external.
+    pub member: Option<SiteMember>,
+    /// Without an arbiter, only an operator starts a failover.
+    pub arbiter: Option<Cluster>,
+    /// The last `meridian recover`.
+    pub recovery: Option<Recovery>,
+}
+
+/// Where a machine's managed member is.
+#[derive(Clone, Debug)]
+pub struct SiteMember {
+    /// Its client port.
+    pub client: HostPort,
+    /// The directory of all the machine's members.
+    pub dir: PathBuf,
+}
+
+impl Layout {
+    /// Returns the links of a site's machine or of a gateway behind hubs.
+    pub fn links(&self) -> Option<&LinkLayout> {
+        match self {
+            Self::Gateway(links) => Some(links),
+            Self::Site(site) => Some(&site.links),
+            Self::Standalone | Self::Witness => None,
+        }
+    }
+
+    /// Returns the site, if the node is a hub.
+    pub fn site(&self) -> Option<&SiteLayout> {
+        match self {
+            Self::Site(site) => Some(site),
+            Self::Standalone | Self::Gateway(_) | Self::Witness => None,
+        }
+    }
+
+    /// Returns the node's member of its site's managed cluster.
+    pub fn site_member(&self) -> Option<&SiteMember> {
+        self.site()?.member.as_ref()
+    }
+
+    /// Returns the hubs through which a node in `region` looks for the home. A site's machine omits those of its own site.
+    pub fn uplink_hubs(&self, region: &str) -> Vec<String> {
+        let sites = self.links().into_iter().flat_map(|links| &links.hubs);
+        sites
+            .filter(|(name, _)| self.site().is_none() || *name != region)
+            .flat_map(|(_, hubs)| hubs.clone())
+            .collect()
+    }
+}
+
+impl Directory {
+    /// Returns this machine's layout according to `record`. Fails if that does not list the machine.
+    pub fn layout(&self, record: &Record) -> Result<Layout> {
+        let record = &self.with_own_address(record)?;
+        let me = self.own_entry(record)?;
+        Ok(match me.role {
+            Role::Witness => Layout::Witness,
+            Role::Gateway => Layout::Gateway(self.links(record, me)),
+            Role::Site => {
+                let member = SiteMember {
+                    client: me.client_address(Kind::Site).parse()?,
+                    dir: self.path("etcd"),
+                };
+                Layout::Site(Box::new(SiteLayout {
+                    links: self.links(record, me),
+                    listen: SocketAddr::new(me.listen, me.port),
+                    first_home: record.first.clone(),
+                    state_dir: self.path("site"),
+                    member: me.in_site_cluster().then_some(member),
+                    arbiter: self.arbiter(record)?,
+                    recovery: record.recovery.clone(),
+                }))
+            }
+        })
+    }
+
+    /// Returns the etcd members that this machine runs according to `record`.
+    pub(crate) fn members(&self, record: &Record, options: &MemberOptions) -> Result<Members> {
+        let located = &self.with_own_address(record)?;
+        let me = self.own_entry(located)?;
+        let of_arbiter = MemberOptions {
+            binary: options.binary.clone(),
+            ..MemberOptions::default()
+        };
+        Ok(Members {
+            site: self.member(Kind::Site, record, me, options.clone())?,
+            arbiter: self.member(Kind::Arbiter, record, me, of_arbiter)?,
+        })
+    }
+
+    fn links(&self, record: &Record, me: &Machine) -> LinkLayout {
+        let mut hubs = BTreeMap::<_, Vec<_>>::new();
+        for one in &record.machines {
+            if one.role == Role::Site && (one.state.has_started || one == me) {
+                let site = hubs.entry(one.region.clone()).or_default();
+                site.push(one.address(one.port));
+            }
+        }
+        LinkLayout {
+            ca: self.path(LINK_ROOTS),
+            identity: self.access().identity,
+            members: Some(self.path(LINK_MEMBERS)),
+            listen: SocketAddr::new(me.listen, me.port + 1),
+            advertise: me.address(me.port + 1),
+            hubs,
+        }
+    }
+
+    fn arbiter(&self, record: &Record) -> Result<Option<Cluster>> {
+        if !record.has_arbiter {
+            return Ok(None);
+        }
+        let url = |one: &Machine| format!("https://{}", one.client_address(Kind::Arbiter)).parse();
+        let endpoints: Vec<_> = record.arbiter().map(url).collect::<Result<_, _>>()?;
+        ensure!(!endpoints.is_empty(), "the arbiter has no member");
+        let Access {
+            ca,
+            identity: Identity { cert, key },
+            ..
+        } = self.access();
+        Ok(Some(Cluster {
+            endpoints,
+            login: None,
+            tls: Some(ClientTls {
+                ca: Some(ca),
+                identity: Some(FilePair { cert, key }),
+            }),
+            peers: None,
+        }))
+    }
+
+    fn member(
+        &self,
+        kind: Kind,
+        record: &Record,
+        me: &Machine,
+        options: MemberOptions,
+    ) -> Result<Option<MemberConfig>> {
+        let is_member = |one: &&Machine| one.is_member(kind, &me.region);
+        if !is_member(&me) {
+            return Ok(None);
+        }
+        let members: Vec<_> = record.started().filter(is_member).collect();
+        let others = members
+            .iter()
+            .filter(|other| other.key != me.key)
+            .map(|other| other.client_address(kind).parse());
+        // A successor with the same name must not be removed in place of its predecessor.
+        let removed = record
+            .removed
+            .iter()
+            .filter(|old| is_member(old) && members.iter().all(|new| new.id() != old.id()))
+            .map(Machine::member_name)
+            .chain(record.former_peers(kind, &me.region));
+        let Access { ca, identity, .. } = self.access();
+        Ok(Some(MemberConfig {
+            launch: Launch {
+                kind,
+                name: me.member_name(),
+                generation: record.generation(kind, &me.region),
+                dir: self.path("etcd"),
+                binary: options.binary,
+                flags: options.flags,
+                ca,
+                identity,
+                crl: Some(self.path(ETCD_CRL)),
+                client: me.client_address(kind).parse()?,
+                peer: me.peer_address(kind).parse()?,
+            },
+            others: others.collect::<Result<_, _>>()?,
+            removed: removed.collect(),
+            restart_version: record.restart_version(kind),
+            login: options.login,
+        }))
+    }
+}
