@@ -20,7 +20,7 @@ use crate::{
     load::Schedule,
     measure::CpuTimer,
     relay::objects::Objects,
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Launcher, endpoints},
 };
 
@@ -42,7 +42,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (mib, revisions) = if quick {
         (16, 10_000)
@@ -62,7 +62,7 @@ pub(crate) async fn run(
 async fn measure(
     (mib, revisions): (usize, u64),
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (home, dir) = (
         launcher.cluster(1, false).await?,

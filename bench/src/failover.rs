@@ -26,7 +26,7 @@ use crate::{
     grpc::Client,
     load::{Schedule, Throughput},
     measure::{CpuTimer, WakeUps, median},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::Launcher,
     workload::{Dataset, Operation, Workload},
 };
@@ -75,7 +75,7 @@ pub(crate) struct Options {
 
 struct Benchmark<'a> {
     launcher: &'a Launcher,
-    report: &'a Report,
+    report: &'a BenchReport,
     rtt: Duration,
     round: Duration,
     peer_ports: bool,
@@ -91,7 +91,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     launcher.check_installation_binary()?;
     let (round_ms, kills) = if quick {

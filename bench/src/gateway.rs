@@ -21,7 +21,7 @@ use crate::{
     grpc::{Client, frame},
     load::{Schedule, Throughput},
     measure::{CpuTimer, median, resident_mib},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Cluster, Launcher, Server, endpoints},
     workload::{Dataset, Operation, Workload},
 };
@@ -94,7 +94,7 @@ struct Benchmark<'a> {
     quick: bool,
     launcher: &'a Launcher,
     baseline: Option<Launcher>,
-    report: &'a Report,
+    report: &'a BenchReport,
     data: Dataset,
     home: Cluster,
 }
@@ -103,7 +103,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let baseline = options
         .baseline

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     load::Schedule,
     measure::{Latencies, Latency, peak_mib},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Cluster, Launcher},
 };
 
@@ -67,7 +67,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let duration = Duration::from_secs(options.seconds.unwrap_or(if quick { 5 } else { 20 }));
     let keys = if quick { 20_000 } else { 40_000 };

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::{
     measure::{CpuTimer, WakeUps},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::Launcher,
 };
 
@@ -25,7 +25,7 @@ struct Sample {
     packets: f64,
 }
 
-pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &BenchReport) -> Result<()> {
     launcher.check_installation_binary()?;
     let seconds = if quick { 10 } else { 60 };
 
@@ -62,7 +62,11 @@ pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &Report) -> Re
     Ok(())
 }
 
-async fn measure(processes: &[(String, u32)], seconds: u64, report: &Report) -> Result<Sample> {
+async fn measure(
+    processes: &[(String, u32)],
+    seconds: u64,
+    report: &BenchReport,
+) -> Result<Sample> {
     let mut counters = Vec::new();
     for (name, pid) in processes {
         counters.push((name, CpuTimer::start([*pid])?, WakeUps::start(*pid)?));

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     grpc::{Client, frame},
     load::Schedule,
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Launcher, NodeFile, Server},
     workload::{Dataset, Operation, Workload},
 };
@@ -32,7 +32,11 @@ pub(crate) struct Options {
     record: bool,
 }
 
-pub(crate) async fn run(options: &Options, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(
+    options: &Options,
+    launcher: &Launcher,
+    report: &BenchReport,
+) -> Result<()> {
     launcher.check_installation_binary()?;
     let dir = launcher.new_dir("callgrind")?;
     fs::write(dir.join("clock.c"), include_str!("slow_clock.c"))?;

@@ -35,7 +35,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-use crate::{report::Report, servers::Launcher};
+use crate::{report::BenchReport, servers::Launcher};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -133,7 +133,7 @@ fn main() -> Result<()> {
 }
 
 async fn run(cli: &Cli) -> Result<()> {
-    let report = &Report::new(&cli.sections);
+    let report = &BenchReport::new(&cli.sections);
     let launcher = || {
         let launcher = Launcher::new(&cli.servers)?;
         report.version("etcd", &launcher.etcd);

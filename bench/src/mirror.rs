@@ -30,7 +30,7 @@ use crate::{
     grpc::Client,
     load::{Schedule, Throughput},
     measure::{Arrivals, CpuTimer, Delivery, POLL_INTERVAL, peak_mib},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Cluster, HubWan, Launcher, NodeFile, endpoints, layout},
     workload::{Dataset, Operation, PREFIX, Workload},
 };
@@ -90,13 +90,13 @@ const MODES: [(Mode, &str); 3] = [
 
 /// How to determine which of the home's revisions the standby has reached.
 #[derive(Clone, Copy)]
-enum Progress {
+enum PositionSource {
     /// The standby's revision plus this offset.
     Revision(i64),
     Checkpoint,
 }
 
-impl Progress {
+impl PositionSource {
     fn of(mode: Mode) -> Self {
         if mode == Mode::Logical {
             Self::Checkpoint
@@ -186,7 +186,7 @@ struct CatchUp {
 struct Benchmark<'a> {
     options: &'a Options,
     launcher: &'a Launcher,
-    report: &'a Report,
+    report: &'a BenchReport,
     duration: Duration,
     revisions: u64,
     /// With `--hub`: the home's installation, the WAN, and the machine whose link the mirrors use.
@@ -201,7 +201,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (rounds, seconds, revisions, bytes) = if quick {
         (1, 4, 4000, 64 << 20)
@@ -320,7 +320,7 @@ impl Benchmark<'_> {
         let (file, network) = self.configure(mode, rtt_ms).await?;
         let (from, progress, mut revisions) = (
             self.home.client.revision().await?,
-            Progress::of(mode),
+            PositionSource::of(mode),
             self.revisions,
         );
         if mode == Mode::Logical {
@@ -354,7 +354,7 @@ impl Benchmark<'_> {
         standby_rtt_ms: u64,
     ) -> Result<CatchUp> {
         let (from, mut network) = (self.home.client.revision().await?, Network::default());
-        let progress = Progress::Revision(from - standby.client.revision().await?);
+        let progress = PositionSource::Revision(from - standby.client.revision().await?);
         self.write(Schedule::Count(self.revisions)).await?;
         let (source, target) = (
             network.delay(self.home.leader(), home_rtt_ms)?,
@@ -379,7 +379,7 @@ impl Benchmark<'_> {
         standby: &Cluster,
         mirror: &mut Process,
         network: &Network,
-        progress: Progress,
+        progress: PositionSource,
         from: i64,
     ) -> Result<CatchUp> {
         let end = self.home.client.revision().await?;
@@ -416,7 +416,7 @@ impl Benchmark<'_> {
             for rate in [200.0, high_rate] {
                 self.write(Schedule::Rate(rate, Duration::from_secs(2)))
                     .await?;
-                Progress::of(mode)
+                PositionSource::of(mode)
                     .reach(&standby, &mut mirror, self.home.client.revision().await?)
                     .await?;
                 let (arrivals, mut watches) =

@@ -18,7 +18,7 @@ use crate::{
     grpc::Client,
     load::Schedule,
     measure::median,
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::Launcher,
     workload::{Dataset, FanOut},
 };
@@ -36,7 +36,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     launcher.check_installation_binary()?;
     let (moves, watchers) = if quick { (4, 500) } else { (20, 10_000) };
@@ -53,7 +53,7 @@ async fn switchovers(
     options: &Options,
     count: usize,
     watchers: usize,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (sites, gateways) = start_sites(Plan::three_sites()?, options).await?;
     let clients = Client::connect_many(gateways[0], watchers / 100).await?;
@@ -117,7 +117,7 @@ pub(crate) async fn write_forever(gateway: SocketAddr, longest_ms: &Cell<f64>) -
     }
 }
 
-async fn failovers(options: &Options, count: usize, report: &Report) -> Result<()> {
+async fn failovers(options: &Options, count: usize, report: &BenchReport) -> Result<()> {
     let mut worst_ms = 0.0;
     for _ in 0..count {
         // Two sites have no arbiter, so only the command moves the home.

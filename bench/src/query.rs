@@ -26,7 +26,7 @@ use tokio::net::UdpSocket;
 use crate::{
     load::{Schedule, Throughput},
     measure::{CpuTimer, Latencies},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Launcher, endpoints},
 };
 
@@ -67,7 +67,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (services, seconds) = if quick { (1000, 2) } else { (10_000, 8) };
     let duration = Duration::from_secs(options.seconds.unwrap_or(seconds));
@@ -206,7 +206,7 @@ pub(crate) async fn run(
 }
 
 /// `consul agent -dev` keeps its data only in memory, and the gateway's CPU time excludes etcd's. So there are no goals.
-async fn compare_writes(agents: &[Agent], duration: Duration, report: &Report) -> Result<()> {
+async fn compare_writes(agents: &[Agent], duration: Duration, report: &BenchReport) -> Result<()> {
     let mut samples = Vec::new();
     for agent in agents {
         samples.push((agent.name, agent.measure_puts(duration).await?));

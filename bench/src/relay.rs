@@ -40,7 +40,7 @@ use crate::{
     grpc::{Client, Task, spawn},
     load::Schedule,
     measure::{Arrivals, CpuTimer, Delivery, Times, median},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Cluster, HubWan, Launcher, Server},
 };
 
@@ -128,7 +128,7 @@ struct Sample {
 struct Benchmark<'a> {
     options: &'a Options,
     launcher: &'a Launcher,
-    report: &'a Report,
+    report: &'a BenchReport,
     duration: Duration,
 }
 
@@ -148,7 +148,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let (seconds, counts) = if quick {
         (3, vec![1, 10])

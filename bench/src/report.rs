@@ -41,7 +41,7 @@ struct Results {
     environment: BTreeMap<&'static str, String>,
 }
 
-pub(crate) struct Report {
+pub(crate) struct BenchReport {
     started: Instant,
     /// Sections to run. Empty means all.
     selected: Vec<String>,
@@ -49,7 +49,7 @@ pub(crate) struct Report {
     results: RefCell<Results>,
 }
 
-impl Report {
+impl BenchReport {
     pub(crate) fn new(selected: &[String]) -> Self {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let cpus: Vec<_> = cpuinfo
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn a_goal_is_judged_only_if_both_sides_were_measured() {
-        let report = Report::new(&[]);
+        let report = BenchReport::new(&[]);
         for (goal, holds) in [
             (Goal::AtMostTimes(0.25, "etcd"), Some(true)),
             (Goal::AtMostTimes(0.2, "etcd"), Some(false)),

@@ -22,7 +22,7 @@ use crate::{
     load::Schedule,
     measure::{Arrivals, CpuTimer, Delivery, Times, resident_mib},
     moves::write_forever,
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{LOAD_TIMEOUT, Launcher, endpoints},
     workload::{Dataset, PREFIX},
 };
@@ -40,7 +40,7 @@ pub(crate) struct Options {
 
 struct Benchmark<'a> {
     launcher: &'a Launcher,
-    report: &'a Report,
+    report: &'a BenchReport,
     data: Dataset,
     etcd_pid: u32,
 }
@@ -49,7 +49,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let keys = options
         .keys

@@ -23,7 +23,7 @@ use tokio::{net::TcpStream, time::sleep};
 
 use crate::{
     measure::resident_mib,
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::Launcher,
 };
 
@@ -42,7 +42,7 @@ const STORM_TIMEOUT: Duration = Duration::from_secs(300);
 /// Lets the work of a start or a burst end, and the allocator return its pages.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
 
-pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &BenchReport) -> Result<()> {
     launcher.check_installation_binary()?;
     let size = |full: usize| if quick { full / 5 } else { full };
     report
@@ -85,7 +85,7 @@ where
 }
 
 /// Resumes `count` quiet watches after a restart.
-async fn watches(count: usize, report: &Report) -> Result<()> {
+async fn watches(count: usize, report: &BenchReport) -> Result<()> {
     let mut etcd = Cluster::single(Release::newest()?).await?;
     let starts = write_watched_keys(&etcd.connect(0)?, count).await?;
     etcd.kill(0);
@@ -171,7 +171,7 @@ struct Expiry {
 }
 
 /// Lets `count` leases with a key each end in the same second.
-async fn leases(count: usize, report: &Report) -> Result<()> {
+async fn leases(count: usize, report: &BenchReport) -> Result<()> {
     let etcd = Cluster::single(Release::newest()?).await?;
     let theirs = expire_leases(&etcd.connect(0)?, &etcd.connect(0)?, count).await?;
     drop(etcd);
@@ -243,7 +243,7 @@ async fn wait_until_deleted(client: &Client, prefix: &'static str) -> Result<()>
 }
 
 /// Renews `count` leases on one stream, as etcd's Go client does, while the home's region is lost.
-async fn keepalives(count: usize, report: &Report) -> Result<()> {
+async fn keepalives(count: usize, report: &BenchReport) -> Result<()> {
     const TTL: Duration = Duration::from_secs(15);
     let mut sites = start_sites().await?;
     add_gateway(&mut sites, "").await?;
@@ -282,7 +282,7 @@ async fn keepalives(count: usize, report: &Report) -> Result<()> {
 }
 
 /// Reconnects `count` ZooKeeper sessions at once, after their gateway has restarted.
-async fn zookeeper(count: usize, report: &Report) -> Result<()> {
+async fn zookeeper(count: usize, report: &BenchReport) -> Result<()> {
     let [address] = ports::free()?;
     let mut sites = start_sites().await?;
     add_gateway(
@@ -314,7 +314,7 @@ async fn zookeeper(count: usize, report: &Report) -> Result<()> {
 }
 
 /// Measures the largest node when it is empty, after `count` writes to 100 keys, and after their compaction.
-async fn memory(count: usize, report: &Report) -> Result<()> {
+async fn memory(count: usize, report: &BenchReport) -> Result<()> {
     const EMPTY_MIB_MAX: f64 = 60.0;
     const VALUE_BYTES: usize = 2000;
     let sites = start_sites().await?;

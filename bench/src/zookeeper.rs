@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_gateway_zookeeper::{
     client::{Client, Response},
-    proto::{ANY_VERSION, Acl, ConnectRequest, Error, NewNode, Operations, Request},
+    proto::{ANY_VERSION, Acl, ClientRequest, ConnectRequest, Error, NewNode, Operations},
 };
 use meridian_testkit::{
     ports,
@@ -26,7 +26,7 @@ use crate::{
     delay::DelayProxy,
     load::{Schedule, Throughput},
     measure::{CpuTimer, resident_mib},
-    report::{Goal, Report},
+    report::{BenchReport, Goal},
     servers::{Cluster, HubWan, Launcher, Server, endpoints},
 };
 
@@ -73,7 +73,7 @@ impl Results {
 struct Benchmark<'a> {
     options: &'a Options,
     launcher: &'a Launcher,
-    report: &'a Report,
+    report: &'a BenchReport,
     /// Each directory has `CHILDREN` nodes, so this is also the tree's size in thousands.
     directories: usize,
     sessions: usize,
@@ -84,7 +84,7 @@ pub(crate) async fn run(
     options: &Options,
     quick: bool,
     launcher: &Launcher,
-    report: &Report,
+    report: &BenchReport,
 ) -> Result<()> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
@@ -176,7 +176,10 @@ impl Benchmark<'_> {
         self.report.progress("tree created");
         let mut clients = connect_all(server.address, vec![new_session(); self.sessions]).await?;
 
-        for (name, request) in [("getData", get as fn(String) -> Request), ("setData", set)] {
+        for (name, request) in [
+            ("getData", get as fn(String) -> ClientRequest),
+            ("setData", set),
+        ] {
             let operation = async |client: &mut Client| {
                 call(client, request(random_path(self.directories)))
                     .await
@@ -202,7 +205,7 @@ impl Benchmark<'_> {
         results.add_load("setData at 1000/s", steady);
         clients.extend(idle.into_inner());
 
-        let watch = Request::AddWatch {
+        let watch = ClientRequest::AddWatch {
             path: path(0, 0),
             mode: 0,
         };
@@ -244,7 +247,7 @@ impl Benchmark<'_> {
         fill(far, 1).await?;
         let mut clients = connect_all(far, vec![new_session(); CONTENDERS / 2]).await?;
         for (name, request, count) in [
-            ("remote getData", get as fn(String) -> Request, 1),
+            ("remote getData", get as fn(String) -> ClientRequest, 1),
             ("remote setData", set, clients.len()),
         ] {
             let operation =
@@ -365,7 +368,7 @@ async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughpu
             .await?
             .parse()?;
         loop {
-            let list = Request::GetChildren {
+            let list = ClientRequest::GetChildren {
                 path: "/lock".to_owned(),
                 watch: false,
             };
@@ -375,7 +378,7 @@ async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughpu
                 break;
             };
             if client
-                .call(Request::GetData { path, watch: true })
+                .call(ClientRequest::GetData { path, watch: true })
                 .await?
                 .header
                 .error
@@ -390,7 +393,7 @@ async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughpu
         );
         call(
             client,
-            Request::Delete {
+            ClientRequest::Delete {
                 path: own,
                 version: ANY_VERSION,
             },
@@ -412,9 +415,9 @@ async fn fill(address: SocketAddr, directories: usize) -> Result<()> {
         let mut client = connect(address, new_session()).await?;
         // The read fails if the multi was rolled back.
         for request in [
-            Request::Multi { operations },
+            ClientRequest::Multi { operations },
             get(path(directory, 0)),
-            Request::CloseSession,
+            ClientRequest::CloseSession,
         ] {
             call(&mut client, request).await?;
         }
@@ -459,7 +462,7 @@ async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Resu
     Ok(clients.into_inner())
 }
 
-async fn call(client: &mut Client, request: Request) -> Result<Response> {
+async fn call(client: &mut Client, request: ClientRequest) -> Result<Response> {
     let opcode = request.tag();
     let response = client
         .call(request)
@@ -481,8 +484,8 @@ fn random_path(directories: usize) -> String {
     path(fastrand::usize(..directories), fastrand::usize(..CHILDREN))
 }
 
-fn create(path: String, flags: i32) -> Request {
-    Request::Create {
+fn create(path: String, flags: i32) -> ClientRequest {
+    ClientRequest::Create {
         node: NewNode {
             path,
             data: Some(VALUE.into()),
@@ -492,12 +495,12 @@ fn create(path: String, flags: i32) -> Request {
     }
 }
 
-fn get(path: String) -> Request {
-    Request::GetData { path, watch: false }
+fn get(path: String) -> ClientRequest {
+    ClientRequest::GetData { path, watch: false }
 }
 
-fn set(path: String) -> Request {
-    Request::SetData {
+fn set(path: String) -> ClientRequest {
+    ClientRequest::SetData {
         path,
         data: Some(VALUE.into()),
         version: ANY_VERSION,

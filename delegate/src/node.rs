@@ -139,7 +139,7 @@ impl Node {
 
     /// Adds to [`NodeConfig::hubs`]. Known addresses are ignored.
     pub async fn add_hubs(&self, addresses: Vec<String>) {
-        self.state.report(state::Report::Hubs(addresses)).await;
+        self.state.report(state::NodeEvent::Hubs(addresses)).await;
     }
 
     /// The bound UDP address.

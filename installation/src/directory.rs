@@ -25,7 +25,7 @@ use crate::{
         files::{MemberFiles, OFFERED, Origin},
     },
     keys::Key,
-    protocol::{Refusal, Reply, Request, Token, call_any, hash},
+    protocol::{HubRequest, Refusal, Reply, Token, call_any, hash},
     record::{Address, Machine, Record, Role, removal::Removal},
 };
 
@@ -286,7 +286,7 @@ impl Directory {
     }
 
     /// Sends a request as this node. See [`call_any`].
-    pub async fn call(&self, request: &Request, limit: Duration) -> Result<Reply, Refusal> {
+    pub async fn call(&self, request: &HubRequest, limit: Duration) -> Result<Reply, Refusal> {
         self.call_except(None, request, limit).await
     }
 
@@ -294,7 +294,7 @@ impl Directory {
     pub async fn call_except(
         &self,
         suspect: Option<&str>,
-        request: &Request,
+        request: &HubRequest,
         limit: Duration,
     ) -> Result<Reply, Refusal> {
         let read = || anyhow::Ok((self.key(Self::NODE_KEY)?, self.root()?, self.record()?));
@@ -309,7 +309,7 @@ impl Directory {
     }
 
     /// Sends a request to one hub, once.
-    pub async fn call_hub(&self, hub: &Machine, request: &Request) -> Result<Reply, Refusal> {
+    pub async fn call_hub(&self, hub: &Machine, request: &HubRequest) -> Result<Reply, Refusal> {
         let key = self.key(Self::NODE_KEY).map_err(Refusal::unavailable)?;
         let root = self.root().map_err(Refusal::unavailable)?;
         let address = [(hub.address(hub.port), Some(hub.key.clone()))];
@@ -332,7 +332,7 @@ impl Directory {
             &key,
             &self.newest_root()?,
             &hubs,
-            &Request::Fetch(-1),
+            &HubRequest::Fetch(-1),
             Duration::ZERO,
         )
         .await?;
@@ -350,7 +350,7 @@ impl Directory {
     /// Fails if `token` is still valid, and has other prefixes or hosts than the one with which this machine joined.
     pub async fn check_grant(&self, token: &Token) -> Result<()> {
         let (stored, me) = self.record()?;
-        let reply = self.call(&Request::Fetch(-1), Duration::ZERO).await;
+        let reply = self.call(&HubRequest::Fetch(-1), Duration::ZERO).await;
         let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
         let hash = hash(&token.secret);
         let invitation = record.invitations.iter().find(|it| it.hash == hash);
@@ -376,7 +376,7 @@ impl Directory {
         })
     }
 
-    /// Stores the response to [`Request::Join`]. The keys must exist.
+    /// Stores the response to [`HubRequest::Join`]. The keys must exist.
     pub fn install(&self, reply: Reply) -> Result<()> {
         let record = reply.record.context("the hub sent no record")?;
         let me = self.own_entry(&record)?;

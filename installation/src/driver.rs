@@ -49,7 +49,7 @@ use crate::{
         Next,
         member::{REMOVAL_TIMEOUT, Replacement},
     },
-    protocol::{Refusal, Request},
+    protocol::{HubRequest, Refusal},
     record::{Machine, Record, Role},
     settings::Digest,
 };
@@ -291,7 +291,7 @@ impl Driver {
             self.unacknowledged().is_empty(),
             "it may have the last copy of a write. See `meridian lost-writes`"
         );
-        match local.call_any(&Request::Leave, limit).await {
+        match local.call_any(&HubRequest::Leave, limit).await {
             // The response to an earlier attempt was lost.
             Ok(_) | Err(Refusal::Removed) => blocking(|| local.dir.mark_surplus()),
             Err(refusal) => Err(refusal.into()),

@@ -3,7 +3,7 @@
 use crate::{
     invitation::Invitation,
     keys::request::RequestedKey,
-    protocol::{Envelope, Request, Token},
+    protocol::{Envelope, HubRequest, Token},
     record::Record,
 };
 
@@ -22,7 +22,7 @@ pub fn fuzz(input: &[u8]) {
     };
     assert!(!key.has_signed(b"challenge", &signature));
     let mut record = Record::default();
-    if let Request::Join {
+    if let HubRequest::Join {
         machine, client_ca, ..
     } = request
     {

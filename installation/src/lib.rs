@@ -60,11 +60,13 @@ pub use planner::{
     recovery::Order,
     rollout::{Health, RESTART_TIMEOUT},
 };
-pub use protocol::{REQUEST_BYTES_MAX, Refusal, Reply, Request, SettingsRequest, Token, call_any};
+pub use protocol::{
+    HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
+};
 pub use record::{ClientCa, KEY, Machine, Record, Restore, Role};
 pub use server::listen;
 pub use settings::{
     Difference, Edit,
-    progress::{Lagging, MachineSummary, Progress, Summary},
+    progress::{Lagging, MachineSummary, RolloutProgress, Summary},
     split_name,
 };

@@ -27,7 +27,7 @@ use crate::{
     hub::Hub,
     keys::{Key, PublicKey, check_fresh, check_hub, check_prefixes},
     permissions::Standing,
-    protocol::{Caller, Network, RESPONSE_TIMEOUT, Refusal, Reply, Request, Tcp},
+    protocol::{Caller, HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, Tcp},
     record::{Machine, Record, Role, removal::Removal},
 };
 
@@ -138,14 +138,14 @@ impl LocalRecord {
             second_home: Default::default(),
         };
         while !local.get().started().any(|one| one.key == local.me.key) {
-            match local.call_any(&Request::Start, RETRY_DELAY_MAX).await {
+            match local.call_any(&HubRequest::Start, RETRY_DELAY_MAX).await {
                 Ok(reply) => {
                     let record = reply.record.context("the hub sent no record")?;
                     local.record.send_replace(Arc::new(record));
                 }
                 Err(Refusal::Unavailable(problem)) => {
                     for hub in local.trusted_hubs(&local.get()) {
-                        let reply = local.call(hub, &Request::Fetch(-1)).await;
+                        let reply = local.call(hub, &HubRequest::Fetch(-1)).await;
                         if local.me.state.is_transient
                             && matches!(reply, Err(Refusal::NotListed(_)))
                         {
@@ -190,7 +190,7 @@ impl LocalRecord {
     }
 
     /// Sends a request to one hub.
-    pub(crate) async fn call(&self, hub: &Machine, request: &Request) -> Result<Reply, Refusal> {
+    pub(crate) async fn call(&self, hub: &Machine, request: &HubRequest) -> Result<Reply, Refusal> {
         let hub = (hub.address(hub.port), Some(hub.key.clone()));
         self.network.call(self.caller(), &hub, request).await
     }
@@ -198,7 +198,7 @@ impl LocalRecord {
     /// Tries all hubs in turn until one decides, or until `limit` has passed.
     pub(crate) async fn call_any(
         &self,
-        request: &Request,
+        request: &HubRequest,
         limit: Duration,
     ) -> Result<Reply, Refusal> {
         let hubs = self.get().hubs_for(&self.me, &self.missed_removals());
@@ -217,7 +217,7 @@ impl LocalRecord {
 
     /// Returns `None` if the hub does not respond. Of a hub whose record this node refuses, only the epoch counts.
     pub(crate) async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
-        let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Outlook)).await;
+        let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::Outlook)).await;
         let outlook = reply.ok()?.ok()?.outlook;
         let mut outlook = outlook.filter(|it| it.epoch <= epoch_max(self.now()))?;
         if self.has_refused(&hub.key) {
@@ -340,7 +340,11 @@ impl LocalRecord {
         if machine.role == Role::Witness {
             return self.has_seen_witness(&machine.key);
         }
-        let reply = timeout(OUTLOOK_TIMEOUT, self.call(machine, &Request::LastRecovery)).await;
+        let reply = timeout(
+            OUTLOOK_TIMEOUT,
+            self.call(machine, &HubRequest::LastRecovery),
+        )
+        .await;
         matches!(reply, Ok(Ok(_)))
     }
 
@@ -435,7 +439,7 @@ impl LocalRecord {
 
     /// Adopts the record of `hub`, if that responds.
     pub(crate) async fn fetch_from(&self, hub: &Machine) {
-        let fetched = timeout(OUTLOOK_TIMEOUT, self.call(hub, &Request::Fetch(-1))).await;
+        let fetched = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::Fetch(-1))).await;
         if let Ok(Ok(reply)) = fetched {
             self.adopt_reply(hub, reply);
         }
@@ -466,7 +470,7 @@ impl LocalRecord {
     /// Sends every hub the address that the operator has given this machine, if any.
     pub(crate) async fn announce_address(&self) -> Infallible {
         if let Some((address, (record, _))) = self.dir.address().zip(self.dir.record().ok()) {
-            let request = Request::Move(address);
+            let request = HubRequest::Move(address);
             let hubs = record.hubs().into_iter();
             join_all(hubs.map(|hub| self.announce(hub, &request))).await;
         }
@@ -498,7 +502,9 @@ impl LocalRecord {
         let chain = match self.me.role {
             Role::Site => self.dir.certify(&self.get(), &self.me, self.now())?,
             Role::Witness | Role::Gateway => {
-                self.call_any(&Request::Renew, Duration::ZERO).await?.chain
+                self.call_any(&HubRequest::Renew, Duration::ZERO)
+                    .await?
+                    .chain
             }
         };
         self.check_chain(&chain)
@@ -689,7 +695,7 @@ impl LocalRecord {
         if self.trusted_hubs(record).contains(&hub) {
             return true;
         }
-        self.call(hub, &Request::LastRecovery)
+        self.call(hub, &HubRequest::LastRecovery)
             .await
             .is_ok_and(|reply| {
                 let epoch = reply.recovery.unwrap_or(Epoch::ZERO);
@@ -705,7 +711,7 @@ impl LocalRecord {
                 self.check_recovery(hub, record).await;
                 next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
             }
-            match self.call(hub, &Request::Fetch(record.version)).await {
+            match self.call(hub, &HubRequest::Fetch(record.version)).await {
                 Ok(Reply {
                     record: Some(new), ..
                 }) if self.me.role != Role::Site
@@ -732,7 +738,7 @@ impl LocalRecord {
                     Some(true) => return Refusal::Removed,
                     Some(false) => {
                         self.report_second_home(&self.me, hub);
-                        let _ = self.call(hub, &Request::MissedRecovery).await;
+                        let _ = self.call(hub, &HubRequest::MissedRecovery).await;
                         sleep(RETRY_DELAY_MAX).await;
                     }
                     None => {}
@@ -748,7 +754,7 @@ impl LocalRecord {
         let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
         let mut machine = self.me.clone();
         machine.state.has_started = true;
-        let request = Request::Join {
+        let request = HubRequest::Join {
             // Without a token, the hub's refusal names the fix.
             secret: serde_json::from_str(&secret).unwrap_or_default(),
             machine,
@@ -784,7 +790,7 @@ impl LocalRecord {
         else {
             return;
         };
-        let reply = self.call(hub, &Request::LastRecovery).await;
+        let reply = self.call(hub, &HubRequest::LastRecovery).await;
         if reply.is_ok_and(|reply| reply.recovery < Some(recovery.epoch)) {
             tracing::error!(
                 "{hub} has missed the recovery in {home}. Let it reach {home}, or stop it. If {home} is lost for good, run \
@@ -806,11 +812,11 @@ impl LocalRecord {
         if record.recovery.is_none() {
             return Some(true);
         }
-        let reply = self.call(hub, &Request::LastRecovery).await;
+        let reply = self.call(hub, &HubRequest::LastRecovery).await;
         Some(reply.ok()?.recovery >= Some(record.recovery_epoch()))
     }
 
-    async fn announce(&self, hub: &Machine, request: &Request) {
+    async fn announce(&self, hub: &Machine, request: &HubRequest) {
         let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
         while let Err(problem) = self.call(hub, request).await {
             match problem {

@@ -4,7 +4,7 @@ use meridian_revlog::Epoch;
 
 use crate::{
     keys::PublicKey,
-    protocol::{Refusal, Request, SettingsRequest},
+    protocol::{HubRequest, Refusal, SettingsRequest},
     record::{Record, Role, removal::Removal},
 };
 
@@ -41,7 +41,7 @@ impl Standing {
     }
 
     /// Fails unless this caller may make `request`. `recovery` is the epoch of the hub's last recovery.
-    pub(crate) fn check(self, request: &Request, recovery: Epoch) -> Result<(), Refusal> {
+    pub(crate) fn check(self, request: &HubRequest, recovery: Epoch) -> Result<(), Refusal> {
         if callers(request).contains(&self) {
             return Ok(());
         }
@@ -59,37 +59,39 @@ impl Standing {
     }
 }
 
-fn callers(request: &Request) -> &'static [Standing] {
+fn callers(request: &HubRequest) -> &'static [Standing] {
     use SettingsRequest as Settings;
     use Standing::{Gateway, Removed, Site, Stranger, Suspended, Witness};
     match request {
-        Request::LastRecovery => &[Stranger, Removed, Gateway, Witness, Suspended, Site],
-        Request::MissedRecovery => &[Removed],
-        Request::Join { .. } => &[Stranger, Gateway, Witness, Suspended, Site],
-        Request::Start | Request::Fetch(_) | Request::Leave => &[Gateway, Witness, Suspended, Site],
-        Request::Renew
-        | Request::Settings(
+        HubRequest::LastRecovery => &[Stranger, Removed, Gateway, Witness, Suspended, Site],
+        HubRequest::MissedRecovery => &[Removed],
+        HubRequest::Join { .. } => &[Stranger, Gateway, Witness, Suspended, Site],
+        HubRequest::Start | HubRequest::Fetch(_) | HubRequest::Leave => {
+            &[Gateway, Witness, Suspended, Site]
+        }
+        HubRequest::Renew
+        | HubRequest::Settings(
             Settings::Show | Settings::Fetch | Settings::Sync { .. } | Settings::Turn,
         ) => &[Gateway, Witness, Site],
-        Request::Outlook | Request::Move(_) | Request::CatchUp | Request::Resume => {
+        HubRequest::Outlook | HubRequest::Move(_) | HubRequest::CatchUp | HubRequest::Resume => {
             &[Suspended, Site]
         }
-        Request::Settings(Settings::Edit(_)) => {
+        HubRequest::Settings(Settings::Edit(_)) => {
             planted!(GatewayChangesSettings, return &[Gateway, Site]);
             &[Site]
         }
-        Request::Invite(_)
-        | Request::RevokeToken(_)
-        | Request::Endorse(_)
-        | Request::Remove { .. }
-        | Request::LockOut(_)
-        | Request::AddClients(_)
-        | Request::RevokeClient(_)
-        | Request::RotateRoot
-        | Request::RetireRoot(_)
-        | Request::Lagging(_)
-        | Request::Settings(Settings::Switchover(_)) => &[Site],
+        HubRequest::Invite(_)
+        | HubRequest::RevokeToken(_)
+        | HubRequest::Endorse(_)
+        | HubRequest::Remove { .. }
+        | HubRequest::LockOut(_)
+        | HubRequest::AddClients(_)
+        | HubRequest::RevokeClient(_)
+        | HubRequest::RotateRoot
+        | HubRequest::RetireRoot(_)
+        | HubRequest::Lagging(_)
+        | HubRequest::Settings(Settings::Switchover(_)) => &[Site],
         // The server has unwrapped one.
-        Request::DryRun(_) => &[],
+        HubRequest::DryRun(_) => &[],
     }
 }

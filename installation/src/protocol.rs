@@ -25,11 +25,11 @@ use crate::{
     record::{Address, INVITATION_MS_MAX, Machine, Record, Role, removal::RecoveryAuthor},
     settings::{
         Digest, Edit, SharedSettings,
-        progress::{Lagging, Report, Summary},
+        progress::{Lagging, MachineReport, Summary},
     },
 };
 
-/// How long a hub may take to respond, and how long it holds a [`Request::Fetch`].
+/// How long a hub may take to respond, and how long it holds a [`HubRequest::Fetch`].
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest request. Enough for a change of settings with a few certificates.
@@ -147,7 +147,7 @@ pub(crate) fn hash(secret: &[u8]) -> Vec<u8> {
 /// A request to a hub. Each can be repeated. The module `permissions` says who may make it.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub enum HubRequest {
     /// Adds the caller to the installation.
     Join {
         /// From the token.
@@ -207,7 +207,7 @@ pub enum Request {
     /// Asks what the hub sees, and what its machine has.
     Outlook,
     /// Checks a request and changes nothing.
-    DryRun(Box<Request>),
+    DryRun(Box<HubRequest>),
     /// Reads, changes or rolls out the shared settings.
     Settings(SettingsRequest),
 }
@@ -227,7 +227,7 @@ pub enum SettingsRequest {
         /// What this hub has last sent.
         known: Option<Digest>,
         /// The caller's state.
-        report: Report,
+        report: MachineReport,
     },
     /// Asks whether the caller may restart now.
     Turn,
@@ -239,7 +239,7 @@ pub enum SettingsRequest {
 pub(crate) struct Envelope {
     pub(crate) key: PublicKey,
     pub(crate) signature: String,
-    pub(crate) request: Request,
+    pub(crate) request: HubRequest,
 }
 
 /// A hub's response.
@@ -257,7 +257,7 @@ pub struct Reply {
     pub password: Option<String>,
     /// The key of [`Record::archive`], for a new hub.
     pub archive_key: Option<String>,
-    /// The answer to [`Request::LastRecovery`].
+    /// The answer to [`HubRequest::LastRecovery`].
     pub recovery: Option<meridian_revlog::Epoch>,
     /// The machine that has made that recovery.
     pub recovered_by: Option<RecoveryAuthor>,
@@ -265,9 +265,9 @@ pub struct Reply {
     pub settings: Option<SharedSettings>,
     /// The answer to [`SettingsRequest::Edit`].
     pub summary: Option<Summary>,
-    /// The answer to [`Request::Lagging`].
+    /// The answer to [`HubRequest::Lagging`].
     pub lagging: Option<Lagging>,
-    /// The answer to [`Request::Outlook`].
+    /// The answer to [`HubRequest::Outlook`].
     pub outlook: Option<meridian_site::Outlook>,
 }
 
@@ -348,7 +348,7 @@ pub(crate) trait Network: Send + Sync {
         &self,
         caller: Caller<'_>,
         hub: &HubAddress,
-        request: &Request,
+        request: &HubRequest,
     ) -> Result<Reply, Refusal>;
 
     /// Returns the addresses of a DNS name or an IP address, or none if that fails.
@@ -362,7 +362,7 @@ pub(crate) trait Network: Send + Sync {
         &self,
         caller: Caller<'_>,
         hubs: &[HubAddress],
-        request: &Request,
+        request: &HubRequest,
         limit: Duration,
     ) -> Result<Reply, Refusal> {
         let deadline = Instant::now() + limit;
@@ -396,7 +396,7 @@ impl Network for Tcp {
         &self,
         caller: Caller<'_>,
         hub: &HubAddress,
-        request: &Request,
+        request: &HubRequest,
     ) -> Result<Reply, Refusal> {
         call(caller, hub, request).await
     }
@@ -416,7 +416,7 @@ impl Network for Tcp {
 async fn call(
     Caller { key, root }: Caller<'_>,
     (address, hub_key): &HubAddress,
-    request: &Request,
+    request: &HubRequest,
 ) -> Result<Reply, Refusal> {
     let exchange = async {
         let builder =
@@ -467,7 +467,7 @@ pub async fn call_any(
     key: &Key,
     root: &PublicKey,
     hubs: &[(String, Option<PublicKey>)],
-    request: &Request,
+    request: &HubRequest,
     limit: Duration,
 ) -> Result<Reply, Refusal> {
     Tcp.call_any(Caller { key, root }, hubs, request, limit)

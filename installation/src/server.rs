@@ -23,7 +23,7 @@ use crate::{
     local::Commit,
     permissions::Standing,
     protocol::{
-        Envelope, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply, Request, SettingsRequest,
+        Envelope, HubRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply, SettingsRequest,
         challenge, hash, receive, send,
     },
     record::{Address, Machine, Record, Role},
@@ -96,7 +96,8 @@ impl Server {
             "the signature is wrong"
         );
         // A hub counts a machine as running for as long as this request is open.
-        let ends_with_caller = matches!(request, Request::Settings(SettingsRequest::Sync { .. }));
+        let ends_with_caller =
+            matches!(request, HubRequest::Settings(SettingsRequest::Sync { .. }));
         let response = tokio::select! {
             response = self.respond(&key, source, request) => response,
             _ = stream.read_u8(), if ends_with_caller => return Ok(()),
@@ -113,21 +114,21 @@ impl Server {
         &self,
         key: &PublicKey,
         source: IpAddr,
-        request: Request,
+        request: HubRequest,
     ) -> Result<Reply, Refusal> {
         let local = &self.machine.local;
         let (commit, request) = match request {
-            Request::DryRun(request) => (Commit::DryRun, *request),
+            HubRequest::DryRun(request) => (Commit::DryRun, *request),
             request => (Commit::Normal, request),
         };
         let known = self.authorize(key, &request)?;
         let mut reply = Reply::default();
         match &request {
-            Request::LastRecovery => {
+            HubRequest::LastRecovery => {
                 reply.recovery = Some(known.recovery_epoch());
                 reply.recovered_by.clone_from(&known.recovered_by);
             }
-            Request::MissedRecovery => {
+            HubRequest::MissedRecovery => {
                 // A thief's home is no choice to offer.
                 let mut hubs = known
                     .removed
@@ -137,12 +138,12 @@ impl Server {
                     local.report_second_home(caller, &local.me);
                 }
             }
-            Request::Join { .. } => reply = self.join(key, source, &request, commit).await?,
+            HubRequest::Join { .. } => reply = self.join(key, source, &request, commit).await?,
             _ => {
                 let caller = known.machine(key).ok_or(Refusal::Removed)?;
                 reply = self.respond_to_member(caller, &request, commit).await?;
                 // It may have been removed while it has waited for news.
-                if matches!(request, Request::Fetch(_) | Request::Settings(_)) {
+                if matches!(request, HubRequest::Fetch(_) | HubRequest::Settings(_)) {
                     self.authorize(key, &request)?;
                 }
             }
@@ -151,7 +152,7 @@ impl Server {
     }
 
     /// Fails unless `key` may make `request`. Returns the record that allows it.
-    fn authorize(&self, key: &PublicKey, request: &Request) -> Result<Arc<Record>, Refusal> {
+    fn authorize(&self, key: &PublicKey, request: &HubRequest) -> Result<Arc<Record>, Refusal> {
         let local = &self.machine.local;
         let known = local.get();
         let standing = self.standing(key, &known);
@@ -175,37 +176,39 @@ impl Server {
     async fn respond_to_member(
         &self,
         caller: &Machine,
-        request: &Request,
+        request: &HubRequest,
         commit: Commit,
     ) -> Result<Reply, Refusal> {
         let HubMachine { local, hub, .. } = &self.machine;
         let exchange = || self.machine.exchange().map_err(Refusal::unavailable);
         let mut reply = Reply::default();
         match request {
-            Request::Fetch(version) => reply.record = self.wait_for_record(caller, *version).await,
-            Request::Settings(inner) => {
+            HubRequest::Fetch(version) => {
+                reply.record = self.wait_for_record(caller, *version).await
+            }
+            HubRequest::Settings(inner) => {
                 reply = exchange()?
                     .respond(caller, inner.clone(), commit == Commit::DryRun)
                     .await?;
             }
-            Request::Outlook => reply.outlook = Some(self.machine.outlook().await),
-            Request::CatchUp => {
+            HubRequest::Outlook => reply.outlook = Some(self.machine.outlook().await),
+            HubRequest::CatchUp => {
                 reply.settings = Some((*exchange()?.current()).clone());
                 reply.outlook = Some(self.machine.outlook().await);
             }
-            Request::Lagging(version) => {
+            HubRequest::Lagging(version) => {
                 reply.lagging =
                     Some(exchange()?.with_reports(|reports, at| reports.lagging(*version, at)));
             }
-            Request::Renew => {
+            HubRequest::Renew => {
                 let chain = local.dir.certify(&local.get(), caller, local.now());
                 reply.chain = chain.map_err(Refusal::unavailable)?;
             }
-            Request::Move(address) => {
+            HubRequest::Move(address) => {
                 reply.record = Some(self.set_address(caller, address, commit).await?)
             }
-            Request::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
-            Request::Remove {
+            HubRequest::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
+            HubRequest::Remove {
                 id,
                 is_stolen,
                 is_former,
@@ -214,8 +217,10 @@ impl Server {
                 let removals = removals.map_err(Refusal::rejected)?;
                 reply.record = Some(self.machine.remove(caller, &removals, commit).await?);
             }
-            Request::LockOut(id) if commit != Commit::DryRun => self.machine.lock_out(id).await?,
-            Request::LockOut(_) => {}
+            HubRequest::LockOut(id) if commit != Commit::DryRun => {
+                self.machine.lock_out(id).await?
+            }
+            HubRequest::LockOut(_) => {}
             _ => {
                 let change = |record: &mut Record| {
                     // The home may have a newer record than the one that has allowed the request.
@@ -230,14 +235,14 @@ impl Server {
     }
 
     /// Makes the change of `record` that the machine with `key` has asked for.
-    fn apply(&self, key: &PublicKey, request: &Request, record: &mut Record) -> Result<()> {
+    fn apply(&self, key: &PublicKey, request: &HubRequest, record: &mut Record) -> Result<()> {
         let local = &self.machine.local;
         match request {
-            Request::Start => record.start(key),
-            Request::Resume => record.resume(key),
-            Request::Invite(new) => record.invite(new, local.now())?,
-            Request::RevokeToken(id) => record.revoke_tokens(std::slice::from_ref(id)),
-            Request::Endorse(chain) => {
+            HubRequest::Start => record.start(key),
+            HubRequest::Resume => record.resume(key),
+            HubRequest::Invite(new) => record.invite(new, local.now())?,
+            HubRequest::RevokeToken(id) => record.revoke_tokens(std::slice::from_ref(id)),
+            HubRequest::Endorse(chain) => {
                 endorsement::check(chain, &local.dir.newest_root()?)?;
                 if record.is_rotating() {
                     record.authorities.next_endorsement.clone_from(chain);
@@ -245,8 +250,8 @@ impl Server {
                     record.endorsement.clone_from(chain);
                 }
             }
-            Request::AddClients(new) => record.add_clients(new, local.now())?,
-            Request::RevokeClient(name) => {
+            HubRequest::AddClients(new) => record.add_clients(new, local.now())?,
+            HubRequest::RevokeClient(name) => {
                 // It may be one that this hub has just issued. A full list must not prevent a revocation.
                 if !record.lists_client(name) {
                     local
@@ -255,8 +260,8 @@ impl Server {
                 }
                 record.revoke_client(name, local.now())?;
             }
-            Request::RotateRoot => record.rotate_root()?,
-            Request::RetireRoot(next) => {
+            HubRequest::RotateRoot => record.rotate_root()?,
+            HubRequest::RetireRoot(next) => {
                 let settings = self.machine.exchange()?.current();
                 ensure!(
                     !record.is_rotating()
@@ -286,12 +291,12 @@ impl Server {
         &self,
         key: &PublicKey,
         source: IpAddr,
-        request: &Request,
+        request: &HubRequest,
         commit: Commit,
     ) -> Result<Reply, Refusal> {
         let HubMachine { local, hub, .. } = &self.machine;
         let (secret, machine, client_ca, format) = match request {
-            Request::Join {
+            HubRequest::Join {
                 secret,
                 machine,
                 client_ca,

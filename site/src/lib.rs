@@ -43,7 +43,9 @@ pub use moves::lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
 };
-pub use moves::progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
+pub use moves::progress::{
+    MoveKind, MoveProgress, MoveStatus, MoveStep, StepRecord, TAKEOVER_TIMEOUT,
+};
 pub use moves::recovery::Outlook;
 pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};

@@ -33,7 +33,7 @@ use tokio::{
 use crate::{
     config::SiteConfig,
     moves::{
-        progress::Progress,
+        progress::MoveProgress,
         recovery::{self, Outlook},
     },
     parts::{Clusters, Parts, Threads},
@@ -301,7 +301,7 @@ impl Site {
 
     /// Pauses or resumes automatic failover and repair at all sites. This hub need not be elected, and no site's etcd
     /// needs to run.
-    pub async fn set_paused(&self, is_paused: bool) -> Progress {
+    pub async fn set_paused(&self, is_paused: bool) -> MoveProgress {
         pause::exchange::command(&self.parts, is_paused).await
     }
 

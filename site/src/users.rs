@@ -20,12 +20,12 @@ use crate::{
         context::Context,
         machine::Stage,
         monitor,
-        peers::{self, Request},
+        peers::{self, PeerRequest},
     },
     serve::gate::permit::Checks,
     users::{
         logins::{Batch, Cursor},
-        state::{Progress, RETRY_DELAY, Update},
+        state::{CopyState, RETRY_DELAY, Update},
     },
 };
 
@@ -198,7 +198,7 @@ async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
             version: known.version,
             users: known.users.as_deref().filter(|_| is_new).cloned(),
         };
-        let pause = match peers::send(&cx.parts.hub, region, &Request::Users(update)).await {
+        let pause = match peers::send(&cx.parts.hub, region, &PeerRequest::Users(update)).await {
             Some(true) => {
                 state.home.send_modify(|home| {
                     drop(home.confirmed.insert(region.to_owned(), (known, sent)))
@@ -226,7 +226,7 @@ async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
         if state.cache.known().version.enabled {
             let batch = state.logins.changes(sent);
             let (end, is_full) = (batch.end, batch.is_full());
-            let request = Request::Logins {
+            let request = PeerRequest::Logins {
                 epoch,
                 batch,
                 after: received,
@@ -286,7 +286,7 @@ async fn copy_users(cx: &Context) {
         let copied = match store.observe().await {
             Ok(own) => {
                 if own.users.is_none() && state.is_current() {
-                    set_progress(Progress::Copying);
+                    set_progress(CopyState::Copying);
                 }
                 store.copy((version, &users), is_standby).await
             }
@@ -299,8 +299,8 @@ async fn copy_users(cx: &Context) {
             note_enabled(cx, version.enabled, &mut was_enabled).await;
         }
         set_progress(copied.map_or_else(
-            |error| Progress::Lacking(error.to_string()),
-            |()| Progress::Current,
+            |error| CopyState::Lacking(error.to_string()),
+            |()| CopyState::Current,
         ));
     }
 }

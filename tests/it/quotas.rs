@@ -17,7 +17,7 @@ use meridian_etcd_api::{
 };
 use meridian_gateway_zookeeper::{
     history::PastTree,
-    proto::{Acl, Error, Identity, NewNode, Operations, Request},
+    proto::{Acl, ClientRequest, Error, Identity, NewNode, Operations},
 };
 use meridian_keyspace::{Record, Revision};
 use meridian_tests::{
@@ -140,8 +140,10 @@ async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Re
         .await
         .unwrap_err();
     ensure!(error.message().contains("quotas.a.bytes"), "{error}");
-    zookeeper.call(Request::Sync { path: "/".into() }).await?;
-    let set = Request::SetData {
+    zookeeper
+        .call(ClientRequest::Sync { path: "/".into() })
+        .await?;
+    let set = ClientRequest::SetData {
         path: "/a/0".into(),
         data: Some(vec![0; 15_000].into()),
         version: -1,
@@ -266,7 +268,7 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
     let consul = target.consul.expect("the gateway serves Consul");
     let mut zookeeper = target.open_session().await?;
     zookeeper
-        .call(Request::Auth {
+        .call(ClientRequest::Auth {
             kind: 0,
             scheme: "digest".into(),
             credentials: format!("{:400}:secret", "user").into(),
@@ -283,12 +285,12 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
         // Valid Base64, too.
         let value = "A".repeat([0, 400, 2_000][rng.usize(..3)]);
         let put = request::put(key.clone(), value.clone());
-        let set = Request::SetData {
+        let set = ClientRequest::SetData {
             path: key.clone(),
             data: Some(value.clone().into()),
             version: -1,
         };
-        let delete = Request::Delete {
+        let delete = ClientRequest::Delete {
             path: key.clone(),
             version: -1,
         };
@@ -355,7 +357,7 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
             12 => drop(zookeeper.pipeline(&[create(key), set]).await?),
             13 => drop(
                 zookeeper
-                    .call(Request::Multi {
+                    .call(ClientRequest::Multi {
                         operations: Operations(vec![delete, create(key), set]),
                     })
                     .await?,
@@ -363,7 +365,7 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
             14 => drop(zookeeper.call(set).await?),
             15 => drop(
                 zookeeper
-                    .call(Request::SetAcl {
+                    .call(ClientRequest::SetAcl {
                         path: key,
                         acl: acl.clone(),
                         version: -1,
@@ -377,14 +379,14 @@ async fn write_at_random(target: &Target, with_znodes: bool, mut rng: fastrand::
                     acl: acl.clone(),
                     flags: 2,
                 };
-                let sequential = Request::Create { node };
+                let sequential = ClientRequest::Create { node };
                 for response in zookeeper
                     .pipeline(&[sequential.clone(), sequential])
                     .await?
                 {
                     if let Ok(path) = response.parse() {
                         zookeeper
-                            .call(Request::Delete { path, version: -1 })
+                            .call(ClientRequest::Delete { path, version: -1 })
                             .await?;
                     }
                 }

@@ -21,7 +21,7 @@ use hickory_proto::{
 use meridian_etcd_api::{Method, etcdserverpb as pb, v3lockpb};
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
-    proto::{Acl, ConnectRequest, NewNode, Operations, Request},
+    proto::{Acl, ClientRequest, ConnectRequest, NewNode, Operations},
 };
 use meridian_testkit::Identity;
 use prost::Message;
@@ -104,7 +104,7 @@ enum Action {
     Renewals,
     Consul(http::Method, String, String),
     Dns,
-    ZooKeeper(Request),
+    ZooKeeper(ClientRequest),
     ZooKeeperWatches,
     /// Opens a WebSocket at this path, sends these bytes, and reads.
     WebSocket(&'static str, Bytes),
@@ -162,14 +162,14 @@ pub fn attacks() -> Vec<Attack> {
         8
     ])
     .to_string();
-    let children = Request::GetChildren {
+    let children = ClientRequest::GetChildren {
         path: "/hostile".into(),
         watch: false,
     };
-    let multi = Request::MultiRead {
+    let multi = ClientRequest::MultiRead {
         operations: Operations(vec![children.clone(); 1000]),
     };
-    let set = Request::SetData {
+    let set = ClientRequest::SetData {
         path: "/hostile".into(),
         data: Some(vec![0; 100_000].into()),
         version: -1,
@@ -664,7 +664,8 @@ impl Attack {
                 send_and_drain(socket, bytes).await?;
             }
             Action::Sasl(response) => {
-                let steps = [Bytes::new(), response.clone()].map(|token| Request::Sasl { token });
+                let steps =
+                    [Bytes::new(), response.clone()].map(|token| ClientRequest::Sasl { token });
                 target.open_session().await?.pipeline(&steps).await?;
             }
             Action::Join(bytes) => {
@@ -686,7 +687,7 @@ impl Attack {
                 }
             }
             Action::ZooKeeperWatches if number == 0 => {
-                let set = |n| Request::SetData {
+                let set = |n| ClientRequest::SetData {
                     path: format!("/hostile/{n}"),
                     data: None,
                     version: -1,
@@ -695,13 +696,13 @@ impl Attack {
                 target
                     .open_session()
                     .await?
-                    .call(Request::Multi { operations })
+                    .call(ClientRequest::Multi { operations })
                     .await?;
             }
             Action::ZooKeeperWatches => {
                 let mut session = target.open_session().await?;
                 session
-                    .call(Request::AddWatch {
+                    .call(ClientRequest::AddWatch {
                         path: "/hostile".into(),
                         mode: 1,
                     })
@@ -759,8 +760,8 @@ pub async fn open_session(address: SocketAddr) -> Result<ZooKeeper> {
 }
 
 /// Creates a persistent znode that everyone may use.
-pub fn create(path: String) -> Request {
-    Request::Create {
+pub fn create(path: String) -> ClientRequest {
+    ClientRequest::Create {
         node: NewNode {
             path,
             data: None,

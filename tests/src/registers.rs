@@ -21,7 +21,7 @@ use meridian_etcd_api::etcdserverpb::{
 };
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
-    proto::{Error, Request, Stat},
+    proto::{ClientRequest, Error, Stat},
 };
 use tonic::{Code, Status};
 
@@ -304,7 +304,7 @@ async fn perform_zookeeper(
     intent: Action,
     versions: &mut HashMap<Option<Value>, u64>,
 ) -> Result<Action, Status> {
-    let set = |new: Value, version| Request::SetData {
+    let set = |new: Value, version| ClientRequest::SetData {
         path: path.clone(),
         data: Some(new.to_string().into()),
         version,
@@ -315,8 +315,8 @@ async fn perform_zookeeper(
             vec![set(new, versions[&expected] as i32)]
         }
         Action::Read(_) | Action::Swap { .. } => vec![
-            Request::Sync { path: path.clone() },
-            Request::GetData { path, watch: false },
+            ClientRequest::Sync { path: path.clone() },
+            ClientRequest::GetData { path, watch: false },
         ],
     };
     let responses = session.pipeline(&requests).await;

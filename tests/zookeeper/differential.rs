@@ -13,8 +13,8 @@ use meridian_gateway_zookeeper::{
     digest_identity,
     jute::{Decode, Encode, Raw, decode},
     proto::{
-        Acl, ConnectRequest, Error, Identity, MultiHeader, NewNode, Operations, Request, Stat,
-        WatchLists,
+        Acl, ClientRequest, ConnectRequest, Error, Identity, MultiHeader, NewNode, Operations,
+        Stat, WatchLists,
     },
 };
 use tokio::{
@@ -73,7 +73,7 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
 
 #[derive(Debug)]
 enum Step {
-    Send(Vec<Request>),
+    Send(Vec<ClientRequest>),
     /// Resumes the session on a server, and restores watches on these paths as of an earlier step.
     Reconnect {
         server: usize,
@@ -141,12 +141,15 @@ impl Side {
     /// ZooKeeper 3.8.0 does not check the ACL for `exists`. Returns a `getData` instead if the check would fail.
     async fn as_in_3_9(&mut self, index: usize, step: &Step) -> Result<Option<Step>> {
         if let Step::Send(requests) = step
-            && let [Request::Exists { path, watch }] = &requests[..]
+            && let [ClientRequest::Exists { path, watch }] = &requests[..]
             // `exchange` uses no xid, so both sides keep the same ones.
             && self.clients[index].exchange(&frame((0, get(path))), 1).await?[0].header.error == Error::NoAuth as i32
         {
             let (path, watch) = (path.clone(), *watch);
-            return Ok(Some(Step::Send(vec![Request::GetData { path, watch }])));
+            return Ok(Some(Step::Send(vec![ClientRequest::GetData {
+                path,
+                watch,
+            }])));
         }
         Ok(None)
     }
@@ -164,7 +167,7 @@ impl Side {
                         events_before,
                     } = response;
                     ensure!(
-                        header.zxid >= zxid || matches!(request, Request::Auth { .. }),
+                        header.zxid >= zxid || matches!(request, ClientRequest::Auth { .. }),
                         "the zxid decreased"
                     );
                     zxid = header.zxid;
@@ -198,13 +201,13 @@ impl Side {
                     exists: Vec::new(),
                 };
                 seen.push(
-                    run(client, &[Request::SetWatches { lists }]).await?[0]
+                    run(client, &[ClientRequest::SetWatches { lists }]).await?[0]
                         .events_before
                         .to_string(),
                 );
             }
             Step::NewSession => {
-                run(client, &[Request::CloseSession]).await?;
+                run(client, &[ClientRequest::CloseSession]).await?;
                 *client = connect(self.servers[index % 2]).await?;
             }
         }
@@ -304,12 +307,12 @@ impl Generator {
             // ZooKeeper answers a login ahead of earlier requests, so it is sent alone.
             3 | 4 => Step::Send(vec![login(self.pick(&USERS))]),
             // ZooKeeper may check the writes directly behind this one against the previous ACL.
-            5..9 => Step::Send(vec![Request::SetAcl {
+            5..9 => Step::Send(vec![ClientRequest::SetAcl {
                 path: self.path(),
                 acl: self.acl(),
                 version: self.pick(&[-1, 0, 1]),
             }]),
-            9..12 => Step::Send(vec![Request::Exists {
+            9..12 => Step::Send(vec![ClientRequest::Exists {
                 path: self.path(),
                 watch: self.client != PERSISTENT_WATCHER && self.rng.bool(),
             }]),
@@ -375,7 +378,7 @@ impl Generator {
     }
 
     /// Returns a write that is valid both alone and in a multi.
-    fn write(&mut self) -> Request {
+    fn write(&mut self) -> ClientRequest {
         let (mut path, version) = (self.path(), self.pick(&[-1, -1, -1, 0, 1, 2]));
         let data = self
             .pick(&[None, Some(""), Some("x"), Some("longer")])
@@ -390,19 +393,19 @@ impl Generator {
             flags: self.pick(&[0, 0, 0, 0, 1, 2, 3]),
         };
         match self.rng.u8(..12) {
-            0..4 => Request::Create { node },
-            4 => Request::CreateContainer {
+            0..4 => ClientRequest::Create { node },
+            4 => ClientRequest::CreateContainer {
                 node: NewNode { flags: 4, ..node },
             },
-            5 => Request::CreateTtl {
+            5 => ClientRequest::CreateTtl {
                 node: NewNode {
                     flags: self.pick(&[5, 6]),
                     ..node
                 },
                 ttl_ms: self.pick(&[0, 1 << 30, 1 << 30]),
             },
-            6..9 => Request::Delete { path, version },
-            _ => Request::SetData {
+            6..9 => ClientRequest::Delete { path, version },
+            _ => ClientRequest::SetData {
                 path,
                 data,
                 version,
@@ -410,7 +413,7 @@ impl Generator {
         }
     }
 
-    fn request(&mut self) -> Request {
+    fn request(&mut self) -> ClientRequest {
         let (path, is_persistent) = (self.path(), self.client == PERSISTENT_WATCHER);
         let watch = !is_persistent && self.rng.bool();
         let kind = if is_persistent {
@@ -419,30 +422,30 @@ impl Generator {
             self.rng.i32(1..=3)
         };
         match self.rng.u8(..30) {
-            0..4 => Request::GetData { path, watch },
-            4 => Request::GetChildren { path, watch },
-            5 | 6 => Request::GetChildren2 { path, watch },
-            7 => Request::GetAcl { path },
-            10 => Request::GetAllChildrenNumber { path },
-            11 => Request::GetEphemerals { prefix: path },
-            12 => Request::WhoAmI,
+            0..4 => ClientRequest::GetData { path, watch },
+            4 => ClientRequest::GetChildren { path, watch },
+            5 | 6 => ClientRequest::GetChildren2 { path, watch },
+            7 => ClientRequest::GetAcl { path },
+            10 => ClientRequest::GetAllChildrenNumber { path },
+            11 => ClientRequest::GetEphemerals { prefix: path },
+            12 => ClientRequest::WhoAmI,
             // No `CheckWatches`: in ZooKeeper 3.8.0 it also finds the watches of other clients.
-            13 | 14 => Request::RemoveWatches { path, kind },
-            15..18 if is_persistent => Request::AddWatch {
+            13 | 14 => ClientRequest::RemoveWatches { path, kind },
+            15..18 if is_persistent => ClientRequest::AddWatch {
                 mode: i32::from(!path.ends_with('b')),
                 path,
             },
-            18 => Request::MultiRead {
+            18 => ClientRequest::MultiRead {
                 operations: Operations(self.several(0, |this| {
                     match (this.path(), this.rng.bool()) {
                         (path, true) => get(&path),
-                        (path, false) => Request::GetChildren { path, watch: false },
+                        (path, false) => ClientRequest::GetChildren { path, watch: false },
                     }
                 })),
             },
-            19..23 => Request::Multi {
+            19..23 => ClientRequest::Multi {
                 operations: Operations(self.several(0, |this| match this.rng.u8(..6) {
-                    0 => Request::Check {
+                    0 => ClientRequest::Check {
                         path: this.path(),
                         version: this.pick(&[-1, 0, 1]),
                     },
@@ -450,7 +453,9 @@ impl Generator {
                 })),
             },
             _ => match self.write() {
-                Request::Create { node } if self.rng.bool() => Request::Create2 { node },
+                ClientRequest::Create { node } if self.rng.bool() => {
+                    ClientRequest::Create2 { node }
+                }
                 write => write,
             },
         }
@@ -496,7 +501,7 @@ async fn compare_handshakes(zookeeper: SocketAddr, gateway: SocketAddr) -> Resul
 
 /// Truncates requests at every length, and sends invalid lengths, opcodes and arguments.
 async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) -> Result<()> {
-    let multi = |operation| Request::Multi {
+    let multi = |operation| ClientRequest::Multi {
         operations: Operations(vec![operation]),
     };
     let mut inputs = vec![
@@ -511,7 +516,7 @@ async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) 
         get("/m"),
         multi(delete("/m")),
         sync(),
-        Request::SetWatches {
+        ClientRequest::SetWatches {
             lists: WatchLists::default(),
         },
     ] {
@@ -522,11 +527,11 @@ async fn compare_malformed_requests(zookeeper: SocketAddr, gateway: SocketAddr) 
         create("/m", 5),
         create("/m", 99),
         multi(multi(sync())),
-        Request::AddWatch {
+        ClientRequest::AddWatch {
             path: "/".to_owned(),
             mode: 9,
         },
-        Request::Auth {
+        ClientRequest::Auth {
             kind: 0,
             scheme: "other".to_owned(),
             credentials: Bytes::new(),

@@ -7,7 +7,7 @@ use meridian_gateway_zookeeper::{
     client::{Client, Response},
     digest_identity,
     jute::{Encode, encode_frame},
-    proto::{Acl, ConnectRequest, NewNode, Request},
+    proto::{Acl, ClientRequest, ConnectRequest, NewNode},
 };
 use meridian_testkit::{
     Etcd, Release, ports,
@@ -158,7 +158,7 @@ pub(crate) async fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8
 }
 
 /// Sends requests that must all succeed.
-pub(crate) async fn run(client: &mut Client, requests: &[Request]) -> Result<Vec<Response>> {
+pub(crate) async fn run(client: &mut Client, requests: &[ClientRequest]) -> Result<Vec<Response>> {
     let responses = client.pipeline(requests).await?;
     for (index, response) in responses.iter().enumerate() {
         ensure!(
@@ -171,7 +171,7 @@ pub(crate) async fn run(client: &mut Client, requests: &[Request]) -> Result<Vec
 }
 
 /// Returns the error code of a request.
-pub(crate) async fn code(client: &mut Client, request: Request) -> Result<i32> {
+pub(crate) async fn code(client: &mut Client, request: ClientRequest) -> Result<i32> {
     Ok(client.call(request).await?.header.error)
 }
 
@@ -190,41 +190,41 @@ pub(crate) fn node(path: &str, flags: i32) -> NewNode {
     }
 }
 
-pub(crate) fn create(path: &str, flags: i32) -> Request {
-    Request::Create {
+pub(crate) fn create(path: &str, flags: i32) -> ClientRequest {
+    ClientRequest::Create {
         node: node(path, flags),
     }
 }
 
-pub(crate) fn delete(path: &str) -> Request {
-    Request::Delete {
+pub(crate) fn delete(path: &str) -> ClientRequest {
+    ClientRequest::Delete {
         path: path.to_owned(),
         version: -1,
     }
 }
 
-pub(crate) fn get(path: &str) -> Request {
-    Request::GetData {
+pub(crate) fn get(path: &str) -> ClientRequest {
+    ClientRequest::GetData {
         path: path.to_owned(),
         watch: false,
     }
 }
 
-pub(crate) fn watch(path: &str) -> Request {
-    Request::Exists {
+pub(crate) fn watch(path: &str) -> ClientRequest {
+    ClientRequest::Exists {
         path: path.to_owned(),
         watch: true,
     }
 }
 
-pub(crate) fn sync() -> Request {
-    Request::Sync {
+pub(crate) fn sync() -> ClientRequest {
+    ClientRequest::Sync {
         path: "/".to_owned(),
     }
 }
 
-pub(crate) fn login(credentials: &'static str) -> Request {
-    Request::Auth {
+pub(crate) fn login(credentials: &'static str) -> ClientRequest {
+    ClientRequest::Auth {
         kind: 0,
         scheme: "digest".to_owned(),
         credentials: credentials.into(),

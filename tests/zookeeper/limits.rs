@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_gateway_zookeeper::{
     client::Client,
-    proto::{Acl, Error, Identity, MultiHeader, NewNode, Operations, Request},
+    proto::{Acl, ClientRequest, Error, Identity, MultiHeader, NewNode, Operations},
 };
 use meridian_testkit::{
     Etcd, EtcdConfig, Release, ports,
@@ -24,7 +24,7 @@ async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
     );
     let (gateway, address) = start_gateway(etcd.endpoint(0), &settings).await?;
     let mut client = connect(address).await?;
-    let multi = |count| Request::Multi {
+    let multi = |count| ClientRequest::Multi {
         operations: Operations(vec![create("/n", SEQUENTIAL); count]),
     };
     let too_long = format!("/{}", "n".repeat(128 << 10));
@@ -39,7 +39,7 @@ async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
     assert_eq!(
         code(
             &mut client,
-            Request::Import {
+            ClientRequest::Import {
                 node: node("/x", 0),
                 stat: Default::default()
             }
@@ -63,10 +63,10 @@ async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
     };
     run(
         &mut client,
-        &[Request::Create { node: large }, get("/large")],
+        &[ClientRequest::Create { node: large }, get("/large")],
     )
     .await?;
-    let too_much = Request::MultiRead {
+    let too_much = ClientRequest::MultiRead {
         operations: Operations(vec![get("/large"); 1000]),
     };
     assert_eq!(
@@ -106,14 +106,14 @@ async fn largest_multis_values_and_paths_are_stored() -> Result<()> {
         format!("/{}", "u".repeat(100_000)),
         Some(Bytes::from(vec![7; 4_000_000])),
     );
-    let large = Request::Create {
+    let large = ClientRequest::Create {
         node: NewNode {
             data: data.clone(),
             ..node(&path, PERSISTENT)
         },
     };
     let operations = Operations(vec![create("/n", SEQUENTIAL); 8000]);
-    run(&mut client, &[large, Request::Multi { operations }]).await?;
+    run(&mut client, &[large, ClientRequest::Multi { operations }]).await?;
     eventually(TIMEOUT, "the journal is empty", || async {
         let entries = etcd.etcdctl(&[
             "get",
@@ -132,7 +132,7 @@ async fn largest_multis_values_and_paths_are_stored() -> Result<()> {
     assert!(read[0].parse::<Option<Bytes>>()? == data);
     assert!(
         client
-            .call(Request::SetData {
+            .call(ClientRequest::SetData {
                 path,
                 data,
                 version: -1
@@ -175,7 +175,7 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
         permissions: Acl::ALL,
         identity: Identity::new("x509", "CN=ann"),
     }];
-    let private = Request::Create {
+    let private = ClientRequest::Create {
         node: NewNode {
             acl,
             ..node("/private", PERSISTENT)

@@ -1,7 +1,7 @@
 //! Four-letter words, their HTTP form and `meridian status`.
 
 use anyhow::{Result, ensure};
-use meridian_gateway_zookeeper::proto::Request;
+use meridian_gateway_zookeeper::proto::ClientRequest;
 use meridian_testkit::{
     Etcd, EtcdConfig, Release, ports,
     wait::{TIMEOUT, eventually},
@@ -112,7 +112,7 @@ async fn full_home_appears_in_the_status_and_reads_continue() -> Result<()> {
         eventually(TIMEOUT, "ruok and isro follow the alarm", check).await
     };
     let (mut reader, mut writer) = (connect(address).await?, connect(address).await?);
-    let large = Request::SetData {
+    let large = ClientRequest::SetData {
         path: "/".to_owned(),
         data: Some(vec![1; 600_000].into()),
         version: -1,

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Instant};
 
 use anyhow::Result;
-use meridian_gateway_zookeeper::proto::{Error, EventType, Request, Stat, WatchLists};
+use meridian_gateway_zookeeper::proto::{ClientRequest, Error, EventType, Stat, WatchLists};
 use meridian_testkit::ports;
 use meridian_tests::installation::{Installation, Plan, SITES};
 
@@ -123,7 +123,7 @@ async fn hold_lock_during_failover(durability: &str, max_session_timeout: &str) 
         .await
     };
     let (mut holder, _) = tokio::try_join!(open(address, &session, false), write)?;
-    let restore = Request::SetWatches2 {
+    let restore = ClientRequest::SetWatches2 {
         lists: WatchLists {
             last_zxid: session.last_zxid,
             ..WatchLists::default()

@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use anyhow::{Result, ensure};
 use meridian_gateway_zookeeper::{
     digest_identity,
-    proto::{Acl, Error, NewNode, Request},
+    proto::{Acl, ClientRequest, Error, NewNode},
 };
 use meridian_testkit::process::stdout_of;
 use meridian_tests::gateway::run_cli;
@@ -24,7 +24,7 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
         permissions: Acl::ALL,
         identity: digest_identity(b"ann:1"),
     }];
-    let private = Request::Create {
+    let private = ClientRequest::Create {
         node: NewNode {
             acl,
             ..node("/private", PERSISTENT)
@@ -40,7 +40,7 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
     )
     .await?;
     run(&mut source, &vec![create("/q/n", SEQUENTIAL); 600]).await?;
-    let update = Request::SetData {
+    let update = ClientRequest::SetData {
         path: "/q/n0000000001".to_owned(),
         data: None,
         version: 0,

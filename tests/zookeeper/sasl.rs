@@ -7,7 +7,7 @@ use bytes::Bytes;
 use meridian_gateway_zookeeper::{
     client::Client,
     jute::decode,
-    proto::{Acl, ConnectResponse, Error, Identity, NewNode, Request},
+    proto::{Acl, ClientRequest, ConnectResponse, Error, Identity, NewNode},
 };
 use meridian_testkit::{
     ports,
@@ -119,7 +119,7 @@ async fn digest_md5_identifies_clients_and_imports() -> Result<()> {
     }];
     run(
         &mut source,
-        &[Request::Create {
+        &[ClientRequest::Create {
             node: NewNode {
                 acl,
                 ..node("/own", PERSISTENT)
@@ -242,7 +242,7 @@ async fn kerberos_identifies_clients_and_imports() -> Result<()> {
     assert!(recorded.is_err());
     run(
         &mut connect(full).await?,
-        &[Request::Sasl {
+        &[ClientRequest::Sasl {
             token: first.clone(),
         }],
     )
@@ -254,7 +254,7 @@ async fn kerberos_identifies_clients_and_imports() -> Result<()> {
     });
     for token in damaged.chain([first.clone()]) {
         assert_eq!(
-            code(&mut connect(full).await?, Request::Sasl { token }).await?,
+            code(&mut connect(full).await?, ClientRequest::Sasl { token }).await?,
             Error::AuthFailed as i32
         );
     }

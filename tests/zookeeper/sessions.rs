@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_gateway_zookeeper::client::Client;
 use meridian_gateway_zookeeper::proto::{
-    ConnectRequest, Error, EventType, Request, Stat, WatchLists,
+    ClientRequest, ConnectRequest, Error, EventType, Stat, WatchLists,
 };
 use meridian_testkit::wait::{POLL_INTERVAL, TIMEOUT, eventually};
 use meridian_tests::wan::{Conditions, Gate, TcpWan};
@@ -59,7 +59,7 @@ async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
     };
     run(
         &mut moved,
-        &[Request::SetWatches2 {
+        &[ClientRequest::SetWatches2 {
             lists,
             persistent: Vec::new(),
             recursive: vec!["/dir".to_owned()],
@@ -92,7 +92,7 @@ async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
         client.session.session
     );
 
-    let check = Request::CheckWatches {
+    let check = ClientRequest::CheckWatches {
         path: "/lock".to_owned(),
         kind: 2,
     };
@@ -101,7 +101,7 @@ async fn session_moves_between_gateways_and_misses_no_event() -> Result<()> {
         Error::NoWatcher as i32
     );
     run(&mut other, &[watch("/lock"), check]).await?;
-    run(&mut back, &[Request::CloseSession]).await?;
+    run(&mut back, &[ClientRequest::CloseSession]).await?;
     assert_eq!(
         other.next_event().await?,
         event(EventType::Deleted, "/lock")
@@ -119,7 +119,7 @@ async fn ended_session_without_ephemeral_nodes_resumes_on_no_gateway() -> Result
     )?;
     let (mut closed, mut idle) = (connect(a).await?, connect(a).await?);
     let expired = open(a, &new_session(1000), false).await?;
-    run(&mut closed, &[Request::CloseSession]).await?;
+    run(&mut closed, &[ClientRequest::CloseSession]).await?;
     assert_eq!(open(b, &closed.session, false).await?.session.timeout_ms, 0);
     let prefix = "meridian/v1/zookeeper/";
     let tombstone = format!("{prefix}closed/{:016x}", expired.session.session);
@@ -157,10 +157,10 @@ async fn silent_sessions_empty_containers_and_ttl_nodes_expire() -> Result<()> {
     let (_gateway, address) =
         start_gateway(etcd.endpoint(0), "container_check_interval = \"250ms\"").await?;
     let mut observer = connect(address).await?;
-    let container = |path| Request::CreateContainer {
+    let container = |path| ClientRequest::CreateContainer {
         node: node(path, 4),
     };
-    let ttl = |path, ttl_ms| Request::CreateTtl {
+    let ttl = |path, ttl_ms| ClientRequest::CreateTtl {
         node: node(path, 5),
         ttl_ms,
     };
@@ -190,7 +190,7 @@ async fn silent_sessions_empty_containers_and_ttl_nodes_expire() -> Result<()> {
         last_contact.elapsed()
     );
     let children = observer
-        .call(Request::GetChildren {
+        .call(ClientRequest::GetChildren {
             path: "/".to_owned(),
             watch: false,
         })
@@ -233,7 +233,7 @@ async fn cut_off_gateway_keeps_only_read_only_clients_and_silences_a_lock_holder
     let last_reply = async {
         let (mut last_reply, mut pings) = (Instant::now(), tokio::time::interval(POLL_INTERVAL));
         let deadline = last_reply + TIMEOUT;
-        while last_reply < deadline && holder.call(Request::Ping).await.is_ok() {
+        while last_reply < deadline && holder.call(ClientRequest::Ping).await.is_ok() {
             last_reply = Instant::now();
             pings.tick().await;
         }
@@ -251,7 +251,7 @@ async fn cut_off_gateway_keeps_only_read_only_clients_and_silences_a_lock_holder
 
     // A client that needs a current view is sent away, but not by an outage as short as a failover.
     let mut pings = tokio::time::interval(POLL_INTERVAL);
-    while strict.call(Request::Ping).await.is_ok() {
+    while strict.call(ClientRequest::Ping).await.is_ok() {
         ensure!(cut.elapsed() < TIMEOUT, "the client is still connected");
         pings.tick().await;
     }
@@ -334,7 +334,7 @@ async fn pings_are_answered_while_a_write_waits_for_the_home() -> Result<()> {
     etcd.pause(0)?;
     let requests = [
         frame((1, create("/x", PERSISTENT))),
-        frame((-2, Request::Ping)),
+        frame((-2, ClientRequest::Ping)),
     ]
     .concat();
     assert_eq!(client.exchange(&requests, 1).await?[0].header.xid, -2);

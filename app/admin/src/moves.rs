@@ -7,7 +7,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use meridian_runtime::TaskGroup;
 use meridian_site::{
-    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveRequest, Progress, Site,
+    AcceptedLoss, Blob, LostRevision, LostTail, LostTailError, MoveProgress, MoveRequest, Site,
     SiteHandle,
 };
 use serde::{Deserialize, Serialize};
@@ -182,7 +182,7 @@ pub enum Line {
         acknowledged: usize,
     },
     #[serde(untagged)]
-    Progress(Progress),
+    Progress(MoveProgress),
 }
 
 impl Line {
@@ -191,21 +191,21 @@ impl Line {
     }
 
     pub fn is_last(&self) -> bool {
-        !matches!(self, Self::Lost(_) | Self::Progress(Progress::Step(_)))
+        !matches!(self, Self::Lost(_) | Self::Progress(MoveProgress::Step(_)))
     }
 
     pub fn is_failure(&self) -> bool {
-        matches!(self, Self::Progress(Progress::Failed { .. }))
+        matches!(self, Self::Progress(MoveProgress::Failed { .. }))
     }
 }
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Progress(Progress::Step(step)) => {
+            Self::Progress(MoveProgress::Step(step)) => {
                 write!(f, "{:>7} ms  {}", step.elapsed_ms, step.text)
             }
-            Self::Progress(Progress::Done {
+            Self::Progress(MoveProgress::Done {
                 text,
                 pause_ms,
                 elapsed_ms,
@@ -214,7 +214,7 @@ impl fmt::Display for Line {
                 write!(f, "{elapsed_ms:>7} ms  {text}")?;
                 pause_ms.map_or(Ok(()), |ms| write!(f, "; writes waited {ms} ms"))
             }
-            Self::Progress(Progress::Failed {
+            Self::Progress(MoveProgress::Failed {
                 why, what_to_do, ..
             }) => write!(f, "{why}. {what_to_do}"),
             Self::Acknowledged { acknowledged } => write!(
@@ -336,7 +336,7 @@ pub fn serve_saved(
         tasks.spawn("acknowledge", async move {
             let line = match acknowledge() {
                 Ok(acknowledged) => Line::Acknowledged { acknowledged },
-                Err(error) => Line::Progress(Progress::Failed {
+                Err(error) => Line::Progress(MoveProgress::Failed {
                     why: format!("{error:#}"),
                     what_to_do: "Fix that and retry".to_owned(),
                     elapsed_ms: 0,
@@ -374,7 +374,7 @@ async fn send_lost_tail(
     };
     let last = match list.await {
         Ok(()) | Err(LostTailError::NotDiverged) => Line::End { revisions, keys },
-        Err(error) => Line::Progress(Progress::Failed {
+        Err(error) => Line::Progress(MoveProgress::Failed {
             why: format!("the list is incomplete: {error}"),
             what_to_do: error.fix().to_owned(),
             elapsed_ms: 0,

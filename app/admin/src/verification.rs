@@ -1,24 +1,24 @@
 //! The JSON lines in which a node streams a verification to `meridian mirror verify`.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
-use meridian_standby::verify::{Progress, Report, VerifyError};
+use meridian_standby::verify::{VerifyError, VerifyProgress, VerifyReport};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
 pub enum Line {
     Ended {
-        report: Box<Report>,
+        report: Box<VerifyReport>,
     },
     Failed {
         reason: String,
     },
     #[serde(untagged)]
-    Progress(Progress),
+    Progress(VerifyProgress),
 }
 
 impl Line {
-    pub fn from_result(result: &Result<Report, VerifyError>) -> Self {
+    pub fn from_result(result: &Result<VerifyReport, VerifyError>) -> Self {
         match result {
             Ok(report) => Self::Ended {
                 report: Box::new(report.clone()),

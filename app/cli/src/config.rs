@@ -14,8 +14,8 @@ use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
 use meridian_conf::{Kind, Setting, flatten};
 use meridian_installation::{
-    Directory, Edit, Editor, Progress, REQUEST_BYTES_MAX, RESTART_TIMEOUT, Refusal, Request,
-    SettingsRequest, Summary, split_name,
+    Directory, Edit, Editor, HubRequest, REQUEST_BYTES_MAX, RESTART_TIMEOUT, Refusal,
+    RolloutProgress, SettingsRequest, Summary, split_name,
 };
 use meridian_node::ConfiguredNode;
 use tokio::time::{Instant, sleep};
@@ -200,13 +200,13 @@ fn with_contents(key: &str, value: Value, base: &Path) -> Result<Value> {
     Ok(BASE64_STANDARD.encode(contents).into())
 }
 
-fn request(edit: &Edit, is_dry_run: bool) -> Request {
+fn request(edit: &Edit, is_dry_run: bool) -> HubRequest {
     if is_dry_run && edit.set.is_empty() && edit.unset.is_empty() {
-        return Request::Settings(SettingsRequest::Show);
+        return HubRequest::Settings(SettingsRequest::Show);
     }
-    let plain = Request::Settings(SettingsRequest::Edit(edit.clone()));
+    let plain = HubRequest::Settings(SettingsRequest::Edit(edit.clone()));
     if is_dry_run {
-        Request::DryRun(Box::new(plain))
+        HubRequest::DryRun(Box::new(plain))
     } else {
         plain
     }
@@ -270,7 +270,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
         let applied = summary
             .machines
             .iter()
-            .filter(|one| one.progress == Progress::Applied)
+            .filter(|one| one.progress == RolloutProgress::Applied)
             .count();
         let outcome = match summary.machines.len() {
             _ if summary.changes.is_empty() => "Nothing to change.".to_owned(),
@@ -292,11 +292,13 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
     let mut last_progress = Instant::now();
     let mut restarting = BTreeMap::new();
     loop {
-        let with = |wanted: fn(&Progress) -> bool| {
+        let with = |wanted: fn(&RolloutProgress) -> bool| {
             summary
                 .machines
                 .iter()
-                .filter(|one| !(one.is_restricted && matches!(one.progress, Progress::Failed(_))))
+                .filter(|one| {
+                    !(one.is_restricted && matches!(one.progress, RolloutProgress::Failed(_)))
+                })
                 .filter(move |one| wanted(&one.progress))
         };
         let list = |wanted| {
@@ -304,18 +306,22 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
                 with(wanted).map(|one| format!("\n  {}: {}", one.id, describe(&one.progress))),
             )
         };
-        let failed = list(|progress| matches!(progress, Progress::Failed(_)));
+        let failed = list(|progress| matches!(progress, RolloutProgress::Failed(_)));
         ensure!(
             failed.is_empty(),
             "the rollout has stopped, and these machines keep their previous settings:{failed}\n\
              Correct the cause and repeat the command, or take the change back with `meridian config set KEY=VALUE` or `meridian config unset KEY`"
         );
-        let pending =
-            list(|progress| !matches!(progress, Progress::Applied | Progress::Unreachable));
+        let pending = list(|progress| {
+            !matches!(
+                progress,
+                RolloutProgress::Applied | RolloutProgress::Unreachable
+            )
+        });
         if pending.is_empty() {
             return Ok(());
         }
-        for machine in with(|progress| *progress == Progress::Restarting) {
+        for machine in with(|progress| *progress == RolloutProgress::Restarting) {
             let since = restarting.entry(machine.id.clone()).or_insert_with(|| {
                 show_note(&format!("Restarting {}", machine.id));
                 Instant::now()
@@ -353,13 +359,13 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
 
 fn show_caveats(summary: &Summary) {
     for machine in &summary.machines {
-        if machine.progress == Progress::Unreachable {
+        if machine.progress == RolloutProgress::Unreachable {
             show_warning(&format!(
                 "{} does not respond. It gets the settings when it is back",
                 machine.id
             ));
         }
-        if let Progress::Failed(reason) = &machine.progress {
+        if let RolloutProgress::Failed(reason) = &machine.progress {
             show_warning(&format!(
                 "{} keeps its previous settings: {reason}",
                 machine.id
@@ -391,14 +397,14 @@ fn show_archive_key(dir: &Directory, summary: &Summary) {
     }
 }
 
-fn describe(progress: &Progress) -> String {
+fn describe(progress: &RolloutProgress) -> String {
     match progress {
-        Progress::Unreachable => "does not respond".to_owned(),
-        Progress::Checking => "has not confirmed them yet".to_owned(),
-        Progress::Waiting(reason) => format!("needs a restart, and waits because {reason}"),
-        Progress::Restarting => "is restarting".to_owned(),
-        Progress::Failed(reason) => format!("cannot use them: {reason}"),
-        Progress::Applied => "has applied them".to_owned(),
+        RolloutProgress::Unreachable => "does not respond".to_owned(),
+        RolloutProgress::Checking => "has not confirmed them yet".to_owned(),
+        RolloutProgress::Waiting(reason) => format!("needs a restart, and waits because {reason}"),
+        RolloutProgress::Restarting => "is restarting".to_owned(),
+        RolloutProgress::Failed(reason) => format!("cannot use them: {reason}"),
+        RolloutProgress::Applied => "has applied them".to_owned(),
     }
 }
 
@@ -461,7 +467,7 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
         summary
             .machines
             .iter()
-            .filter(|one| one.progress != Progress::Applied),
+            .filter(|one| one.progress != RolloutProgress::Applied),
     );
     lines.push(match summary.machines.len() {
         0 => "\nNo hub responds. This is the copy on this machine.".to_owned(),

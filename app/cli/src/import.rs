@@ -29,12 +29,12 @@ pub(crate) async fn run(command: &Command) -> Result<Exit> {
 }
 
 /// Prints the progress and the first problems of one pass over the data.
-pub(crate) struct Progress {
+pub(crate) struct ImportProgress {
     last_report: Instant,
     pub(crate) problems: usize,
 }
 
-impl Progress {
+impl ImportProgress {
     pub(crate) fn start() -> Self {
         Self {
             last_report: Instant::now(),

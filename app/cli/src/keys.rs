@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_admin::client::{self, AdminClient};
 use meridian_history::protocol::{
-    Command, KeyChange, Line, Names, PATH, Request, SHOWN_BYTES_MAX, Undo, Value,
+    Command, HistoryRequest, KeyChange, Line, Names, PATH, SHOWN_BYTES_MAX, Undo, Value,
 };
 use meridian_runtime::escape;
 use similar::TextDiff;
@@ -100,7 +100,7 @@ struct Target {
 }
 
 impl Target {
-    fn request(&self, command: Command) -> Result<Request> {
+    fn request(&self, command: Command) -> Result<HistoryRequest> {
         let prefix = self.prefix.as_ref().and_then(Option::as_ref);
         ensure!(
             prefix.is_none() || self.key.is_none(),
@@ -124,7 +124,7 @@ impl Target {
                 Ok((user.to_owned(), terminal.read_secure_line()?))
             }
         });
-        Ok(Request {
+        Ok(HistoryRequest {
             command,
             names: match (self.consul, self.zookeeper) {
                 (true, _) => Names::Consul,
@@ -142,8 +142,8 @@ impl Target {
     }
 
     /// Returns the revision of the latest change to the keys of `request`.
-    async fn last_revision(&self, request: &Request) -> Result<i64> {
-        let request = Request {
+    async fn last_revision(&self, request: &HistoryRequest) -> Result<i64> {
+        let request = HistoryRequest {
             command: Command::History {
                 since: None,
                 until: None,
@@ -168,7 +168,7 @@ impl Target {
     }
 
     /// Sends a request and prints its lines. Returns the last one, and the number of changes.
-    async fn send(&self, request: &Request) -> Result<(Line, usize)> {
+    async fn send(&self, request: &HistoryRequest) -> Result<(Line, usize)> {
         let (mut last, mut changes) = (None, 0);
         let mut each = |text: &str| {
             let line = parse_line(text)?;
@@ -325,7 +325,7 @@ fn command_line(
         include_leased,
         ..
     }: &UndoOptions,
-    request: &Request,
+    request: &HistoryRequest,
     point: &str,
 ) -> String {
     let flags = [

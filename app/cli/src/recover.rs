@@ -8,7 +8,7 @@ use clap::Args;
 use meridian_admin::{client::AdminClient, moves::Line};
 use meridian_installation::Role;
 use meridian_node::RECOVER_PATH;
-use meridian_site::Progress;
+use meridian_site::MoveProgress;
 
 use crate::{
     command::{Exit, block_on, is_json, report, show_note},
@@ -74,7 +74,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 fn send(admin: &AdminClient, query: &str) -> Result<Option<String>> {
     let mut plan = None;
     let print = |line: &Line| {
-        if let Line::Progress(Progress::Done {
+        if let Line::Progress(MoveProgress::Done {
             text, epoch: None, ..
         }) = line
         {

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
-use meridian_installation::{Directory, Record, Refusal, Request, Role};
+use meridian_installation::{Directory, HubRequest, Record, Refusal, Role};
 use meridian_runtime::os;
 use serde_json::json;
 
@@ -137,7 +137,7 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 /// Waits until all running machines enforce the revocations and roots in `record`. The hub `suspect` is not asked.
 async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&str>) -> Result<()> {
     let started = Instant::now();
-    let request = Request::Lagging(record.access_version);
+    let request = HubRequest::Lagging(record.access_version);
     let mut shown = String::new();
     loop {
         let reply = dir.call_except(suspect, &request, HUB_TIMEOUT).await;
@@ -172,7 +172,7 @@ async fn leave(dir: &Directory) -> Result<()> {
     let id = machine.id().to_string();
     let remove = async {
         ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
-        Ok(dir.call(&Request::Leave, HUB_TIMEOUT).await?.record)
+        Ok(dir.call(&HubRequest::Leave, HUB_TIMEOUT).await?.record)
     };
     let record = match remove.await {
         Err(error) if matches!(error.downcast_ref(), Some(Refusal::Removed)) => None,

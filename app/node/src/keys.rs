@@ -16,7 +16,7 @@ use meridian_gateway_consul::FrontendHandle as Consul;
 use meridian_gateway_zookeeper::FrontendHandle as ZooKeeper;
 use meridian_history::{
     Author, Error, EtcdKeys, EtcdPast, Job, Past, RESERVED, Selection, Space, Stamps,
-    protocol::{Command, Line, Names, Request},
+    protocol::{Command, HistoryRequest, Line, Names},
 };
 use meridian_home::cluster::{Cluster, Credentials, RangeRead};
 use meridian_keyspace::Revision;
@@ -77,7 +77,7 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
 }
 
 impl Keys {
-    async fn serve(&self, request: Request, operator: Operator, output: mpsc::Sender<Line>) {
+    async fn serve(&self, request: HistoryRequest, operator: Operator, output: mpsc::Sender<Line>) {
         let user = match &request.login {
             Some((user, _)) => format!("{} as {user}", operator.name),
             None => operator.name.clone(),
@@ -153,7 +153,7 @@ impl Keys {
 
     async fn run(
         &self,
-        request: &Request,
+        request: &HistoryRequest,
         operator: &Operator,
         author: &Arc<Author>,
         output: mpsc::Sender<Line>,

@@ -18,7 +18,7 @@ use meridian_admin::{
 };
 use meridian_installation::{Driver, Order};
 use meridian_runtime::TaskGroup;
-use meridian_site::{FORWARDED, Progress, Site, SiteHandle};
+use meridian_site::{FORWARDED, MoveProgress, Site, SiteHandle};
 use tokio::sync::mpsc;
 
 use super::verification::{Verification, VerifyRequest};
@@ -217,7 +217,7 @@ impl Commands {
 
 /// The only line of a move that was not started.
 fn refusal(why: String) -> String {
-    let failed = Progress::Failed {
+    let failed = MoveProgress::Failed {
         why,
         what_to_do: "Nothing was changed".to_owned(),
         elapsed_ms: 0,

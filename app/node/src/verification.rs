@@ -19,7 +19,7 @@ use meridian_standby::{
     Standby,
     status::StatusTracker,
     verify::{
-        Options, Progress, Report, Subject, VerifyError, {self},
+        Options, Subject, VerifyError, VerifyProgress, VerifyReport, {self},
     },
 };
 use parking_lot::Mutex;
@@ -139,7 +139,7 @@ impl Verification {
             send_line(sender, &Line::from_result(&result)).await;
             return;
         }
-        let on_result = |result: &Result<Report, VerifyError>| {
+        let on_result = |result: &Result<VerifyReport, VerifyError>| {
             record_result(status, result);
             match sender.try_send(Line::from_result(result).to_json()) {
                 Ok(()) => ControlFlow::Continue(()),
@@ -172,8 +172,8 @@ impl<'a> ProgressReporter<'a> {
         }
     }
 
-    fn progress(&self, progress: Progress) {
-        if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
+    fn progress(&self, progress: VerifyProgress) {
+        if matches!(progress, VerifyProgress::Compared { .. }) && !self.is_due() {
             return;
         }
         let _ = self.sender.try_send(Line::Progress(progress).to_json());
@@ -189,7 +189,7 @@ impl<'a> ProgressReporter<'a> {
     }
 }
 
-fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
+fn record_result(status: &StatusTracker, result: &Result<VerifyReport, VerifyError>) {
     match result {
         Ok(report) => {
             let (differences, verdict) = (report.counts.keys, report.verdict());

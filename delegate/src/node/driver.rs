@@ -20,7 +20,7 @@ use tokio_util::sync::DropGuard;
 
 use super::{
     session::{self, Carrier},
-    state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, StreamEvent, TaskId},
+    state::{DelegateEvent, HubEvent, NodeEvent, NodeState, SessionError, StreamEvent, TaskId},
     subscription,
 };
 use crate::{
@@ -172,7 +172,7 @@ impl Driver {
         }
     }
 
-    pub(super) async fn run(mut self, mut reports: mpsc::Receiver<Report>) {
+    pub(super) async fn run(mut self, mut reports: mpsc::Receiver<NodeEvent>) {
         let mut ticks = ticker(TICK);
         let mut topology = self.node.local.host.topologies();
         topology.mark_changed();
@@ -181,11 +181,11 @@ impl Driver {
         loop {
             tokio::select! {
                 Some(report) = reports.recv() => match report {
-                    Report::Hub(id, event) => self.on_hub(id, event),
-                    Report::Delegate(id, event) => self.on_delegate(id, event),
-                    Report::Stream(id, event) => self.on_stream(id, event),
-                    Report::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
-                    Report::Hubs(addresses) => self.add_hubs(addresses),
+                    NodeEvent::Hub(id, event) => self.on_hub(id, event),
+                    NodeEvent::Delegate(id, event) => self.on_delegate(id, event),
+                    NodeEvent::Stream(id, event) => self.on_stream(id, event),
+                    NodeEvent::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
+                    NodeEvent::Hubs(addresses) => self.add_hubs(addresses),
                 },
                 Ok(()) = topology.changed() => self.on_topology(),
                 Some(new) = role_changed(&mut own_hub, role) => {
@@ -586,7 +586,7 @@ impl Driver {
                 Some(carrier) => session::connect_through(&node, id, carrier, receiver).await,
                 None => session::connect_to_hub(&node, id, &address, receiver).await,
             };
-            node.report(Report::Hub(id, HubEvent::Down(error))).await;
+            node.report(NodeEvent::Hub(id, HubEvent::Down(error))).await;
         });
         let session = HubSession {
             task,
@@ -688,7 +688,7 @@ impl Driver {
         let delegate = name.clone();
         let task = self.spawn("delegate session", |node, id| async move {
             let Err(error) = session::connect_to_delegate(&node, id, &delegate, &address).await;
-            node.report(Report::Delegate(id, DelegateEvent::Down(error)))
+            node.report(NodeEvent::Delegate(id, DelegateEvent::Down(error)))
                 .await;
         });
         if let Some(former) = self.delegate.replace((name, task)) {

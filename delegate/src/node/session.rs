@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_util::sync::DropGuard;
 
-use super::state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, TaskId};
+use super::state::{DelegateEvent, HubEvent, NodeEvent, NodeState, SessionError, TaskId};
 use crate::{
     calls::server::serve_call,
     control::{ControlEvent, ControlStream},
@@ -55,7 +55,7 @@ pub(super) async fn connect_to_hub(
     address: &str,
     complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, SessionError> {
-    let report = |event| node.report(Report::Hub(id, event));
+    let report = |event| node.report(NodeEvent::Hub(id, event));
     let link = hedge(|| node.local.endpoint.connect_hub(address)).await?;
     let hub = link.peer();
     if node.links.own_hub.is_some() && *hub == node.local.me {
@@ -117,7 +117,7 @@ async fn join_hub(
     link: &Link,
     complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, SessionError> {
-    let report = |event| node.report(Report::Hub(id, event));
+    let report = |event| node.report(NodeEvent::Hub(id, event));
     let mut control = open_control(node, link).await?;
     let welcome = match exchange_hello(node, &mut control).await? {
         Ok(welcome) => welcome,
@@ -156,7 +156,7 @@ async fn run_hub_session(
     mut control: ControlStream<'_>,
     mut complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, StreamError> {
-    let report = |event| node.report(Report::Hub(id, event));
+    let report = |event| node.report(NodeEvent::Hub(id, event));
     let mut mirror_advanced = node.mirror_advanced.subscribe();
     let mut next_mirror_report = None;
     let (mut advertised, mut gateways) = (false, None);
@@ -251,7 +251,7 @@ pub(super) async fn connect_to_delegate(
         offers_tunnel: false,
     })?;
     let _serving = serve_in_background(node, &link);
-    node.report(Report::Delegate(id, DelegateEvent::Up(link.clone())))
+    node.report(NodeEvent::Delegate(id, DelegateEvent::Up(link.clone())))
         .await;
     Ok(run_peer_session(node, control, Some(id)).await?)
 }
@@ -273,10 +273,10 @@ async fn run_peer_session(
         tokio::select! {
             event = control.next() => match event? {
                 ControlEvent::Message(ControlBody::Assigned(assigned)) => {
-                    node.report(Report::Gossip(assigned.into())).await;
+                    node.report(NodeEvent::Gossip(assigned.into())).await;
                 }
                 ControlEvent::Heartbeat(heartbeat) => if let Some(id) = delegate {
-                    node.report(Report::Delegate(id, DelegateEvent::Heartbeat(heartbeat))).await;
+                    node.report(NodeEvent::Delegate(id, DelegateEvent::Heartbeat(heartbeat))).await;
                 },
                 ControlEvent::Message(_) | ControlEvent::PeerEpoch(_) => {}
                 ControlEvent::Outgoing(body) => control.send(body).await?,

@@ -60,7 +60,7 @@ pub(super) struct NodeState {
     pub(super) reported: Mutex<ReportedState>,
     pub(super) mirror_advanced: watch::Sender<()>,
     pub(super) vouches: Vouches,
-    events: mpsc::Sender<Report>,
+    events: mpsc::Sender<NodeEvent>,
 }
 
 /// Values that are shown in the status and in etcd's member list. They affect no decision.
@@ -79,7 +79,7 @@ pub(super) struct ReportedState {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TaskId(pub(super) u64);
 
-pub(super) enum Report {
+pub(super) enum NodeEvent {
     Hub(TaskId, HubEvent),
     Delegate(TaskId, DelegateEvent),
     Stream(TaskId, StreamEvent),
@@ -165,7 +165,7 @@ impl NodeState {
         address: String,
         neighbours: Neighbours,
         own_hub: Option<watch::Receiver<HubState>>,
-    ) -> (Arc<Self>, mpsc::Receiver<Report>) {
+    ) -> (Arc<Self>, mpsc::Receiver<NodeEvent>) {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let links = Arc::new(CurrentLinks {
             own_hub,
@@ -195,7 +195,7 @@ impl NodeState {
         (Arc::new(state), receiver)
     }
 
-    pub(super) async fn report(&self, report: Report) {
+    pub(super) async fn report(&self, report: NodeEvent) {
         // Fails only during shutdown.
         let _ = self.events.send(report).await;
     }

@@ -16,7 +16,7 @@ use meridian_runtime::trace::Sender;
 
 use super::{
     history, snapshot,
-    state::{NodeState, Report, StreamEvent, TaskId},
+    state::{NodeEvent, NodeState, StreamEvent, TaskId},
 };
 use crate::{
     link::{
@@ -41,7 +41,7 @@ pub(super) async fn run(
     link: Link,
     mut request: SubscribeRequest,
 ) {
-    let report = |event| node.report(Report::Stream(id, event));
+    let report = |event| node.report(NodeEvent::Stream(id, event));
     let LogServer { relay, replica, .. } = &node.local.server;
     // An empty relay needs a snapshot before it can subscribe. Report `Up` now, so that this link becomes the
     // source from which the snapshot is fetched.

@@ -48,7 +48,7 @@ use crate::{
     filter,
     store::Store,
 };
-use request::Request;
+use request::ApiRequest;
 use response::Response;
 use routes::Route;
 
@@ -148,7 +148,9 @@ async fn respond(
         let body = tokio::time::timeout(RECEIVE_TIMEOUT, read_body(body, limit)).await;
         let body =
             body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
-        Ok::<_, ApiError>(handle(Request::new(settings, store, checks, parts, body, peer)?).await)
+        Ok::<_, ApiError>(
+            handle(ApiRequest::new(settings, store, checks, parts, body, peer)?).await,
+        )
     };
     let mut response = result.await.unwrap_or_else(Response::from);
     if is_translated {
@@ -184,7 +186,7 @@ async fn read_body(mut body: Incoming, limit: usize) -> Result<Vec<u8>> {
 }
 
 /// Routes a request, and records its metrics and its span.
-async fn handle(mut request: Request) -> Response {
+async fn handle(mut request: ApiRequest) -> Response {
     let _ = request.store.has_clients.set(());
     let blocks = request.non_empty("hash").is_some()
         || request.non_empty("index").is_some_and(|index| index != "0");
@@ -220,7 +222,7 @@ async fn handle(mut request: Request) -> Response {
 }
 
 /// Counts a request against its client's limits and runs its handler.
-async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Result<Response> {
+async fn execute(request: &ApiRequest, route: Option<&Route>, blocks: bool) -> Result<Response> {
     let _watch = if blocks {
         limits::charge_current(Resource::Watches)?
     } else {
@@ -255,7 +257,7 @@ async fn execute(request: &Request, route: Option<&Route>, blocks: bool) -> Resu
 
 /// Redirects a path that lacks only its trailing slash, as Consul does. Serving it instead would make
 /// `DELETE /v1/kv$PREFIX?recurse` delete all keys when the variable is empty.
-fn redirect_or_not_found(request: &Request) -> Response {
+fn redirect_or_not_found(request: &ApiRequest) -> Response {
     let mut location = format!("{}/", request.path);
     if Route::find(&location).is_none() {
         let text = "meridian: this gateway does not implement this endpoint of Consul's API. See \"Differences from Consul\" in docs/consul.md\n";

@@ -38,11 +38,11 @@ const IN_FLIGHT_MAX: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Responder = oneshot::Sender<Result<Renewal, CallError>>;
-type Request = (LeaseId, Responder);
+type PendingRenewal = (LeaseId, Responder);
 
 /// Keepalive streams to the home.
 pub struct KeepAlives {
-    streams: Vec<mpsc::Sender<Request>>,
+    streams: Vec<mpsc::Sender<PendingRenewal>>,
     /// Shared streams are first in, first out, so renewals wait here.
     turns: Option<Arc<FairQueue>>,
     home: Arc<dyn Home>,
@@ -126,8 +126,12 @@ impl KeepAlives {
 }
 
 /// Starts a task that sends the queued renewals, and opens a stream whenever it needs one.
-fn start(home: &Arc<dyn Home>, metadata: MetadataMap, tasks: &TaskGroup) -> mpsc::Sender<Request> {
-    let (sender, mut queue) = mpsc::channel::<Request>(IN_FLIGHT_MAX);
+fn start(
+    home: &Arc<dyn Home>,
+    metadata: MetadataMap,
+    tasks: &TaskGroup,
+) -> mpsc::Sender<PendingRenewal> {
+    let (sender, mut queue) = mpsc::channel::<PendingRenewal>(IN_FLIGHT_MAX);
     let (home, stop) = (Arc::clone(home), tasks.token());
     let run = async move {
         while let Some(first) = queue.recv().await {
@@ -144,13 +148,13 @@ fn start(home: &Arc<dyn Home>, metadata: MetadataMap, tasks: &TaskGroup) -> mpsc
 async fn run_stream(
     home: &dyn Home,
     metadata: MetadataMap,
-    first: Request,
-    queue: &mut mpsc::Receiver<Request>,
+    first: PendingRenewal,
+    queue: &mut mpsc::Receiver<PendingRenewal>,
 ) {
     let (sender, receiver) = mpsc::channel(IN_FLIGHT_MAX);
     // etcd responds in the order of the requests.
     let mut pending = VecDeque::new();
-    let send = |pending: &mut VecDeque<_>, (lease, responder): Request| {
+    let send = |pending: &mut VecDeque<_>, (lease, responder): PendingRenewal| {
         if !responder.is_closed() && sender.try_send(keepalive::encode_request(lease)).is_ok() {
             pending.push_back((Instant::now() + REQUEST_TIMEOUT, responder));
         }

@@ -46,7 +46,7 @@ const COMMANDS: [(&str, &str); 18] = [
 const LISTING_BYTES_MAX: usize = 8 << 20;
 
 /// A command's result as text and as JSON.
-type Report = (String, Value);
+type CommandOutput = (String, Value);
 
 /// `stat` shows fewer fields of a connection than `cons`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub(crate) async fn respond(frontend: &Frontend, request: &Parts) -> Response<By
     )
 }
 
-async fn run(frontend: &Frontend, word: &str) -> Result<Report, (StatusCode, String)> {
+async fn run(frontend: &Frontend, word: &str) -> Result<CommandOutput, (StatusCode, String)> {
     let Frontend {
         config,
         state,
@@ -206,7 +206,7 @@ fn configuration(
         connections_per_client,
         ..
     }: &Frontend,
-) -> Report {
+) -> CommandOutput {
     let settings = [
         ("clientPort", "client_port", json!(address.port())),
         ("tickTime", "tick_time", json!(2000)),
@@ -240,7 +240,7 @@ fn configuration(
     )
 }
 
-fn dump(frontend: &Frontend) -> Report {
+fn dump(frontend: &Frontend) -> CommandOutput {
     let names = frontend.state.journal.read().store.names(EPHEMERALS);
     let nodes = names
         .iter()
@@ -281,7 +281,7 @@ pub(crate) fn monitor(frontend: &Frontend) -> Value {
     })
 }
 
-fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
+fn server_stats(frontend: &Frontend, (clients, mut fields): CommandOutput) -> CommandOutput {
     let mut stats = monitor(frontend);
     stats["num_alive_client_connections"] = stats["num_alive_connections"].clone();
     let text = format!(
@@ -305,7 +305,7 @@ fn server_stats(frontend: &Frontend, (clients, mut fields): Report) -> Report {
     (text, fields)
 }
 
-fn connections(frontend: &Frontend, detail: Detail) -> Report {
+fn connections(frontend: &Frontend, detail: Detail) -> CommandOutput {
     let conns: Vec<_> = frontend
         .state
         .sessions
@@ -325,7 +325,7 @@ fn connections(frontend: &Frontend, detail: Detail) -> Report {
 }
 
 /// Tools match the text with patterns that need every field, in this order.
-fn connection(conn: &ConnectionHandle, detail: Detail) -> Report {
+fn connection(conn: &ConnectionHandle, detail: Detail) -> CommandOutput {
     let unix_ms = |time: SystemTime| {
         time.duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()

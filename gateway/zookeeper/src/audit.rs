@@ -6,7 +6,7 @@ use crate::{
     acl,
     jute::{Encode, decode},
     node::Caller,
-    proto::{Error, MultiHeader, Reply, Request},
+    proto::{ClientRequest, Error, MultiHeader, Reply},
 };
 
 /// Returns who sent a command. The region is not part of the journal.
@@ -22,7 +22,7 @@ pub(crate) fn author(caller: &Caller) -> Author {
 }
 
 /// Records a write or a denied request.
-pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
+pub(crate) fn record(caller: &Caller, request: &ClientRequest, reply: &Reply) {
     if !audit::is_enabled() {
         return;
     }
@@ -34,7 +34,7 @@ pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
     };
     // A failed multi has a successful reply, with an error code for each operation.
     let failed_multi = reply.as_ref().ok().filter(|body| {
-        matches!(request, Request::Multi { .. })
+        matches!(request, ClientRequest::Multi { .. })
             && decode::<MultiHeader>(&mut (*body).clone())
                 .is_ok_and(|first| first.opcode == -1 && !first.done)
     });
@@ -54,7 +54,7 @@ pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
         } else {
             Event::Write
         };
-        let action = Request::name_of(request.tag());
+        let action = ClientRequest::name_of(request.tag());
         let mut entry = Entry::new(event, &author(caller), (action, &outcome), paths(request));
         if reply.is_err() || failed_multi.is_some() {
             // After a lost connection, the write may have taken effect.
@@ -65,23 +65,23 @@ pub(crate) fn record(caller: &Caller, request: &Request, reply: &Reply) {
 }
 
 /// Returns the paths that a request writes, or needs a permission to read.
-pub(crate) fn paths(request: &Request) -> Vec<&str> {
+pub(crate) fn paths(request: &ClientRequest) -> Vec<&str> {
     match request {
-        Request::Multi { operations } => operations.0.iter().flat_map(paths).collect(),
-        Request::Create { node }
-        | Request::Create2 { node }
-        | Request::CreateContainer { node }
-        | Request::CreateTtl { node, .. }
-        | Request::Import { node, .. } => vec![node.path.as_str()],
-        Request::Delete { path, .. }
-        | Request::SetData { path, .. }
-        | Request::SetAcl { path, .. }
-        | Request::Exists { path, .. }
-        | Request::GetData { path, .. }
-        | Request::GetAcl { path }
-        | Request::GetChildren { path, .. }
-        | Request::GetChildren2 { path, .. }
-        | Request::GetAllChildrenNumber { path } => vec![path.as_str()],
+        ClientRequest::Multi { operations } => operations.0.iter().flat_map(paths).collect(),
+        ClientRequest::Create { node }
+        | ClientRequest::Create2 { node }
+        | ClientRequest::CreateContainer { node }
+        | ClientRequest::CreateTtl { node, .. }
+        | ClientRequest::Import { node, .. } => vec![node.path.as_str()],
+        ClientRequest::Delete { path, .. }
+        | ClientRequest::SetData { path, .. }
+        | ClientRequest::SetAcl { path, .. }
+        | ClientRequest::Exists { path, .. }
+        | ClientRequest::GetData { path, .. }
+        | ClientRequest::GetAcl { path }
+        | ClientRequest::GetChildren { path, .. }
+        | ClientRequest::GetChildren2 { path, .. }
+        | ClientRequest::GetAllChildrenNumber { path } => vec![path.as_str()],
         _ => Vec::new(),
     }
 }

@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
 use crate::{
     jute::{Decode, Malformed, decode, encode_frame},
-    proto::{ConnectRequest, ConnectResponse, EVENT_XID, Error, ReplyHeader, Request},
+    proto::{ClientRequest, ConnectRequest, ConnectResponse, EVENT_XID, Error, ReplyHeader},
 };
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,12 +97,12 @@ impl Client {
     }
 
     /// Sends one request and waits for its reply.
-    pub async fn call(&mut self, request: Request) -> io::Result<Response> {
+    pub async fn call(&mut self, request: ClientRequest) -> io::Result<Response> {
         Ok(self.pipeline(&[request]).await?.remove(0))
     }
 
     /// Sends all requests at once and waits for their replies.
-    pub async fn pipeline(&mut self, requests: &[Request]) -> io::Result<Vec<Response>> {
+    pub async fn pipeline(&mut self, requests: &[ClientRequest]) -> io::Result<Vec<Response>> {
         let mut out = Vec::new();
         for request in requests {
             self.xid = self.xid % i32::MAX + 1;

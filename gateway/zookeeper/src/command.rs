@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     jute::{records, tagged},
     node::{Caller, LargeValue, Session, ValueKey, validate_path},
-    proto::{Error, Reply, Request},
+    proto::{ClientRequest, Error, Reply},
     sessions::random_id,
     store::{
         DATA, EPHEMERALS, PURGED_TIME, PURGED_ZXID, SESSIONS, TOMBSTONES, Writes, ZXID_GAPS, id_key,
@@ -23,7 +23,7 @@ const LARGE_VALUE_BYTES: usize = 1024;
 tagged! {
     pub(crate) enum Command {
         /// A client's write, or the end of its session.
-        Request { caller: Caller, xid: i32, request: Request } = 1,
+        Request { caller: Caller, xid: i32, request: ClientRequest } = 1,
         /// Moves a session to a new connection. Writes of earlier connections fail from here on.
         Resume { caller: Caller, last_zxid: i64 } = 2,
         /// Ends a session, unless it has moved to another connection.
@@ -33,7 +33,7 @@ tagged! {
         /// Deletes a container or TTL node if it is still expired.
         DeleteExpired { path: String } = 6,
         /// A `Request` whose large values were written next to the entry, so that no checkpoint copies them.
-        LargeRequest { caller: Caller, xid: i32, request: Request, values: Vec<LargeValue> } = 7,
+        LargeRequest { caller: Caller, xid: i32, request: ClientRequest, values: Vec<LargeValue> } = 7,
         /// Stores the record of a session that has none and has not ended.
         Register { id: i64, session: Session } = 8,
     }
@@ -54,15 +54,16 @@ impl Command {
     pub(crate) fn request(
         caller: Caller,
         xid: i32,
-        mut request: Request,
+        mut request: ClientRequest,
         writes: &mut Writes,
     ) -> Self {
         let operations = match &mut request {
-            Request::Multi { operations } => &mut operations.0[..],
+            ClientRequest::Multi { operations } => &mut operations.0[..],
             single => std::slice::from_mut(single),
         };
         let mut values = Vec::new();
-        for (index, (path, data)) in (0..).zip(operations.iter_mut().filter_map(Request::data_mut))
+        for (index, (path, data)) in
+            (0..).zip(operations.iter_mut().filter_map(ClientRequest::data_mut))
         {
             if let Some(data) = data
                 && let Some(prefix) = large_value_prefix(path, data)
@@ -155,7 +156,7 @@ pub(crate) fn large_value_prefix(path: &str, data: &[u8]) -> Option<String> {
 pub(crate) fn execute_request(
     txn: &mut Transaction<'_>,
     caller: &Caller,
-    request: &Request,
+    request: &ClientRequest,
 ) -> Reply {
     if tombstone(txn, caller.id).is_some() {
         Err(Error::SessionExpired)
@@ -163,7 +164,7 @@ pub(crate) fn execute_request(
         .is_some_and(|session| session.connection != caller.session.connection)
     {
         Err(Error::SessionMoved)
-    } else if *request == Request::CloseSession {
+    } else if *request == ClientRequest::CloseSession {
         close(txn, caller.id);
         txn.writes.put(
             id_key(TOMBSTONES, caller.id),

@@ -16,7 +16,7 @@ use crate::{
     journal::Journal,
     jute::{Encode, decode},
     node::{CONTAINER, Caller, Node, parent_of},
-    proto::{Acl, EventType, Identity, NewNode, Operations, Request, Stat},
+    proto::{Acl, ClientRequest, EventType, Identity, NewNode, Operations, Stat},
     sessions::random_id,
     store::{NODES, Store, Writes},
     writer::{BACKLOG_BYTES_MAX, BATCH_BYTES, WriteError, Writer},
@@ -101,8 +101,8 @@ impl PastNode {
     }
 
     /// Returns the request that gives `path` this node's data and ACL, and the next sequence number.
-    fn import(&self, path: &str, stat: Stat, sequence: i32) -> Request {
-        Request::Import {
+    fn import(&self, path: &str, stat: Stat, sequence: i32) -> ClientRequest {
+        ClientRequest::Import {
             node: NewNode {
                 path: path.to_owned(),
                 data: self.data.clone(),
@@ -195,7 +195,7 @@ impl PastTree {
                 } = result.command
                 {
                     author = Some(audit::author(&caller));
-                    if let (Request::SetAcl { path, .. }, Ok(_)) = (request, result.reply) {
+                    if let (ClientRequest::SetAcl { path, .. }, Ok(_)) = (request, result.reply) {
                         paths.push(path);
                     }
                 }
@@ -296,7 +296,7 @@ fn raise_sequences(
     changes: &[&NodeChange],
     current: &impl Fn(&str) -> Option<PastNode>,
     zxid: i64,
-) -> Vec<Request> {
+) -> Vec<ClientRequest> {
     let mut highest = BTreeMap::<&str, i32>::new();
     for NodeChange { path, before, .. } in changes.iter().copied() {
         // Without a leading zero, the digits are more likely a time.
@@ -315,11 +315,11 @@ fn raise_sequences(
             pzxid: zxid,
             ..parent.node.stat
         };
-        let check = Request::Check {
+        let check = ClientRequest::Check {
             path: path.to_owned(),
             version: stat.version,
         };
-        let check_acl = Request::SetAcl {
+        let check_acl = ClientRequest::SetAcl {
             path: path.to_owned(),
             acl: parent.acl_entries(),
             version: stat.aversion,
@@ -329,7 +329,7 @@ fn raise_sequences(
             check_acl,
             parent.import(path, stat, number + 1),
         ]);
-        Some(Request::Multi { operations })
+        Some(ClientRequest::Multi { operations })
     };
     highest.into_iter().filter_map(raise).collect()
 }
@@ -342,22 +342,22 @@ fn requests(
         after,
     }: &NodeChange,
     zxid: i64,
-) -> Vec<Request> {
+) -> Vec<ClientRequest> {
     let path = path.clone();
     match (before, after) {
         (None, None) => Vec::new(),
-        (Some(old), None) => vec![Request::Delete {
+        (Some(old), None) => vec![ClientRequest::Delete {
             path,
             version: old.node.stat.version,
         }],
         (Some(old), Some(new)) => {
             let (stat, data, acl) = (old.node.stat, new.data.clone(), new.acl_entries());
-            let set_data = Request::SetData {
+            let set_data = ClientRequest::SetData {
                 path: path.clone(),
                 data,
                 version: stat.version,
             };
-            let set_acl = Request::SetAcl {
+            let set_acl = ClientRequest::SetAcl {
                 path,
                 acl,
                 version: stat.aversion,
@@ -378,9 +378,9 @@ fn requests(
                 flags,
             };
             let create = match new.node.ttl_ms {
-                0 => Request::Create { node: node(0) },
-                CONTAINER => Request::CreateContainer { node: node(4) },
-                ttl_ms => Request::CreateTtl {
+                0 => ClientRequest::Create { node: node(0) },
+                CONTAINER => ClientRequest::CreateContainer { node: node(4) },
+                ttl_ms => ClientRequest::CreateTtl {
                     node: node(5),
                     ttl_ms,
                 },
@@ -397,7 +397,7 @@ fn requests(
                 ..Stat::default()
             };
             let operations = Operations(vec![create, new.import(&path, stat, sequence)]);
-            vec![Request::Multi { operations }]
+            vec![ClientRequest::Multi { operations }]
         }
     }
 }

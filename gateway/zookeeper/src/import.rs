@@ -9,7 +9,7 @@ use crate::{
     client::{Client, Response},
     jute::Encode,
     node::validate_path,
-    proto::{Acl, Error, NewNode, Request, Stat},
+    proto::{Acl, ClientRequest, Error, NewNode, Stat},
 };
 
 /// Nodes per round trip. Each can be as large as a request.
@@ -54,7 +54,7 @@ pub async fn run(
 ) -> io::Result<Totals> {
     for client in [&mut *source, target] {
         client
-            .call(Request::Sync {
+            .call(ClientRequest::Sync {
                 path: "/".to_owned(),
             })
             .await?
@@ -62,7 +62,7 @@ pub async fn run(
     }
     let request_bytes_max = match pass {
         Pass::Inspect => target
-            .call(Request::GetRequestLimit)
+            .call(ClientRequest::GetRequestLimit)
             .await?
             .parse::<i32>()? as usize,
         Pass::Copy | Pass::Compare => 0,
@@ -98,7 +98,7 @@ pub async fn run(
             Pass::Compare => compare(target, &batch).await?,
         });
         // Keeps the session alive while nothing else is sent to the target.
-        target.call(Request::Ping).await?;
+        target.call(ClientRequest::Ping).await?;
         totals.problems += problems.len() as u64;
         progress(totals, &problems);
     }
@@ -109,12 +109,12 @@ pub async fn run(
 async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<NodeSnapshot, i32>>> {
     let requests = paths.iter().flat_map(|path| {
         [
-            Request::GetData {
+            ClientRequest::GetData {
                 path: path.clone(),
                 watch: false,
             },
-            Request::GetAcl { path: path.clone() },
-            Request::GetChildren {
+            ClientRequest::GetAcl { path: path.clone() },
+            ClientRequest::GetChildren {
                 path: path.clone(),
                 watch: false,
             },
@@ -161,8 +161,8 @@ fn inspect(snapshot: &NodeSnapshot, request_bytes_max: usize) -> Option<String> 
     Some(format!("{}: {problem}", node.path))
 }
 
-fn import_request(snapshot: &NodeSnapshot) -> Request {
-    Request::Import {
+fn import_request(snapshot: &NodeSnapshot) -> ClientRequest {
+    ClientRequest::Import {
         node: snapshot.node.clone(),
         stat: snapshot.stat,
     }

@@ -26,7 +26,7 @@ use crate::{
     jute::{Encode, decode},
     metrics::record_reply,
     node::Session,
-    proto::{Error, Identity, Reply, Request},
+    proto::{ClientRequest, Error, Identity, Reply},
     quota::QuotaCheck,
     reads::{self, ReadExecutor},
     sasl::Exchange,
@@ -65,14 +65,14 @@ impl Frame {
             opcode,
             body,
             received,
-            timer: requests::ZOOKEEPER.start(Request::name_of(opcode), Some(received)),
+            timer: requests::ZOOKEEPER.start(ClientRequest::name_of(opcode), Some(received)),
         })
     }
 
-    fn request(&self) -> Result<Request, Error> {
-        match Request::decode_fields(self.opcode, &mut self.body.clone()) {
+    fn request(&self) -> Result<ClientRequest, Error> {
+        match ClientRequest::decode_fields(self.opcode, &mut self.body.clone()) {
             // A check is valid only inside a multi.
-            Ok(None | Some(Request::Check { .. })) => Err(Error::Unimplemented),
+            Ok(None | Some(ClientRequest::Check { .. })) => Err(Error::Unimplemented),
             Ok(Some(request)) => Ok(request),
             Err(_) => Err(Error::Marshalling),
         }
@@ -180,7 +180,7 @@ impl<'a> Pipeline<'a> {
         let journal = self.frontend.state.journal.read();
         self.queue.retain_mut(|frame| {
             let is_due =
-                frame.opcode == Request::Ping.tag() && frame.received.elapsed() > PING_DELAY;
+                frame.opcode == ClientRequest::Ping.tag() && frame.received.elapsed() > PING_DELAY;
             if is_due {
                 let reply = Ok(Bytes::new());
                 self.conn.reply(frame.xid, journal.position.zxid, &reply);
@@ -251,22 +251,22 @@ impl<'a> Pipeline<'a> {
         let mut quotas = QuotaCheck::new(writer.engine.quotas(), store);
         let reply = match &request {
             Err(error) => Err(*error),
-            Ok(Request::Ping) => Ok(Bytes::new()),
-            Ok(Request::Auth {
+            Ok(ClientRequest::Ping) => Ok(Bytes::new()),
+            Ok(ClientRequest::Auth {
                 scheme,
                 credentials,
                 ..
             }) => self.authenticate(scheme, credentials),
-            Ok(Request::Sasl { token }) => self.log_in(token),
-            Ok(Request::CloseSession) if closes_locally() => Ok(Bytes::new()),
-            Ok(Request::CloseSession) => return self.submit_writes(quotas),
+            Ok(ClientRequest::Sasl { token }) => self.log_in(token),
+            Ok(ClientRequest::CloseSession) if closes_locally() => Ok(Bytes::new()),
+            Ok(ClientRequest::CloseSession) => return self.submit_writes(quotas),
             Ok(_) if self.needs_login => Err(Error::SaslRequired),
-            Ok(Request::GetRequestLimit) => {
+            Ok(ClientRequest::GetRequestLimit) => {
                 Ok((self.frontend.config.max_request_bytes as i32).to_bytes())
             }
-            Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
-            Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
-            Ok(Request::Sync { .. }) => return Err(WaitReason::Sync),
+            Ok(ClientRequest::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
+            Ok(ClientRequest::Sync { path }) if is_synced => Ok(path.to_bytes()),
+            Ok(ClientRequest::Sync { .. }) => return Err(WaitReason::Sync),
             Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
             Ok(write)
                 if write.creates_ephemeral() && journal.failover_in_grace_period().is_some() =>
@@ -318,7 +318,7 @@ impl<'a> Pipeline<'a> {
             crate::audit::record(&conn.caller.read(), request, &reply);
         }
         conn.reply(xid, position.zxid, &reply);
-        if request == Ok(Request::CloseSession) {
+        if request == Ok(ClientRequest::CloseSession) {
             // The reaper records it when the home is back.
             conn.shared.lock().has_ended = true;
             conn.close(Phase::Closing);
@@ -348,7 +348,7 @@ impl<'a> Pipeline<'a> {
                 };
                 self.reservations.extend(reservation);
             }
-            let is_last = request == Request::CloseSession;
+            let is_last = request == ClientRequest::CloseSession;
             creates_ephemeral |= request.creates_ephemeral();
             Command::request(
                 self.conn.caller.read().clone(),

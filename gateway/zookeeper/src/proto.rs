@@ -126,7 +126,7 @@ records! {
 
 tagged! {
     /// A request, tagged with its opcode.
-    pub enum Request {
+    pub enum ClientRequest {
         Create { node: NewNode } = 1,
         Delete { path: String, version: i32 } = 2,
         Exists { path: String, watch: bool } = 3,
@@ -163,7 +163,7 @@ tagged! {
     }
 }
 
-impl Request {
+impl ClientRequest {
     pub(crate) fn creates_ephemeral(&self) -> bool {
         match self {
             Self::Create { node } | Self::Create2 { node } | Self::CreateContainer { node } => {
@@ -207,7 +207,7 @@ impl Request {
 
 /// The operations of a multi or a multi-read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operations(pub Vec<Request>);
+pub struct Operations(pub Vec<ClientRequest>);
 
 impl Encode for Operations {
     fn encode(&self, out: &mut Vec<u8>) {
@@ -233,7 +233,7 @@ impl Decode for Operations {
             if !OPCODES.contains(&opcode) {
                 return Err(Malformed);
             }
-            operations.extend(Request::decode_fields(opcode, input)?);
+            operations.extend(ClientRequest::decode_fields(opcode, input)?);
         }
         Ok(Self(operations))
     }

@@ -11,7 +11,7 @@ use crate::{
     command::large_value_prefix,
     jute::Encode,
     node::{Caller, Node, ValueKey, node_key},
-    proto::{Acl, Error, Request},
+    proto::{Acl, ClientRequest, Error},
     state::State,
     store::{DATA, NODES, Store, id_key},
 };
@@ -59,7 +59,7 @@ impl<'a> QuotaCheck<'a> {
 
     pub(crate) fn admit(
         &mut self,
-        request: &Request,
+        request: &ClientRequest,
         caller: &Caller,
     ) -> Result<Option<Reservation>, Error> {
         if self.quotas.is_empty() {
@@ -82,13 +82,13 @@ impl<'a> QuotaCheck<'a> {
             })
     }
 
-    fn add_changes(&self, request: &Request, caller: &Caller, write: &mut Write) {
+    fn add_changes(&self, request: &ClientRequest, caller: &Caller, write: &mut Write) {
         match request {
-            Request::Create { node }
-            | Request::Create2 { node }
-            | Request::CreateContainer { node }
-            | Request::CreateTtl { node, .. }
-            | Request::Import { node, .. } => {
+            ClientRequest::Create { node }
+            | ClientRequest::Create2 { node }
+            | ClientRequest::CreateContainer { node }
+            | ClientRequest::CreateTtl { node, .. }
+            | ClientRequest::Import { node, .. } => {
                 for change in [
                     self.set_acl(&node.path, &node.acl, caller),
                     self.set_data(&node.path, &node.data),
@@ -99,15 +99,17 @@ impl<'a> QuotaCheck<'a> {
                     }
                 }
             }
-            Request::SetData { path, data, .. } => self.set_data(path, data).add_to(write),
-            Request::SetAcl { path, acl, .. } => self.set_acl(path, acl, caller).add_to(write),
-            Request::Delete { path, .. } => {
+            ClientRequest::SetData { path, data, .. } => self.set_data(path, data).add_to(write),
+            ClientRequest::SetAcl { path, acl, .. } => {
+                self.set_acl(path, acl, caller).add_to(write)
+            }
+            ClientRequest::Delete { path, .. } => {
                 let key = self.store.etcd_key(&node_key(path));
                 write
                     .changes
                     .push((KeyRange::single(&key), Size::default()));
             }
-            Request::Multi { operations } => {
+            ClientRequest::Multi { operations } => {
                 for operation in &operations.0 {
                     self.add_changes(operation, caller, write);
                 }

@@ -16,7 +16,8 @@ use crate::{
     jute::{Encode, Raw},
     node::{Node, descendants_prefix},
     proto::{
-        Acl, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply, Request, WatchLists,
+        Acl, ClientRequest, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply,
+        WatchLists,
     },
     store::{EPHEMERALS, Store, id_key},
     watches::{ANY, CHILDREN, DATA, PERSISTENT, RECURSIVE, WatchKinds, Watches},
@@ -31,14 +32,16 @@ const LONG_READ_CHILDREN: i64 = 5000;
 const OPERATION_CHILDREN: i64 = 8;
 
 /// Returns whether a read is so long that it should not run on the runtime's threads.
-pub(crate) fn is_long(store: &Store, request: &Request) -> bool {
+pub(crate) fn is_long(store: &Store, request: &ClientRequest) -> bool {
     let operations = match request {
-        Request::MultiRead { operations } => &operations.0,
+        ClientRequest::MultiRead { operations } => &operations.0,
         single => std::slice::from_ref(single),
     };
     let mut total = 0;
     operations.iter().any(|operation| {
-        if let Request::GetChildren { path, .. } | Request::GetChildren2 { path, .. } = operation {
+        if let ClientRequest::GetChildren { path, .. } | ClientRequest::GetChildren2 { path, .. } =
+            operation
+        {
             total += Node::load(store, path).map_or(0, |node| i64::from(node.stat.num_children));
         }
         total += OPERATION_CHILDREN;
@@ -54,37 +57,40 @@ pub(crate) struct ReadExecutor<'a> {
 }
 
 impl ReadExecutor<'_> {
-    pub(crate) fn execute(&self, request: &Request) -> Reply {
+    pub(crate) fn execute(&self, request: &ClientRequest) -> Reply {
         Ok(match request {
-            Request::Exists { path, .. } if path.contains('\0') => return Err(Error::BadArguments),
-            Request::Exists { path, watch } => {
+            ClientRequest::Exists { path, .. } if path.contains('\0') => {
+                return Err(Error::BadArguments);
+            }
+            ClientRequest::Exists { path, watch } => {
                 let node = self.authorize(path, Acl::READ);
                 self.watch_if(*watch && node != Err(Error::NoAuth), path, DATA)?;
                 node?.stat.to_bytes()
             }
-            Request::GetData { path, watch } => {
+            ClientRequest::GetData { path, watch } => {
                 let node = self.authorize(path, Acl::READ)?;
                 self.watch_if(*watch, path, DATA)?;
                 (node.data(self.store, path), node.stat).to_bytes()
             }
-            Request::GetChildren { path, watch } | Request::GetChildren2 { path, watch } => {
+            ClientRequest::GetChildren { path, watch }
+            | ClientRequest::GetChildren2 { path, watch } => {
                 let node = self.authorize(path, Acl::READ)?;
                 let mut out = self.list(&(descendants_prefix(path) + "/"), "")?;
                 self.watch_if(*watch, path, CHILDREN)?;
-                if matches!(request, Request::GetChildren2 { .. }) {
+                if matches!(request, ClientRequest::GetChildren2 { .. }) {
                     node.stat.encode(&mut out);
                 }
                 out.into()
             }
-            Request::GetAcl { path } => {
+            ClientRequest::GetAcl { path } => {
                 let node = self.authorize(path, Acl::READ | Acl::ADMIN)?;
                 (acl::redact(&node.acl, self.identities), node.stat).to_bytes()
             }
-            Request::GetAllChildrenNumber { path } => {
+            ClientRequest::GetAllChildrenNumber { path } => {
                 self.authorize(path, Acl::READ)?;
                 (self.store.count(&descendants_prefix(path)) as i32).to_bytes()
             }
-            Request::GetEphemerals { prefix } => {
+            ClientRequest::GetEphemerals { prefix } => {
                 let prefix = if matches!(prefix.trim(), "" | "/") {
                     ""
                 } else {
@@ -93,46 +99,47 @@ impl ReadExecutor<'_> {
                 self.list(&id_key(EPHEMERALS, self.conn.session), prefix)?
                     .into()
             }
-            Request::MultiRead { operations } => self.multi(&operations.0)?,
-            Request::AddWatch { path, mode } => {
+            ClientRequest::MultiRead { operations } => self.multi(&operations.0)?,
+            ClientRequest::AddWatch { path, mode } => {
                 let kind = [PERSISTENT, RECURSIVE]
                     .get(*mode as usize)
                     .ok_or(Error::Marshalling)?;
                 self.watches.lock().add(self.conn, path, *kind)?;
                 0.to_bytes()
             }
-            Request::CheckWatches { path, kind } | Request::RemoveWatches { path, kind } => {
+            ClientRequest::CheckWatches { path, kind }
+            | ClientRequest::RemoveWatches { path, kind } => {
                 let kinds =
                     [CHILDREN, DATA, ANY, PERSISTENT, RECURSIVE].get(kind.wrapping_sub(1) as usize);
                 let kinds = *kinds.ok_or(Error::Marshalling)?;
                 let mut watches = self.watches.lock();
                 if !watches.contains(self.conn.id, path, kinds) {
                     return Err(Error::NoWatcher);
-                } else if matches!(request, Request::RemoveWatches { .. }) {
+                } else if matches!(request, ClientRequest::RemoveWatches { .. }) {
                     watches.remove(self.conn.id, path, kinds);
                 }
                 Bytes::new()
             }
-            Request::SetWatches { lists } => self.restore_watches(lists, &[], &[]),
-            Request::SetWatches2 {
+            ClientRequest::SetWatches { lists } => self.restore_watches(lists, &[], &[]),
+            ClientRequest::SetWatches2 {
                 lists,
                 persistent,
                 recursive,
             } => self.restore_watches(lists, persistent, recursive),
-            Request::WhoAmI => {
+            ClientRequest::WhoAmI => {
                 let users = self
                     .identities
                     .iter()
                     .map(|identity| (&identity.scheme, acl::user_name(identity)));
                 users.collect::<Vec<_>>().to_bytes()
             }
-            Request::Reconfig => return Err(Error::ReconfigDisabled),
+            ClientRequest::Reconfig => return Err(Error::ReconfigDisabled),
             _ => return Err(Error::Unimplemented),
         })
     }
 
-    fn multi(&self, operations: &[Request]) -> Reply {
-        if operations.iter().any(Request::is_write) {
+    fn multi(&self, operations: &[ClientRequest]) -> Reply {
+        if operations.iter().any(ClientRequest::is_write) {
             return Err(Error::Marshalling);
         }
         let (mut out, started, cpu) = (Vec::new(), Instant::now(), thread_time());
@@ -142,7 +149,7 @@ impl ReadExecutor<'_> {
             }
             let mut operation = operation.clone();
             // ZooKeeper ignores the flag here.
-            if let Request::GetData { watch, .. } | Request::GetChildren { watch, .. } =
+            if let ClientRequest::GetData { watch, .. } | ClientRequest::GetChildren { watch, .. } =
                 &mut operation
             {
                 *watch = false;

@@ -20,7 +20,7 @@ use crate::{
     jute::Encode,
     metrics::{EXPIRED, SESSIONS as SESSIONS_GAUGE},
     node::{Caller, Node, Session},
-    proto::Request,
+    proto::ClientRequest,
     sessions::Sessions,
     state::EXPIRY_DELAY,
     store::{EXPIRING, GATEWAYS, SESSIONS, Store, TOMBSTONES, Writes, id_key, parse_id},
@@ -239,7 +239,7 @@ impl<'a> Reaper<'a> {
                 let close = Command::Request {
                     caller,
                     xid: 0,
-                    request: Request::CloseSession,
+                    request: ClientRequest::CloseSession,
                 };
                 work.add(None, close);
             }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::{
     client::Client,
     kerberos::{self, Acceptor, Keytab, ReplayCache},
-    proto::{Error, Request},
+    proto::{ClientRequest, Error},
     sessions::random_bytes,
 };
 
@@ -62,7 +62,7 @@ pub(crate) enum Exchange {
 }
 
 /// The token for the client, and the client's id if the login is complete.
-type Progress = (Option<Bytes>, Option<String>);
+type LoginStep = (Option<Bytes>, Option<String>);
 
 impl Sasl {
     /// Loads the files.
@@ -85,7 +85,7 @@ impl Sasl {
         exchange: &mut Option<Exchange>,
         token: &[u8],
         client: SocketAddr,
-    ) -> Result<Progress, Error> {
+    ) -> Result<LoginStep, Error> {
         self.try_step(exchange, token).map_err(|reason| {
             let mut warned = self.warned.lock();
             if warned.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
@@ -104,7 +104,7 @@ impl Sasl {
         &self,
         exchange: &mut Option<Exchange>,
         token: &[u8],
-    ) -> Result<Progress, &'static str> {
+    ) -> Result<LoginStep, &'static str> {
         let users = || {
             self.users
                 .as_ref()
@@ -236,7 +236,7 @@ fn latin1(text: &str) -> Vec<u8> {
 }
 
 /// Like ZooKeeper, this ignores an `authzid`: the client acts as the user whose password it has.
-fn verify_digest(users: &HashMap<String, String>, nonce: &str, token: &[u8]) -> Option<Progress> {
+fn verify_digest(users: &HashMap<String, String>, nonce: &str, token: &[u8]) -> Option<LoginStep> {
     let response = Directives::parse(token).filter(|response| {
         response.get("nonce") == nonce && response.get("digest-uri").starts_with("zookeeper/")
     })?;
@@ -297,7 +297,7 @@ impl Client {
 
     async fn send_token(&mut self, token: Vec<u8>) -> io::Result<Bytes> {
         let response = self
-            .call(Request::Sasl {
+            .call(ClientRequest::Sasl {
                 token: token.into(),
             })
             .await?;

@@ -17,7 +17,7 @@ use crate::{
     journal::{CommandResult, EntryHeader, Journal},
     jute::{Encode, decode},
     node::{Caller, Session},
-    proto::{Identity, Request},
+    proto::{ClientRequest, Identity},
     reads::ReadExecutor,
     store::{JOURNAL, Writes},
     watches::Watches,
@@ -43,9 +43,9 @@ pub fn fuzz(input: &[u8]) {
             let mut writes = Writes::default();
             writes.set(decode(&mut frame).unwrap_or_default(), Some(frame));
             simulation.commit(writes);
-        } else if let Ok(request) = decode::<Request>(&mut frame) {
+        } else if let Ok(request) = decode::<ClientRequest>(&mut frame) {
             assert_eq!(decode(&mut request.to_bytes()).as_ref(), Ok(&request));
-            if let Request::Auth { credentials, .. } = &request {
+            if let ClientRequest::Auth { credentials, .. } = &request {
                 caller.identities = vec![
                     acl::digest_identity(credentials),
                     Identity::new(acl::SUPERUSER, ""),

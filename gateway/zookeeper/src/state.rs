@@ -24,7 +24,7 @@ use crate::{
     jute::decode,
     metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS, record_reply},
     node::node_key,
-    proto::{Error, Request},
+    proto::{ClientRequest, Error},
     sessions::{Sessions, random_id},
     store::{GATEWAYS, id_key, value_of},
     watches::Watches,
@@ -120,7 +120,7 @@ impl State {
                         }
                     });
                 }
-                if request == Request::CloseSession
+                if request == ClientRequest::CloseSession
                     && (sessions.ended.get(&caller.id))
                         .is_some_and(|ended| ended.connection == caller.session.connection)
                 {
@@ -128,7 +128,7 @@ impl State {
                 }
                 let live = sessions.live.get(&caller.id);
                 let is_own = live.is_some_and(|conn| conn.id == caller.session.connection);
-                if request == Request::CloseSession && (reply.is_ok() || is_own) {
+                if request == ClientRequest::CloseSession && (reply.is_ok() || is_own) {
                     sessions.detach(caller.id, Phase::Closing);
                 }
             }

@@ -7,7 +7,7 @@ use crate::{
     acl,
     jute::{Decode, Encode, Raw, decode},
     node::{CONTAINER, Caller, LargeValue, Node, Session, node_key, parent_of, validate_path},
-    proto::{ANY_VERSION, Acl, Error, EventType, MultiHeader, NewNode, Reply, Request, Stat},
+    proto::{ANY_VERSION, Acl, ClientRequest, Error, EventType, MultiHeader, NewNode, Reply, Stat},
     store::{EPHEMERALS, EXPIRING, SESSIONS, Store, Writes, id_key},
 };
 
@@ -102,17 +102,17 @@ impl<'a> Transaction<'a> {
     }
 
     /// Executes a write. If it fails, the transaction is left empty.
-    pub(crate) fn execute(&mut self, request: &Request, caller: &Caller) -> Reply {
+    pub(crate) fn execute(&mut self, request: &ClientRequest, caller: &Caller) -> Reply {
         let reply = match request {
-            Request::Multi { operations } => return self.multi(&operations.0, caller),
-            Request::Create { node } => self.create(node, None, caller)?.0.to_bytes(),
-            Request::Create2 { node } | Request::CreateContainer { node } => {
+            ClientRequest::Multi { operations } => return self.multi(&operations.0, caller),
+            ClientRequest::Create { node } => self.create(node, None, caller)?.0.to_bytes(),
+            ClientRequest::Create2 { node } | ClientRequest::CreateContainer { node } => {
                 self.create(node, None, caller)?.to_bytes()
             }
-            Request::CreateTtl { node, ttl_ms } => {
+            ClientRequest::CreateTtl { node, ttl_ms } => {
                 self.create(node, Some(*ttl_ms), caller)?.to_bytes()
             }
-            Request::Delete { path, version } => {
+            ClientRequest::Delete { path, version } => {
                 if BUILT_IN.iter().any(|(built_in, ..)| built_in == path) {
                     return Err(Error::BadArguments);
                 }
@@ -125,7 +125,7 @@ impl<'a> Transaction<'a> {
                 self.remove(path, &node);
                 Bytes::new()
             }
-            Request::SetData {
+            ClientRequest::SetData {
                 path,
                 data,
                 version,
@@ -138,7 +138,7 @@ impl<'a> Transaction<'a> {
                 self.notify(EventType::DataChanged, path, &node);
                 self.save(path, &mut node).to_bytes()
             }
-            Request::SetAcl { path, acl, version } => {
+            ClientRequest::SetAcl { path, acl, version } => {
                 validate_path(path)?;
                 let acl = acl::resolve(acl, &caller.identities)?;
                 let mut node = Node {
@@ -148,7 +148,7 @@ impl<'a> Transaction<'a> {
                 node.stat.aversion = next_version(node.stat.aversion, *version)?;
                 self.save(path, &mut node).to_bytes()
             }
-            Request::Check { path, version } => {
+            ClientRequest::Check { path, version } => {
                 validate_path(path)?;
                 next_version(
                     self.authorize(path, Acl::READ, caller)?.stat.version,
@@ -156,7 +156,7 @@ impl<'a> Transaction<'a> {
                 )?;
                 Bytes::new()
             }
-            Request::Import { node, stat } => self.import(node, stat, caller)?.to_bytes(),
+            ClientRequest::Import { node, stat } => self.import(node, stat, caller)?.to_bytes(),
             _ => return Err(Error::BadArguments),
         };
         let allowance = AMPLIFICATION_MAX * self.command_bytes;
@@ -174,10 +174,10 @@ impl<'a> Transaction<'a> {
         self.writes.bytes + self.acl_bytes > 16 << 20
     }
 
-    fn multi(&mut self, operations: &[Request], caller: &Caller) -> Reply {
+    fn multi(&mut self, operations: &[ClientRequest], caller: &Caller) -> Reply {
         // Only an undo needs these two in a multi.
-        let is_allowed = |operation: &Request| match operation {
-            Request::SetAcl { .. } | Request::Import { .. } => {
+        let is_allowed = |operation: &ClientRequest| match operation {
+            ClientRequest::SetAcl { .. } | ClientRequest::Import { .. } => {
                 acl::is_superuser(&caller.identities)
             }
             other => other.is_write(),
@@ -189,7 +189,7 @@ impl<'a> Transaction<'a> {
         for (index, operation) in operations.iter().enumerate() {
             let opcode = match operation {
                 // Their results have the type of `Create2`.
-                Request::CreateContainer { .. } | Request::CreateTtl { .. } => 15,
+                ClientRequest::CreateContainer { .. } | ClientRequest::CreateTtl { .. } => 15,
                 other => other.tag(),
             };
             match self.execute(operation, caller) {

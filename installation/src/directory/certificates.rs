@@ -175,7 +175,7 @@ impl Directory {
         record.authorities.share(&self.key(Self::NODE_KEY)?, &hubs)
     }
 
-    /// Returns a client's certificate, and its entry for [`Request::AddClients`](crate::Request::AddClients). Only hubs
+    /// Returns a client's certificate, and its entry for [`HubRequest::AddClients`](crate::HubRequest::AddClients). Only hubs
     /// can do that.
     pub fn certify_client(
         &self,

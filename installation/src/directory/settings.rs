@@ -19,7 +19,7 @@ use toml::{Table, Value};
 use super::{CERTIFICATE, Directory, ETCD_ROOT};
 use crate::{
     etcd,
-    protocol::{Request, SettingsRequest, hash},
+    protocol::{HubRequest, SettingsRequest, hash},
     record::{Machine, Record, Role},
     settings::{
         ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS, SharedSettings, Values,
@@ -112,7 +112,10 @@ impl Directory {
     /// Adds the settings of the first hub that responds, if any does.
     async fn fetch_settings(&self) -> Result<()> {
         let reply = self
-            .call(&Request::Settings(SettingsRequest::Fetch), Duration::ZERO)
+            .call(
+                &HubRequest::Settings(SettingsRequest::Fetch),
+                Duration::ZERO,
+            )
             .await;
         let Some(fetched) = reply.ok().and_then(|reply| reply.settings) else {
             return Ok(());

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use meridian_revlog::Epoch;
-use meridian_site::{Comparison, MoveStep, Progress, Recovery, StepRecord};
+use meridian_site::{Comparison, MoveProgress, MoveStep, Recovery, StepRecord};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
@@ -35,22 +35,22 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 impl Driver {
     /// Performs `order`, and sends its progress to `output`. The last message has an epoch unless the order was a dry
     /// run that has found something to do. Once the order is stored, it finishes even if this future is dropped.
-    pub async fn execute(self: &Arc<Self>, order: Order, output: mpsc::Sender<Progress>) {
-        let report = Report {
+    pub async fn execute(self: &Arc<Self>, order: Order, output: mpsc::Sender<MoveProgress>) {
+        let report = ProgressSender {
             output,
             started: Instant::now(),
         };
         let result = async { self.as_hub()?.execute(&order, &report).await }.await;
         let elapsed_ms = report.elapsed_ms();
         let outcome = match result {
-            Ok((text, epoch)) => Progress::Done {
+            Ok((text, epoch)) => MoveProgress::Done {
                 text,
                 epoch,
                 base: None,
                 pause_ms: None,
                 elapsed_ms,
             },
-            Err(error) => Progress::Failed {
+            Err(error) => MoveProgress::Failed {
                 why: format!("{error:#}"),
                 what_to_do: "`meridian status` shows more".to_owned(),
                 elapsed_ms,
@@ -60,14 +60,14 @@ impl Driver {
     }
 }
 
-struct Report {
-    output: mpsc::Sender<Progress>,
+struct ProgressSender {
+    output: mpsc::Sender<MoveProgress>,
     started: Instant,
 }
 
-impl Report {
+impl ProgressSender {
     async fn note(&self, step: MoveStep, text: impl Into<String>) {
-        let step = Progress::Step(StepRecord {
+        let step = MoveProgress::Step(StepRecord {
             step,
             text: text.into(),
             elapsed_ms: self.elapsed_ms(),
@@ -108,7 +108,11 @@ impl HubMachine {
     }
 
     /// Returns a summary, and the epoch if nothing is left to do.
-    async fn execute(&self, order: &Order, report: &Report) -> Result<(String, Option<Epoch>)> {
+    async fn execute(
+        &self,
+        order: &Order,
+        report: &ProgressSender,
+    ) -> Result<(String, Option<Epoch>)> {
         let region = &self.local.me.region;
         let ordering = self.driver.ordering.lock().await;
         let facts = tokio::select! {
@@ -187,7 +191,7 @@ impl HubMachine {
         result.and(blocking(|| files.remove(TRIAL)))
     }
 
-    async fn settled_facts(&self, order: &Order, report: &Report) -> Result<Facts> {
+    async fn settled_facts(&self, order: &Order, report: &ProgressSender) -> Result<Facts> {
         report
             .note(MoveStep::Check, "asking the machines of all sites")
             .await;
@@ -304,7 +308,7 @@ impl HubMachine {
         files.grant(origin, generation)
     }
 
-    async fn reach(&self, goal: Goal, report: &Report) -> Result<()> {
+    async fn reach(&self, goal: Goal, report: &ProgressSender) -> Result<()> {
         let deadline = Instant::now() + FINISH_TIMEOUT;
         let mut last_note = None;
         while let Some(activity) = self.remaining(goal).await? {

@@ -30,7 +30,7 @@ use crate::{
     settings::{
         ARCHIVE_KEY, Digest, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings,
         applied::{Applied, Restart},
-        progress::{Progress, Report},
+        progress::{MachineReport, RolloutProgress},
     },
 };
 
@@ -97,7 +97,7 @@ struct Rollout {
     settings: watch::Receiver<Arc<SharedSettings>>,
     /// Identifies the settings in the last facts.
     digest: Digest,
-    /// See [`Report::enforced`].
+    /// See [`MachineReport::enforced`].
     enforced: i64,
     applied: Applied,
     overrides: BTreeMap<String, String>,
@@ -184,7 +184,7 @@ impl Duty for Rollout {
         self.exchange.publish(self.report(progress.clone(), facts));
         match (step, progress) {
             (Some(step), _) => Next::Do(step),
-            (None, Progress::Failed(reason)) => Next::Wait(format!(
+            (None, RolloutProgress::Failed(reason)) => Next::Wait(format!(
                 "the last change does not work on this machine: {}. See `meridian config show`",
                 reason.trim_end_matches('.')
             )),
@@ -239,8 +239,8 @@ impl Duty for Rollout {
 }
 
 impl Rollout {
-    fn report(&self, progress: Progress, facts: &Facts) -> Report {
-        Report {
+    fn report(&self, progress: RolloutProgress, facts: &Facts) -> MachineReport {
+        MachineReport {
             digest: self.digest,
             progress,
             is_healthy: facts.health == Health::Good,
@@ -318,7 +318,7 @@ impl Rollout {
 
     /// Returns only if it fails.
     async fn restart(&mut self, facts: &Facts) -> Result<()> {
-        let report = self.report(Progress::Restarting, facts);
+        let report = self.report(RolloutProgress::Restarting, facts);
         self.exchange.publish(report.clone());
         self.exchange
             .call_all(SettingsRequest::Sync {

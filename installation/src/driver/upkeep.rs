@@ -23,7 +23,7 @@ use crate::{
             maintain_record,
         },
     },
-    protocol::Request,
+    protocol::HubRequest,
     record::Record,
 };
 
@@ -188,7 +188,7 @@ impl RecordUpkeep {
         others.retain(|other| other.key != local.me.key);
         let mut answer = None;
         for other in &others {
-            if let Ok(reply) = local.call(other, &Request::CatchUp).await {
+            if let Ok(reply) = local.call(other, &HubRequest::CatchUp).await {
                 answer = reply.settings.zip(reply.outlook);
                 break;
             }
@@ -214,7 +214,7 @@ impl RecordUpkeep {
         }
         // It has no link to the home yet.
         for other in others {
-            if let Ok(reply) = local.call(other, &Request::Resume).await {
+            if let Ok(reply) = local.call(other, &HubRequest::Resume).await {
                 return local.adopt(reply.record.context("the hub sent no record")?);
             }
         }

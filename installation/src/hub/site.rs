@@ -392,7 +392,7 @@ async fn has_write_after(home: &Cluster, last: Revision) -> Result<bool> {
 
 struct Log;
 
-impl bootstrap::Progress for Log {
+impl bootstrap::BootstrapProgress for Log {
     fn step(&self, message: &str) {
         tracing::info!("{message}");
     }

@@ -11,7 +11,7 @@ use crate::{
     settings::{
         Digest, Values,
         applied::{Applied, Restart},
-        progress::Progress,
+        progress::RolloutProgress,
     },
 };
 
@@ -91,7 +91,7 @@ impl Planner {
     }
 
     /// Returns what to report, and what to do.
-    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> (Progress, Option<Step>) {
+    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> (RolloutProgress, Option<Step>) {
         let Facts {
             applied,
             wanted,
@@ -127,25 +127,25 @@ impl Planner {
         // The home must not return to settings that have been taken back. The machine still has its turn.
         let awaits_home = applied.restart.is_some_and(|it| it.returns_home);
         if needs_restart && (is_urgent || awaits_home && is_serving) {
-            return (Progress::Restarting, Some(Step::Restart));
+            return (RolloutProgress::Restarting, Some(Step::Restart));
         }
         if reloadable != applied.values && (problem.is_none() || reloadable != *wanted) {
             let progress = if is_restarting {
-                Progress::Restarting
+                RolloutProgress::Restarting
             } else {
-                Progress::Checking
+                RolloutProgress::Checking
             };
             return (progress, Some(Step::Reload));
         }
         match (problem, health) {
-            _ if is_restarting => (Progress::Restarting, self.finish_restart(facts, now)),
-            _ if applied.values == *wanted => (Progress::Applied, None),
-            (Some(reason), _) => (Progress::Failed(reason.to_owned()), None),
+            _ if is_restarting => (RolloutProgress::Restarting, self.finish_restart(facts, now)),
+            _ if applied.values == *wanted => (RolloutProgress::Applied, None),
+            (Some(reason), _) => (RolloutProgress::Failed(reason.to_owned()), None),
             (None, Health::Down(_) | Health::Broken(_)) => {
-                (Progress::Waiting("it is not ready".to_owned()), None)
+                (RolloutProgress::Waiting("it is not ready".to_owned()), None)
             }
             (None, Health::Good | Health::Degraded(_)) => (
-                Progress::Waiting(self.refusal.clone()),
+                RolloutProgress::Waiting(self.refusal.clone()),
                 Some(Step::AskForTurn),
             ),
         }

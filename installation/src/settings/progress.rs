@@ -10,7 +10,7 @@ use crate::keys::PublicKey;
 /// How far a machine is with the current settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", content = "reason", rename_all = "snake_case")]
-pub enum Progress {
+pub enum RolloutProgress {
     /// The hub has no contact with it.
     Unreachable,
     /// It has not reported on them yet.
@@ -28,10 +28,10 @@ pub enum Progress {
 
 /// What a machine reports to every hub.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct MachineReport {
     /// The settings that `progress` refers to.
     pub(crate) digest: Digest,
-    pub(crate) progress: Progress,
+    pub(crate) progress: RolloutProgress,
     /// Whether other machines can rely on this one during their restart.
     pub(crate) is_healthy: bool,
     pub(crate) overrides: BTreeMap<String, String>,
@@ -74,7 +74,7 @@ pub struct MachineSummary {
     pub is_restricted: bool,
     /// How far it is.
     #[serde(flatten)]
-    pub progress: Progress,
+    pub progress: RolloutProgress,
     /// The settings that its own file or its environment overrides.
     pub overrides: BTreeMap<String, String>,
 }

@@ -13,7 +13,7 @@ use rustls::{
 use tokio::time::{Instant, sleep};
 
 use super::{Shape, secs, simulate, world::World};
-use crate::{Clients, Directory, Key, Request, Role, etcd::Kind, keys::split_certificates};
+use crate::{Clients, Directory, HubRequest, Key, Role, etcd::Kind, keys::split_certificates};
 
 const TWO_SITES: Shape = Shape(&[1, 1], true);
 
@@ -129,12 +129,12 @@ fn rotation_ends_all_old_keys_and_keeps_clients_and_the_installations_id() -> Re
             let hub = dir(world, via);
             let forged = [forge(&dir(world, 0))?, forge(&dir(world, 1))?].concat();
             let old = hub.read(Directory::ROOT)?;
-            world.request(via, Request::RotateRoot).await?;
+            world.request(via, HubRequest::RotateRoot).await?;
             settle(world, &old).await?;
             assert!(accepts_any(world, Directory::ROOT, &forged));
             let both = hub.read(Directory::ROOT)?;
             world
-                .request(via, Request::RetireRoot(hub.newest_root()?))
+                .request(via, HubRequest::RetireRoot(hub.newest_root()?))
                 .await?;
             settle(world, &both).await?;
             for file in [Directory::ROOT, "etcd-ca.crt"] {
@@ -156,11 +156,11 @@ fn rotation_ends_all_old_keys_and_keeps_clients_and_the_installations_id() -> Re
 #[test]
 fn removal_of_a_hub_cancels_a_rotation() -> Result<()> {
     simulate(TWO_SITES, 1, async |world| {
-        world.request(0, Request::RotateRoot).await?;
+        world.request(0, HubRequest::RotateRoot).await?;
         let exposed = dir(world, 0).newest_root()?;
         world.remove(0, 1).await?;
         let error = world
-            .request(0, Request::RetireRoot(exposed))
+            .request(0, HubRequest::RetireRoot(exposed))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("no new root"), "{error}");
@@ -214,7 +214,7 @@ impl Client {
     async fn listed(world: &World, host: usize, name: &str) -> Result<Self> {
         let client = Self::new(&dir(world, host), name)?;
         world
-            .request(host, Request::AddClients(client.entry.clone()))
+            .request(host, HubRequest::AddClients(client.entry.clone()))
             .await?;
         Ok(client)
     }
@@ -268,15 +268,15 @@ fn revocation_ends_all_earlier_certificates_of_one_name() -> Result<()> {
         let other = Client::new(&dir(world, 1), "other")?;
         let late = Client::new(&dir(world, 1), "app")?;
         world
-            .request(2, Request::RevokeClient("app".into()))
+            .request(2, HubRequest::RevokeClient("app".into()))
             .await
             .unwrap_err();
         world
-            .request(0, Request::RevokeClient("typo".into()))
+            .request(0, HubRequest::RevokeClient("typo".into()))
             .await
             .unwrap_err();
         world
-            .request(0, Request::RevokeClient("app".into()))
+            .request(0, HubRequest::RevokeClient("app".into()))
             .await?;
         dir(world, 1).keep_unlisted(&late.entry)?;
         sleep(secs(10)).await;
@@ -314,7 +314,7 @@ fn revocation_returns_after_a_recovery_on_a_machine_that_has_missed_it() -> Resu
         world.settle().await?;
         world.lose(&[1]);
         world
-            .request(0, Request::RevokeClient("app".into()))
+            .request(0, HubRequest::RevokeClient("app".into()))
             .await?;
         world.lose(&[0]);
         world.start(&[1]);

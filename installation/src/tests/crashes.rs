@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::{
     Shape, check_all, hubs::RESTORE_GAP, sample, secs, simulate, state::State, world::World,
 };
-use crate::{Order, Request, Role};
+use crate::{HubRequest, Order, Role};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operation {
@@ -111,7 +111,10 @@ impl Operation {
             }
             Self::RotateRoot => {
                 arm();
-                return repeat(world, async || world.request(0, Request::RotateRoot).await).await;
+                return repeat(world, async || {
+                    world.request(0, HubRequest::RotateRoot).await
+                })
+                .await;
             }
             Self::RecoverLastSite => return recover(&[0, 2], 1).await,
             Self::RecoverLastMachine => return recover(&[0, 1], 2).await,

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::{Shape, secs, simulate, state::State, world::World};
 use crate::{
-    Grant, Invitation, Request, Role, keys::check_prefixes, planner::upkeep::GONE_AFTER,
+    Grant, HubRequest, Invitation, Role, keys::check_prefixes, planner::upkeep::GONE_AFTER,
     protocol::hash,
 };
 
@@ -23,7 +23,9 @@ async fn invite(world: &World, secret: u8, prefix: &str) -> Result<String> {
         },
     };
     let id = invitation.id();
-    world.request(0, Request::Invite(vec![invitation])).await?;
+    world
+        .request(0, HubRequest::Invite(vec![invitation]))
+        .await?;
     Ok(id)
 }
 
@@ -96,7 +98,7 @@ fn dropped_gateway_needs_a_valid_token_and_gets_its_prefixes() -> Result<()> {
         let kept = add(world)?;
         let dropped = add(world)?;
         world.settle().await?;
-        let revoke = Request::RevokeToken(id);
+        let revoke = HubRequest::RevokeToken(id);
         ensure!(world.request(kept, revoke.clone()).await.is_err());
         world.request(0, revoke).await?;
         world.lock().kill(dropped, Some(GONE_AFTER + secs(60)));

@@ -16,13 +16,13 @@ use super::{
     state::{Env, Run, State},
 };
 use crate::{
-    ClientCa, Directory, Driver, Health, Key, LocalNode, LocalRecord, Machine, PublicKey, Record,
-    RecordFollower, Refusal, Reply, Request, Role,
+    ClientCa, Directory, Driver, Health, HubRequest, Key, LocalNode, LocalRecord, Machine,
+    PublicKey, Record, RecordFollower, Refusal, Reply, Role,
     etcd::MemberOptions,
     hub::Hub,
     protocol::{CONNECT_TIMEOUT, Caller, HubAddress, Network},
     server::Server,
-    settings::progress::Report,
+    settings::progress::MachineReport,
 };
 
 impl Run {
@@ -72,7 +72,7 @@ impl Env {
             self.lock()?.run(self.host).hub = Some(record);
         }
         let exchange = driver.open_exchange(local, Arc::new(AnySettings))?;
-        exchange.publish(Report::default());
+        exchange.publish(MachineReport::default());
         tasks.spawn_until_stopped("exchange", exchange.follow());
         self.lock()?.run(self.host).driver = Some(driver.clone());
         driver.run(Box::new(self.clone()), &tasks).await?;
@@ -103,7 +103,7 @@ impl Env {
                 root: &machine.key.clone(),
             };
             let hubs = self.lock()?.hub_addresses();
-            let request = Request::Join {
+            let request = HubRequest::Join {
                 secret: secret.clone(),
                 format: Record::FORMAT,
                 machine,
@@ -132,7 +132,7 @@ impl State {
         from: usize,
         key: PublicKey,
         hub: usize,
-        request: Request,
+        request: HubRequest,
     ) -> Option<oneshot::Receiver<Result<Reply, Refusal>>> {
         let run = self.hosts[hub]
             .run
@@ -164,7 +164,7 @@ impl Network for Env {
         &self,
         caller: Caller<'_>,
         (address, _): &HubAddress,
-        request: &Request,
+        request: &HubRequest,
     ) -> Result<Reply, Refusal> {
         let lie = self
             .lock()

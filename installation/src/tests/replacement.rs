@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
 use super::{SHAPES, Shape, check_all, sample, secs, simulate, state::State, world::World};
-use crate::{Grant, Invitation, Key, Request, Role, etcd::Kind, protocol::hash};
+use crate::{Grant, HubRequest, Invitation, Key, Role, etcd::Kind, protocol::hash};
 
 impl World {
     /// Creates a reusable token for the region and the role of `host`, and returns its secret.
@@ -20,7 +20,7 @@ impl World {
             grant: Grant::default(),
         };
         let home = self.lock().writing_home()?.host;
-        self.request(home, Request::Invite(vec![invitation]))
+        self.request(home, HubRequest::Invite(vec![invitation]))
             .await?;
         Ok(secret)
     }

@@ -5,8 +5,8 @@ use tokio::time::timeout;
 
 use super::{Shape, secs, simulate};
 use crate::{
-    Clients, Edit, Grant, Invitation, Machine, Record, Refusal, Request, Role, SettingsRequest,
-    permissions::Standing, protocol::hash, record::Address, settings::progress::Report,
+    Clients, Edit, Grant, HubRequest, Invitation, Machine, Record, Refusal, Role, SettingsRequest,
+    permissions::Standing, protocol::hash, record::Address, settings::progress::MachineReport,
 };
 
 /// The secret of the token that [`every_request`] asks for.
@@ -16,7 +16,7 @@ pub(super) const FORGED_TOKEN: [u8; 1] = [66];
 pub(super) const FORGED_LEVEL: &str = "trace";
 
 /// Returns one request of each kind from `caller`. Those that harm a machine are aimed at `victim`.
-pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<Request> {
+pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubRequest> {
     let id = victim.id().to_string();
     let token = Invitation {
         hash: hash(&FORGED_TOKEN),
@@ -31,54 +31,54 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<Request> 
         unset: Vec::new(),
     };
     vec![
-        Request::LastRecovery,
-        Request::MissedRecovery,
-        Request::Join {
+        HubRequest::LastRecovery,
+        HubRequest::MissedRecovery,
+        HubRequest::Join {
             secret: Vec::new(),
             machine: caller.clone(),
             client_ca: String::new(),
             format: Record::FORMAT,
         },
-        Request::Start,
-        Request::Fetch(-1),
-        Request::Leave,
-        Request::Renew,
-        Request::Outlook,
-        Request::Move(Address {
+        HubRequest::Start,
+        HubRequest::Fetch(-1),
+        HubRequest::Leave,
+        HubRequest::Renew,
+        HubRequest::Outlook,
+        HubRequest::Move(Address {
             host: caller.host.clone(),
             listen: caller.listen,
         }),
-        Request::CatchUp,
-        Request::Resume,
-        Request::Invite(vec![token]),
-        Request::RevokeToken(String::new()),
-        Request::Endorse(String::new()),
-        Request::Remove {
+        HubRequest::CatchUp,
+        HubRequest::Resume,
+        HubRequest::Invite(vec![token]),
+        HubRequest::RevokeToken(String::new()),
+        HubRequest::Endorse(String::new()),
+        HubRequest::Remove {
             id: id.clone(),
             is_stolen: true,
             is_former: false,
         },
-        Request::LockOut(id),
-        Request::AddClients(Clients::default()),
-        Request::RevokeClient("app".to_owned()),
-        Request::RotateRoot,
-        Request::RetireRoot(caller.key.clone()),
-        Request::Lagging(0),
-        Request::DryRun(Box::new(Request::DryRun(Box::new(Request::Start)))),
-        Request::Settings(SettingsRequest::Edit(edit)),
-        Request::Settings(SettingsRequest::Show),
-        Request::Settings(SettingsRequest::Fetch),
-        Request::Settings(SettingsRequest::Sync {
+        HubRequest::LockOut(id),
+        HubRequest::AddClients(Clients::default()),
+        HubRequest::RevokeClient("app".to_owned()),
+        HubRequest::RotateRoot,
+        HubRequest::RetireRoot(caller.key.clone()),
+        HubRequest::Lagging(0),
+        HubRequest::DryRun(Box::new(HubRequest::DryRun(Box::new(HubRequest::Start)))),
+        HubRequest::Settings(SettingsRequest::Edit(edit)),
+        HubRequest::Settings(SettingsRequest::Show),
+        HubRequest::Settings(SettingsRequest::Fetch),
+        HubRequest::Settings(SettingsRequest::Sync {
             known: None,
-            report: Report::default(),
+            report: MachineReport::default(),
         }),
-        Request::Settings(SettingsRequest::Turn),
-        Request::Settings(SettingsRequest::Switchover(victim.region.clone())),
+        HubRequest::Settings(SettingsRequest::Turn),
+        HubRequest::Settings(SettingsRequest::Switchover(victim.region.clone())),
     ]
 }
 
 /// Returns the variant's name, with that of a [`SettingsRequest`].
-fn name_of(request: &Request) -> String {
+fn name_of(request: &HubRequest) -> String {
     let mut value = serde_json::to_value(request).unwrap();
     let mut name = String::new();
     if let Some(inner) = value.get("settings") {
@@ -102,7 +102,7 @@ fn list_has_every_request() {
         .collect();
     // The parser's error names all variants.
     for (json, prefix) in [(r#""""#, ""), (r#"{"settings":""}"#, "settings.")] {
-        let error = serde_json::from_str::<Request>(json)
+        let error = serde_json::from_str::<HubRequest>(json)
             .err()
             .unwrap()
             .to_string();
@@ -157,11 +157,11 @@ fn each_role_may_make_only_its_requests() -> Result<()> {
                 };
                 // The table's refusal for this standing.
                 let closed = standing.check(
-                    &Request::DryRun(Box::new(Request::Start)),
+                    &HubRequest::DryRun(Box::new(HubRequest::Start)),
                     record.recovery_epoch(),
                 );
                 let closed = closed.map_err(|refusal| refusal.to_string()).err();
-                let dry_run = Request::DryRun(Box::new(request.clone()));
+                let dry_run = HubRequest::DryRun(Box::new(request.clone()));
                 let requests = if is_allowed {
                     vec![dry_run]
                 } else {

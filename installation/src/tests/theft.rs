@@ -16,7 +16,7 @@ use super::{
     world::World,
 };
 use crate::{
-    Edit, Grant, Invitation, Order, Record, Request, Role, SettingsRequest,
+    Edit, Grant, HubRequest, Invitation, Order, Record, Role, SettingsRequest,
     protocol::{RESPONSE_TIMEOUT, hash},
     settings::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings},
 };
@@ -107,7 +107,7 @@ async fn add_gateway(world: &World) -> Result<usize> {
         unset: Vec::new(),
     };
     world
-        .request(OPERATOR, Request::Settings(SettingsRequest::Edit(edit)))
+        .request(OPERATOR, HubRequest::Settings(SettingsRequest::Edit(edit)))
         .await?;
     let token = Invitation {
         hash: hash(&TOKEN),
@@ -118,7 +118,7 @@ async fn add_gateway(world: &World) -> Result<usize> {
         grant: Grant::default(),
     };
     world
-        .request(OPERATOR, Request::Invite(vec![token]))
+        .request(OPERATOR, HubRequest::Invite(vec![token]))
         .await?;
     let gateway = world.add_with(Some(TOKEN.into()), "us", Role::Gateway)?;
     world.settle().await?;
@@ -129,7 +129,7 @@ async fn add_gateway(world: &World) -> Result<usize> {
 async fn remove_stolen(world: &World, host: usize) -> Result<()> {
     let id = world.lock().hosts[host].machine.id().to_string();
     let key = world.lock().hosts[OPERATOR].machine.key.clone();
-    let request = Request::Remove {
+    let request = HubRequest::Remove {
         id: id.clone(),
         is_stolen: true,
         is_former: false,
@@ -142,7 +142,7 @@ async fn remove_stolen(world: &World, host: usize) -> Result<()> {
         let hubs = world.lock().present();
         for hub in hubs.into_iter().filter(|hub| *hub != host) {
             let _ = world
-                .request_as(OPERATOR, &key, hub, Request::LockOut(id.clone()))
+                .request_as(OPERATOR, &key, hub, HubRequest::LockOut(id.clone()))
                 .await;
         }
     }
@@ -254,7 +254,7 @@ pub(super) fn remove_the_running_home() -> Result<()> {
     simulate(Shape(&[1, 1], true), 1, async |world| {
         let key = world.lock().hosts[1].machine.key.clone();
         world
-            .request_as(1, &key, 1, Request::LockOut("us/us-0".to_owned()))
+            .request_as(1, &key, 1, HubRequest::LockOut("us/us-0".to_owned()))
             .await?;
         world.order(1, Order::Recover).await?;
         world
@@ -307,7 +307,9 @@ fn removals_and_revoked_tokens_outlast_a_recovery_on_a_hub_that_has_missed_them(
         add_gateway(world).await?;
         let token = record_of(&world.lock(), OPERATOR)?.invitations[0].id();
         world.lose(&[1]);
-        world.request(OPERATOR, Request::RevokeToken(token)).await?;
+        world
+            .request(OPERATOR, HubRequest::RevokeToken(token))
+            .await?;
         remove_stolen(world, 2).await?;
         world.lose(&[0, 2]);
         world.start(&[1]);

@@ -19,7 +19,7 @@ use super::{
     world::World,
 };
 use crate::{
-    Edit, Key, Machine, Order, Record, Refusal, Reply, Request, Role, SettingsRequest,
+    Edit, HubRequest, Key, Machine, Order, Record, Refusal, Reply, Role, SettingsRequest,
     etcd::Kind,
     record::{
         Rotations,
@@ -51,7 +51,7 @@ impl State {
         &self,
         from: usize,
         address: &str,
-        request: &Request,
+        request: &HubRequest,
     ) -> Option<Result<Reply, Refusal>> {
         let lies = self.lies.as_ref().filter(|lies| lies.host != from)?;
         let stolen = &self.hosts[lies.host];
@@ -62,14 +62,14 @@ impl State {
         }
         let mut reply = Reply::default();
         match request {
-            Request::Fetch(_)
+            HubRequest::Fetch(_)
                 if lies.spares_hubs && self.hosts[from].machine.role == Role::Site =>
             {
                 return None;
             }
-            Request::Fetch(_) => reply.record = Some(lies.record.clone()?),
-            Request::Settings(_) => reply.settings = Some(lies.settings.clone()?),
-            Request::Outlook => reply.outlook = Some(lies.outlook.clone()?),
+            HubRequest::Fetch(_) => reply.record = Some(lies.record.clone()?),
+            HubRequest::Settings(_) => reply.settings = Some(lies.settings.clone()?),
+            HubRequest::Outlook => reply.outlook = Some(lies.outlook.clone()?),
             _ => return None,
         }
         Some(Ok(reply))
@@ -147,7 +147,7 @@ impl<'a> Thief<'a> {
     pub(super) async fn read_settings(&mut self) {
         let count = self.world.lock().hosts.len();
         for hub in 0..count {
-            self.send(hub, Request::Settings(SettingsRequest::Fetch))
+            self.send(hub, HubRequest::Settings(SettingsRequest::Fetch))
                 .await;
         }
     }
@@ -167,7 +167,7 @@ impl<'a> Thief<'a> {
         Ok(())
     }
 
-    async fn send(&mut self, hub: usize, request: Request) {
+    async fn send(&mut self, hub: usize, request: HubRequest) {
         let reply = self
             .world
             .request_as(self.host, &self.machine.key, hub, request);
@@ -195,7 +195,7 @@ impl<'a> Thief<'a> {
         let hub = self.random.usize(..self.world.lock().hosts.len());
         for request in every_request(&self.machine, &victim) {
             // The operator is to find the machine in the list.
-            if self.random.bool() && (self.is_removed || !matches!(request, Request::Leave)) {
+            if self.random.bool() && (self.is_removed || !matches!(request, HubRequest::Leave)) {
                 self.send(hub, request).await;
             }
         }
@@ -215,7 +215,7 @@ impl<'a> Thief<'a> {
             "login.example.org".to_owned()
         };
         new.port = self.random.u16(8_000..60_000);
-        let request = Request::Join {
+        let request = HubRequest::Join {
             secret: self.token.clone(),
             machine: new.clone(),
             client_ca: String::new(),

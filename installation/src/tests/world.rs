@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt::Write, sync::Arc, time::Duration};
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, simulation::Process, unix_ms};
-use meridian_site::Progress;
+use meridian_site::MoveProgress;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::mpsc,
@@ -20,7 +20,7 @@ use super::{
     state::{Env, Host, Run, State},
 };
 use crate::{
-    Driver, Key, Machine, Order, PublicKey, Record, Refusal, Reply, Request, Role, Token,
+    Driver, HubRequest, Key, Machine, Order, PublicKey, Record, Refusal, Reply, Role, Token,
     directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
 };
 
@@ -100,7 +100,7 @@ impl World {
             )?;
             invitation.expires = i64::MAX;
             let inviter = self.lock().writing_home()?.host;
-            self.request(inviter, Request::Invite(vec![invitation]))
+            self.request(inviter, HubRequest::Invite(vec![invitation]))
                 .await?;
             secret = Some(token.secret);
         }
@@ -217,9 +217,9 @@ impl World {
         );
         while let Some(line) = lines.recv().await {
             match line {
-                Progress::Step(step) => tracing::info!("order on {host}: {}", step.text),
-                Progress::Done { .. } => return Ok(()),
-                Progress::Failed { why, .. } => bail!(why),
+                MoveProgress::Step(step) => tracing::info!("order on {host}: {}", step.text),
+                MoveProgress::Done { .. } => return Ok(()),
+                MoveProgress::Failed { why, .. } => bail!(why),
             }
         }
         bail!("the node has crashed")
@@ -230,9 +230,9 @@ impl World {
         let id = self.lock().hosts[host].machine.id().to_string();
         tracing::info!("removing {id}");
         let request = if via == host {
-            Request::Leave
+            HubRequest::Leave
         } else {
-            Request::Remove {
+            HubRequest::Remove {
                 id,
                 is_stolen: false,
                 is_former: false,
@@ -266,7 +266,7 @@ impl World {
         from: usize,
         key: &PublicKey,
         hub: usize,
-        request: Request,
+        request: HubRequest,
     ) -> Result<Reply, Refusal> {
         let response = self.lock().serve(from, key.clone(), hub, request);
         let unavailable = || Refusal::Unavailable("the hub does not respond".to_owned());
@@ -276,7 +276,7 @@ impl World {
             .map_err(|_| unavailable())?
     }
 
-    pub(super) async fn request(&self, host: usize, request: Request) -> Result<()> {
+    pub(super) async fn request(&self, host: usize, request: HubRequest) -> Result<()> {
         let driver = self.lock().driver(host).context("the node does not run")?;
         let local = driver.local.clone();
         let reply = self

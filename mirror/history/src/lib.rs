@@ -1,6 +1,6 @@
 //! The history of keys, and undo (decision 0031).
 //!
-//! A [`Job`] answers one [`protocol::Request`] of an operator. It reads past revisions from a list of [`Past`]
+//! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator. It reads past revisions from a list of [`Past`]
 //! sources, and shows them under the names of a [`Space`]: etcd's keys, Consul's entries or ZooKeeper's nodes.
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
 

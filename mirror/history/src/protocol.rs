@@ -14,7 +14,7 @@ pub const SHOWN_BYTES_MAX: usize = 256 << 10;
 /// An operator's request.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Request {
+pub struct HistoryRequest {
     /// What to do.
     pub command: Command,
     /// What `key` names.

@@ -20,7 +20,7 @@ pub use bolt::DatabaseError;
 pub use check::{CheckError, CheckedStandby, check};
 pub use create::Image;
 pub use download::{
-    DirectSnapshots, Download, DownloadError, Progress, ResumePoint, SnapshotSource,
+    BootstrapProgress, DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,
 };
 pub use error::{BootstrapError, MemberError};
 pub use plan::{BootstrapReport, Plan, SnapshotInfo};

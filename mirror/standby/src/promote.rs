@@ -91,7 +91,7 @@ pub enum Step {
 
 /// The progress of a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct PromoteProgress {
     /// The current step.
     pub step: Step,
     /// Leases processed while detaching, or journal entries while granting.
@@ -154,7 +154,7 @@ impl From<CallError> for PromoteError {
 }
 
 type Result<T, E = PromoteError> = std::result::Result<T, E>;
-type OnProgress<'a> = &'a (dyn Fn(Progress) + Sync);
+type OnProgress<'a> = &'a (dyn Fn(PromoteProgress) + Sync);
 
 /// Promotes a standby whose mirror has stopped, or resumes an interrupted promotion.
 ///
@@ -263,7 +263,7 @@ impl<'a> Promotion<'a> {
     }
 
     fn report(&self, step: Step, done: u64, total: u64) {
-        (self.progress)(Progress { step, done, total });
+        (self.progress)(PromoteProgress { step, done, total });
     }
 
     async fn read_state(&self) -> Result<(Option<PromotionState>, Revision)> {

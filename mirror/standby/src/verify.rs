@@ -16,8 +16,8 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
-pub use progress::{OnProgress, Progress, VerifyError};
-pub use report::{Counts, Difference, Fault, Report};
+pub use progress::{OnProgress, VerifyError, VerifyProgress};
+pub use report::{Counts, Difference, Fault, VerifyReport};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -87,7 +87,7 @@ pub async fn run(
     standby: &Cluster,
     options: &Options,
     progress: OnProgress<'_>,
-) -> Result<Report, VerifyError> {
+) -> Result<VerifyReport, VerifyError> {
     let started = Instant::now();
     let mut report = compare_keys(home, standby, options, progress).await?;
     report.auth = compare_auth(home, standby, options.mirrors_users).await;
@@ -105,7 +105,7 @@ pub async fn continuous<F>(
     progress: OnProgress<'_>,
     mut on_result: F,
 ) where
-    F: FnMut(&Result<Report, VerifyError>) -> ControlFlow<()> + Send,
+    F: FnMut(&Result<VerifyReport, VerifyError>) -> ControlFlow<()> + Send,
 {
     let mut backoff = Backoff::new(pause.min(Duration::from_secs(1)), pause);
     loop {
@@ -128,16 +128,16 @@ async fn compare_keys(
     standby: &Cluster,
     options: &Options,
     progress: OnProgress<'_>,
-) -> Result<Report, VerifyError> {
+) -> Result<VerifyReport, VerifyError> {
     let current = || Revisions::read(home, standby, &options.subject);
     let (mut revisions, mut restarts) = (current().await?, 0);
     loop {
         match compare_at(home, standby, options, revisions, progress).await {
             Err(VerifyError::Compacted { side, revision }) if restarts + 1 < ATTEMPTS_MAX => {
                 let revision = revision.get();
-                progress(Progress::Restarted { side, revision });
+                progress(VerifyProgress::Restarted { side, revision });
             }
-            result => return result.map(|report| Report { restarts, ..report }),
+            result => return result.map(|report| VerifyReport { restarts, ..report }),
         }
         let is_old =
             |new: &Revisions| new.home <= revisions.home || new.standby <= revisions.standby;
@@ -162,7 +162,7 @@ async fn compare_at(
     options: &Options,
     at: Revisions,
     progress: OnProgress<'_>,
-) -> Result<Report, VerifyError> {
+) -> Result<VerifyReport, VerifyError> {
     // The count is only for the progress bar.
     let (mode, rules, keys) = match &options.subject {
         Subject::Parity => (
@@ -172,7 +172,7 @@ async fn compare_at(
         ),
         Subject::Logical { rules, .. } => (Mode::Logical, Some(&**rules), None),
     };
-    progress(Progress::Started {
+    progress(VerifyProgress::Started {
         home: at.home.get(),
         standby: at.standby.get(),
         keys: keys.map(i64::unsigned_abs),
@@ -192,7 +192,7 @@ async fn compare_at(
         }
         progress(builder.progress());
     }
-    Ok(Report {
+    Ok(VerifyReport {
         home_revision: at.home.get(),
         standby_revision: at.standby.get(),
         home_newest: at.home_newest.get(),

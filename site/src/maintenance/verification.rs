@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use meridian_runtime::unix_secs;
 use meridian_standby::{
     status::{State, VerifyVerdict},
-    verify::{self, Options, Report, Subject},
+    verify::{self, Options, Subject, VerifyReport},
 };
 use tokio::time::sleep;
 
@@ -67,7 +67,7 @@ fn is_following(cx: &Context) -> bool {
 }
 
 /// Only keys count, because the site compares its users with the home's all the time.
-async fn compare(cx: &Context) -> Result<Report, String> {
+async fn compare(cx: &Context) -> Result<VerifyReport, String> {
     let epoch = cx.driver_state.lock().epoch;
     let options = Options::of(Subject::Parity);
     let result = verify::run(&cx.parts.source().home, &cx.copy.cluster, &options, &|_| {}).await;

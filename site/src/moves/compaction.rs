@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::role::{
     context::Context,
-    peers::{self, Request},
+    peers::{self, PeerRequest},
     record::with_timeout,
 };
 
@@ -48,7 +48,7 @@ async fn try_copy(cx: &Context, to: &str, copied: Revision) -> Result<Option<Rev
     if with_timeout(cluster.is_compacted_past(compacted)).await? {
         return Ok(None);
     }
-    let request = Request::Compact {
+    let request = PeerRequest::Compact {
         epoch: cx.driver_state.lock().epoch,
         revision: compacted.get(),
     };

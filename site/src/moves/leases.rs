@@ -17,7 +17,7 @@ use crate::{
     moves::progress::{Move, Refusal, refuse},
     role::{
         context::Context,
-        peers::{self, Request},
+        peers::{self, PeerRequest},
         record::{self, backoff, with_timeout},
     },
     serve::changed_leases::ChangedLeases,
@@ -77,7 +77,7 @@ async fn copy_all(cx: &Context, to: &str) {
     let reads = members.iter().map(|member| member.read_index());
     let _ = timeout(MEMBER_TIMEOUT, join_all(reads)).await;
 
-    let request = Request::CopyLeases;
+    let request = PeerRequest::CopyLeases;
     let mut backoff = backoff();
     while peers::send::<()>(&cx.parts.hub, to, &request)
         .await

@@ -64,7 +64,7 @@ pub enum MoveStep {
 /// One line of a move's output.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "kebab-case")]
-pub enum Progress {
+pub enum MoveProgress {
     /// An intermediate step.
     Step(StepRecord),
     /// The move, or its dry run, succeeded.
@@ -116,7 +116,7 @@ pub struct MoveStatus {
     /// The steps after the checks.
     pub steps: Vec<StepRecord>,
     /// The outcome, or `None` while the move is in progress.
-    pub ended: Option<Progress>,
+    pub ended: Option<MoveProgress>,
 }
 
 /// A failed check.
@@ -164,11 +164,11 @@ pub(crate) struct Move {
     pub(crate) compacted: Revision,
     requested: Instant,
     paused_since: Option<Instant>,
-    output: mpsc::Sender<Progress>,
+    output: mpsc::Sender<MoveProgress>,
 }
 
 impl Move {
-    pub(crate) fn new(kind: MoveKind, to: &str) -> (Self, mpsc::Receiver<Progress>) {
+    pub(crate) fn new(kind: MoveKind, to: &str) -> (Self, mpsc::Receiver<MoveProgress>) {
         let (output, receiver) = mpsc::channel(STEPS_MAX);
         let now = Instant::now();
         let status = MoveStatus {
@@ -222,12 +222,12 @@ impl Move {
         }
         // The last slot is reserved for the outcome.
         if self.output.capacity() > 1 {
-            let _ = self.output.try_send(Progress::Step(record));
+            let _ = self.output.try_send(MoveProgress::Step(record));
         }
     }
 
     pub(crate) fn fail(&mut self, reason: impl Into<String>, fix: impl Into<String>) {
-        self.end(Progress::Failed {
+        self.end(MoveProgress::Failed {
             why: reason.into(),
             what_to_do: fix.into(),
             elapsed_ms: millis_since(self.requested),
@@ -243,7 +243,7 @@ impl Move {
             ),
             None => "all checks passed; nothing was changed".to_owned(),
         };
-        self.end(Progress::Done {
+        self.end(MoveProgress::Done {
             text,
             epoch: new.map(|new| new.epoch),
             base: new.map(|new| new.base),
@@ -252,7 +252,7 @@ impl Move {
         });
     }
 
-    fn end(&mut self, outcome: Progress) {
+    fn end(&mut self, outcome: MoveProgress) {
         // The command may have exited.
         let _ = self.output.try_send(outcome.clone());
         self.status.ended = Some(outcome);

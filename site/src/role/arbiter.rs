@@ -13,8 +13,8 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
 use meridian_runtime::{next_tick, tick, ticker, unix_ms};
 
+use self::machine::{ArbiterRequest, Machine, Record, Response};
 pub(crate) use self::machine::{Claim, Heartbeat};
-use self::machine::{Machine, Record, Request, Response};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
     role::hedge::first_response,
@@ -207,7 +207,7 @@ impl ArbiterClient {
                 let _ = timeout(self.timeouts.arbiter_retry, wake.changed()).await;
                 continue;
             };
-            let was_read = matches!(request, Request::Read);
+            let was_read = matches!(request, ArbiterRequest::Read);
             if was_read && sent < next_read && self.has_fresh_lease() {
                 let _ = timeout_at(next_tick(self.timeouts.arbiter_interval), wake.changed()).await;
                 continue;
@@ -229,7 +229,7 @@ impl ArbiterClient {
                 machine.handle_response(now, sent, response);
                 machine.request(now)
             });
-            if !(was_read && matches!(next, Request::Write(..))) {
+            if !(was_read && matches!(next, ArbiterRequest::Write(..))) {
                 let _ = timeout_at(next_tick(pause), wake.changed()).await;
             }
         }
@@ -271,7 +271,7 @@ impl ArbiterClient {
     async fn send(
         &self,
         key: &str,
-        request: &Request,
+        request: &ArbiterRequest,
         member: Option<usize>,
     ) -> Result<(usize, Response), String> {
         let known = self.state.lock().machine.site_epoch();
@@ -605,10 +605,10 @@ fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
 async fn call(
     member: &Cluster,
     key: &str,
-    request: &Request,
+    request: &ArbiterRequest,
     known: Epoch,
 ) -> Result<Response, String> {
-    let Request::Write(record, expect) = request else {
+    let ArbiterRequest::Write(record, expect) = request else {
         let (_, stored) = member
             .get(key.as_bytes())
             .await

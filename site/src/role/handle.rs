@@ -22,7 +22,7 @@ use crate::{
         accepted_loss::AcceptedLoss,
         checks,
         lost::{LostTail, history::LostTailError},
-        progress::{Move, MoveKind, Progress, Refusal},
+        progress::{Move, MoveKind, MoveProgress, Refusal},
         recovery, takeover,
     },
     parts::Parts,
@@ -32,7 +32,7 @@ use crate::{
         driver,
         machine::Stage,
         monitor,
-        peers::{self, Request},
+        peers::{self, PeerRequest},
         record,
         state::{self, StateError},
         worker,
@@ -197,7 +197,7 @@ impl SiteHandle {
 
     /// Checks a move and, unless `dry_run` is set, starts it. The last message reports the outcome. The
     /// move continues if the receiver is dropped.
-    pub fn start_move(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
+    pub fn start_move(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<MoveProgress> {
         let cx = self.cx.clone();
         let (mut report, progress) = match &request {
             MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
@@ -264,31 +264,31 @@ impl SiteHandle {
         let mut lines = self.start_move(request, false);
         loop {
             match lines.recv().await {
-                Some(Progress::Step(_)) => {}
-                Some(Progress::Done { .. }) => return Ok(()),
-                Some(Progress::Failed { why, .. }) => return Err(why),
+                Some(MoveProgress::Step(_)) => {}
+                Some(MoveProgress::Done { .. }) => return Ok(()),
+                Some(MoveProgress::Failed { why, .. }) => return Err(why),
                 None => return Err("this hub is no longer elected".to_owned()),
             }
         }
     }
 
     /// Responds to a hub of `region`. `None` declines the request.
-    pub(crate) async fn respond(&self, region: &str, request: Request) -> Option<Bytes> {
+    pub(crate) async fn respond(&self, region: &str, request: PeerRequest) -> Option<Bytes> {
         let cx = &self.cx;
         match request {
-            Request::Heartbeat(heartbeat) => {
+            PeerRequest::Heartbeat(heartbeat) => {
                 cx.parts.config.sites.get(region)?;
                 let promise = cx.arbiter.answer_heartbeat(heartbeat)?;
                 cx.tenure.is_exclusive().then(|| peers::encode(&promise))
             }
-            Request::Lease {
+            PeerRequest::Lease {
                 id,
                 ttl,
                 epoch,
                 revision,
             } => {
                 let ((change, at), leases) = (
-                    Request::lease(id, ttl, epoch, revision),
+                    PeerRequest::lease(id, ttl, epoch, revision),
                     cx.mirror.lock().leases.clone()?,
                 );
                 leases
@@ -296,28 +296,28 @@ impl SiteHandle {
                     .await
                     .then(|| peers::encode(&()))
             }
-            Request::CopyLeases => {
+            PeerRequest::CopyLeases => {
                 cx.role().record().filter(|record| record.home == region)?;
                 let leases = cx.mirror.lock().leases.clone()?;
                 leases.copy_all().await.then_some(())?;
                 Some(peers::encode(&()))
             }
-            Request::Compact { epoch, revision } if users::is_from_home(cx, region, epoch) => {
+            PeerRequest::Compact { epoch, revision } if users::is_from_home(cx, region, epoch) => {
                 let is_compacted = moves::compaction::apply(cx, Revision::new(revision)).await;
                 is_compacted.then(|| peers::encode(&()))
             }
-            Request::Pause(setting) => {
+            PeerRequest::Pause(setting) => {
                 cx.parts.config.sites.get(region)?;
                 let later = cx.parts.pause.merge(setting);
                 cx.parts.pause.confirmed.notify_waiters();
                 cx.parts.pause.save().await.ok()?;
                 Some(peers::encode(&later))
             }
-            Request::Health => Some(peers::encode(&cx.health())),
-            Request::Users(update) if users::is_from_home(cx, region, update.epoch) => {
+            PeerRequest::Health => Some(peers::encode(&cx.health())),
+            PeerRequest::Users(update) if users::is_from_home(cx, region, update.epoch) => {
                 Some(peers::encode(&cx.parts.users.receive(update).await))
             }
-            Request::Logins {
+            PeerRequest::Logins {
                 epoch,
                 batch,
                 after,
@@ -326,13 +326,13 @@ impl SiteHandle {
                 cx.parts.users.logins.merge(batch, true);
                 Some(peers::encode(&own))
             }
-            Request::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
+            PeerRequest::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
                 Some(peers::encode(&users::jwt::check(cx, &token).await?))
             }
-            Request::Compact { .. }
-            | Request::Users(_)
-            | Request::Logins { .. }
-            | Request::CheckToken { .. } => None,
+            PeerRequest::Compact { .. }
+            | PeerRequest::Users(_)
+            | PeerRequest::Logins { .. }
+            | PeerRequest::CheckToken { .. } => None,
         }
     }
 

@@ -20,7 +20,7 @@ use crate::{
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Request {
+pub(crate) enum PeerRequest {
     /// Asks for a promise not to take over. The response is its length.
     Heartbeat(Heartbeat),
     /// Asks to store the grant of a lease, or without `ttl` its revocation, which the home made at or before
@@ -51,8 +51,8 @@ pub(crate) enum Request {
     },
 }
 
-impl Request {
-    /// The change and the position of a [`Request::Lease`].
+impl PeerRequest {
+    /// The change and the position of a [`PeerRequest::Lease`].
     pub(crate) fn lease(
         id: i64,
         ttl: Option<i64>,
@@ -74,7 +74,7 @@ impl Request {
 }
 
 pub(crate) async fn heartbeat(hub: &Hub, region: &str, heartbeat: Heartbeat) -> Option<Duration> {
-    send(hub, region, &Request::Heartbeat(heartbeat)).await
+    send(hub, region, &PeerRequest::Heartbeat(heartbeat)).await
 }
 
 /// Returns whether the cluster of `region` has committed the change.
@@ -84,7 +84,7 @@ pub(crate) async fn store_lease(
     change: LeaseChange,
     at: Position,
 ) -> bool {
-    let request = Request::Lease {
+    let request = PeerRequest::Lease {
         id: change.id.get(),
         ttl: change.ttl,
         epoch: at.epoch,
@@ -94,13 +94,13 @@ pub(crate) async fn store_lease(
 }
 
 pub(crate) async fn health(hub: &Hub, region: &str) -> Option<SiteHealth> {
-    send(hub, region, &Request::Health).await
+    send(hub, region, &PeerRequest::Health).await
 }
 
 pub(crate) async fn send<T: DeserializeOwned>(
     hub: &Hub,
     region: &str,
-    request: &Request,
+    request: &PeerRequest,
 ) -> Option<T> {
     serde_json::from_slice(&hub.request_site(region, encode(request)).await?).ok()
 }

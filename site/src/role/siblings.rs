@@ -57,7 +57,7 @@ struct HubState {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Report {
+struct SiblingReport {
     hub: HubState,
     /// Present while the hub is elected.
     site: Option<SiteStatus>,
@@ -73,7 +73,7 @@ enum AddressState {
     Unreachable,
     Own,
     /// Another hub, and its report while it responds.
-    Other(Sibling, Option<Box<Report>>),
+    Other(Sibling, Option<Box<SiblingReport>>),
 }
 
 /// This hub among the hubs of its site.
@@ -203,7 +203,7 @@ impl Siblings {
             .unwrap_or_default()
     }
 
-    fn responding<T>(&self, select: impl Fn(&Sibling, &Report) -> Option<T>) -> Vec<T> {
+    fn responding<T>(&self, select: impl Fn(&Sibling, &SiblingReport) -> Option<T>) -> Vec<T> {
         let select = |address: &AddressState| match address {
             AddressState::Other(sibling, Some(report)) => select(sibling, report),
             _ => None,
@@ -350,7 +350,7 @@ impl Siblings {
                 }
             };
             let line = line.ok_or(StreamError::Ended)??;
-            let mut report: Box<Report> =
+            let mut report: Box<SiblingReport> =
                 serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
             match report.hub.is_stopping {
                 true => self.stopping.lock().insert(address.to_owned()),
@@ -437,7 +437,7 @@ impl Reporter {
                 })
             {
                 self.last = Some((Instant::now(), (hub, is_elected)));
-                let report = Report {
+                let report = SiblingReport {
                     hub,
                     site: driver.map(|driver| driver.status()),
                     reach: parts.hub.reach(),

@@ -57,7 +57,7 @@ use self::{
     load::ClusterLoad,
     permit::{Checks, Failure, Permit},
     release::release_each,
-    route::{Request, Route},
+    route::{AdmissionRequest, Route},
     space::SpaceAlarm,
     tokens::TokenChecker,
     waiting::WaitingCalls,
@@ -205,7 +205,7 @@ impl Gate {
             true => Checks::REPLICATION,
             false => Checks::of(call.method),
         };
-        let request = Request {
+        let request = AdmissionRequest {
             class,
             // A read is harmless until its response leaves.
             checks: Checks {
@@ -276,14 +276,15 @@ impl Gate {
         L: Future<Output = Result<T, CallError>>,
         F: Future<Output = Result<T, CallError>>,
     {
-        let request = Request::query(CallClass::Reads, Some(Instant::now() + QUERY_TIMEOUT));
+        let request =
+            AdmissionRequest::query(CallClass::Reads, Some(Instant::now() + QUERY_TIMEOUT));
         self.route(request, |permit, _| local(permit), forward)
             .await
             .map_err(query_error)
     }
 
     async fn admit_stream(&self, class: CallClass) -> Result<Route<'_>, CallError> {
-        let request = Request::query(class, Some(Instant::now() + QUERY_TIMEOUT));
+        let request = AdmissionRequest::query(class, Some(Instant::now() + QUERY_TIMEOUT));
         self.admit(request).await.map_err(query_error)
     }
 }

@@ -43,7 +43,7 @@ enum LockState {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Request {
+struct LockRequest {
     number: u64,
     target: LockState,
     /// Set by [`Lockout::allow_unlock`] and cleared by the next request.
@@ -59,7 +59,7 @@ struct RequestResult {
 
 pub(crate) struct Lockout {
     cluster: Option<Cluster>,
-    requested: watch::Sender<Request>,
+    requested: watch::Sender<LockRequest>,
     applied: watch::Sender<RequestResult>,
 }
 
@@ -69,7 +69,7 @@ impl Lockout {
         let (number, target) = (0, LockState::Unchanged);
         Self {
             cluster,
-            requested: watch::Sender::new(Request {
+            requested: watch::Sender::new(LockRequest {
                 number,
                 target,
                 may_unlock: false,
@@ -153,7 +153,7 @@ impl Lockout {
         // Set after a grant with an unknown outcome, which may still take effect.
         let mut grant_pending_until = None;
         loop {
-            let Request { number, target, .. } = *requested.borrow_and_update();
+            let LockRequest { number, target, .. } = *requested.borrow_and_update();
             let outcome = match target {
                 LockState::Unchanged => Ok(()),
                 LockState::Unlocked => grant_writes(cluster, &mut grant_pending_until).await,
@@ -192,14 +192,14 @@ impl Lockout {
     fn request_if(
         &self,
         target: LockState,
-        condition: impl FnOnce(&Request) -> bool,
+        condition: impl FnOnce(&LockRequest) -> bool,
     ) -> Option<u64> {
         let mut number = None;
         self.requested.send_if_modified(|request| {
             if !condition(request) {
                 return false;
             }
-            *request = Request {
+            *request = LockRequest {
                 number: request.number + 1,
                 target,
                 may_unlock: false,

@@ -105,7 +105,7 @@ struct State {
     trail: Trail,
     /// The number of connections to etcd at which `trail` was the cluster's history.
     trail_connections: u64,
-    reports: BTreeMap<String, Report>,
+    reports: BTreeMap<String, PositionReport>,
     /// The end of the released log.
     released: Revision,
     stalled_since: Option<Instant>,
@@ -121,7 +121,7 @@ impl State {
     }
 }
 
-struct Report {
+struct PositionReport {
     epoch: Epoch,
     tail: Tail,
     is_usable: bool,
@@ -135,7 +135,7 @@ struct Report {
     verified: Option<Tail>,
 }
 
-impl Report {
+impl PositionReport {
     /// The revision up to which the standby is a usable copy, or zero.
     fn revision(&self) -> Revision {
         let verified = self.verified.as_ref().filter(|_| self.is_usable);
@@ -276,7 +276,7 @@ impl Standbys {
             .remove(region)
             .filter(|old| old.epoch == at.epoch);
         let before = previous.as_ref().map(|old| old.comparison);
-        let mut report = Report {
+        let mut report = PositionReport {
             epoch: at.epoch,
             tail: Tail {
                 revision: at.revision,
@@ -325,7 +325,7 @@ impl Standbys {
     pub(crate) fn comparisons(&self) -> Vec<(String, Comparison, Tail)> {
         let state = self.state.lock();
         let reports = state.reports.iter();
-        let comparison = |report: &Report| match report.comparison {
+        let comparison = |report: &PositionReport| match report.comparison {
             Comparison::Consistent if report.has_other_history => Comparison::Unknown,
             comparison => comparison,
         };
@@ -371,7 +371,7 @@ impl Standbys {
             .reports
             .get(region)
             .filter(|report| self.is_fresh(report))
-            .map(Report::revision)
+            .map(PositionReport::revision)
     }
 
     /// The standbys that would refuse an automatic failover.
@@ -384,13 +384,13 @@ impl Standbys {
         self.regions(|report| report.is_stopping)
     }
 
-    fn regions(&self, selects: impl Fn(&Report) -> bool) -> BTreeSet<String> {
+    fn regions(&self, selects: impl Fn(&PositionReport) -> bool) -> BTreeSet<String> {
         let state = self.state.lock();
         let selected = state.reports.iter().filter(|(_, report)| selects(report));
         selected.map(|(region, _)| region.clone()).collect()
     }
 
-    fn is_fresh(&self, report: &Report) -> bool {
+    fn is_fresh(&self, report: &PositionReport) -> bool {
         report.received.elapsed() < self.timeouts.position_validity
     }
 

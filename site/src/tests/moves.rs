@@ -22,7 +22,7 @@ use super::{
     scenario, simulate,
     world::{AP, ARBITER, EU, Mode, REGIONS, SA, Setup, US, World, assert_refused, switchover},
 };
-use crate::{AcceptedLoss, Blob, LostTailError, MoveRequest, Progress, Stage};
+use crate::{AcceptedLoss, Blob, LostTailError, MoveProgress, MoveRequest, Stage};
 
 /// Writes to a cluster without its hub.
 pub(super) async fn write_directly(world: &World, site: usize, op: WriteOp) {
@@ -935,7 +935,7 @@ fn a_pause_works_without_the_home_and_outlasts_restarts() {
     scenario(setup, async |world| {
         let set_paused = async |site, is_paused| {
             let outcome = world.hub(site).site().unwrap().set_paused(is_paused).await;
-            assert!(matches!(outcome, Progress::Done { .. }), "{outcome:?}");
+            assert!(matches!(outcome, MoveProgress::Done { .. }), "{outcome:?}");
         };
         // The hubs that get the command are not elected, and have no link to another site.
         let _etcd = world.etcd[US].crash();

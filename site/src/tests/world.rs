@@ -26,7 +26,7 @@ use super::{
     node::{Environment, HUB_PORT, Installer, Node},
 };
 use crate::{
-    Clusters, FailoverConfig, MoveRequest, MoveStep, Progress, SiteConfig, SiteStatus, Stage,
+    Clusters, FailoverConfig, MoveProgress, MoveRequest, MoveStep, SiteConfig, SiteStatus, Stage,
     Timeouts,
 };
 
@@ -295,12 +295,12 @@ impl World {
                 Ok(None) | Err(_) => return Err("the hub has stopped".to_owned()),
             };
             match line {
-                Progress::Step(step) => {
+                MoveProgress::Step(step) => {
                     self.excuses.lock().operator_failed_over |=
                         is_failover && step.step != MoveStep::Check
                 }
-                Progress::Done { .. } => return Ok(()),
-                Progress::Failed { why, .. } => return Err(why),
+                MoveProgress::Done { .. } => return Ok(()),
+                MoveProgress::Failed { why, .. } => return Err(why),
             }
         }
     }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::{
     role::{
         context::Context,
-        peers::{self, Request},
+        peers::{self, PeerRequest},
     },
     status::health::TokenRejection,
 };
@@ -49,7 +49,7 @@ async fn check_at(cx: &Context, epoch: Epoch, region: &str) -> Option<Acceptance
     if token.split('.').count() != 3 {
         return Some(Ok(()));
     }
-    let request = Request::CheckToken {
+    let request = PeerRequest::CheckToken {
         epoch,
         token: token.to_owned(),
     };

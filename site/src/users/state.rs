@@ -66,11 +66,11 @@ pub(crate) struct Received {
     pub(crate) version: AuthVersion,
     pub(crate) users: Option<Arc<Users>>,
     at: Instant,
-    pub(crate) progress: Progress,
+    pub(crate) progress: CopyState,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum CopyState {
     /// This hub has only a version, and nothing to compare it with.
     Unknown,
     Copying,
@@ -198,14 +198,14 @@ impl UserState {
                 }
                 (_, Some(users)) => {
                     self.wake.notify_one();
-                    (Some(users), Progress::Copying)
+                    (Some(users), CopyState::Copying)
                 }
                 (Some(_), None) => {
                     let reason =
                         "they were changed directly at the home's etcd, and have not arrived";
-                    (None, Progress::Lacking(reason.to_owned()))
+                    (None, CopyState::Lacking(reason.to_owned()))
                 }
-                (None, None) => (None, Progress::Unknown),
+                (None, None) => (None, CopyState::Unknown),
             };
             let at = Instant::now();
             *received = Some(Received {
@@ -217,12 +217,12 @@ impl UserState {
             });
         });
         let mut states = self.received.subscribe();
-        let is_copying = |received: &Received| received.progress == Progress::Copying;
+        let is_copying = |received: &Received| received.progress == CopyState::Copying;
         let settled =
             states.wait_for(|received| is_outdated || !received.as_ref().is_some_and(is_copying));
         settled.await.is_ok_and(|received| {
             received.as_ref().is_some_and(|received| {
-                (received.version, &received.progress) == (version, &Progress::Current)
+                (received.version, &received.progress) == (version, &CopyState::Current)
             })
         })
     }
@@ -242,15 +242,15 @@ impl UserState {
         let received = self.received.borrow();
         received
             .as_ref()
-            .is_some_and(|received| received.progress == Progress::Current)
+            .is_some_and(|received| received.progress == CopyState::Current)
     }
 
     /// Returns why this standby, in `region`, lacks users that the home has announced.
     pub(crate) fn lacking(&self, region: &str) -> Option<String> {
         let reason = match &self.received.borrow().as_ref()?.progress {
-            Progress::Unknown | Progress::Current => return None,
-            Progress::Copying => "they are being copied".to_owned(),
-            Progress::Lacking(reason) => reason.clone(),
+            CopyState::Unknown | CopyState::Current => return None,
+            CopyState::Copying => "they are being copied".to_owned(),
+            CopyState::Lacking(reason) => reason.clone(),
         };
         Some(format!(
             "{region} lacks the home's latest users, passwords or roles: {reason}"

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
-use meridian_gateway_zookeeper::proto::Request;
+use meridian_gateway_zookeeper::proto::ClientRequest;
 use meridian_tests::{
     installation::{Machine, Role},
     wait::{poll, within},
@@ -123,7 +123,7 @@ async fn serves(world: &World, n: usize) -> Result<()> {
             .await
             .context("DNS")?;
         let mut session = ports.hostile.open_session().await.context("ZooKeeper")?;
-        let set = Request::SetData {
+        let set = ClientRequest::SetData {
             path: "/hostile".into(),
             data: None,
             version: -1,

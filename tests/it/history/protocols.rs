@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use http::Method;
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
-    proto::{Acl, ConnectRequest, Identity, NewNode, Operations, Request, Stat},
+    proto::{Acl, ClientRequest, ConnectRequest, Identity, NewNode, Operations, Stat},
 };
 use meridian_tests::{
     cluster::Cluster,
@@ -82,7 +82,7 @@ impl Everything {
         })
         .await?;
         client
-            .call(Request::Auth {
+            .call(ClientRequest::Auth {
                 kind: 0,
                 scheme: "digest".into(),
                 credentials: login.into(),
@@ -104,7 +104,7 @@ async fn create(client: &mut ZooKeeper, path: &str, flags: i32) -> Result<String
         acl,
         flags,
     };
-    Ok(client.call(Request::Create { node }).await?.parse()?)
+    Ok(client.call(ClientRequest::Create { node }).await?.parse()?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,7 +137,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
     same(
         "the error",
         zookeeper
-            .call(Request::Delete {
+            .call(ClientRequest::Delete {
                 path: "/queue/item-0000000000".into(),
                 version: -1,
             })
@@ -152,7 +152,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
         same(
             "the error",
             zookeeper
-                .call(Request::Delete { path, version: -1 })
+                .call(ClientRequest::Delete { path, version: -1 })
                 .await?
                 .header
                 .error,
@@ -193,7 +193,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
     let expected = "delete  /queue\n  by digest:ann from 127.0.0.1 in eu through zookeeper\n  - (ACL digest:ann:rwcda)\n  - secret data";
     run(admin, "history --zookeeper /queue", 0, expected)?;
     zookeeper
-        .call(Request::Exists {
+        .call(ClientRequest::Exists {
             path: "/queue".into(),
             watch: true,
         })
@@ -204,7 +204,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
         0,
         "Changed 2 keys",
     )?;
-    let read = || Request::GetData {
+    let read = || ClientRequest::GetData {
         path: "/queue/item-0000000001".into(),
         watch: false,
     };
@@ -234,7 +234,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
     )?;
     let later = create(&mut zookeeper, "/queue/item-", 2).await?;
     ensure!(*later > *"/queue/item-0000000002", "{later} is used again");
-    let delete = |path| Request::Delete { path, version: -1 };
+    let delete = |path| ClientRequest::Delete { path, version: -1 };
     zookeeper.call(delete(later)).await?;
     take_back(&output)?;
 
@@ -254,7 +254,7 @@ async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Resul
         )?;
     }
     let children = zookeeper
-        .call(Request::GetChildren {
+        .call(ClientRequest::GetChildren {
             path: "/".into(),
             watch: false,
         })
@@ -324,7 +324,7 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
     create(&mut all.zookeeper("ann:secret").await?, "/z", 0).await?;
     all.zookeeper("bob:secret")
         .await?
-        .call(Request::GetData {
+        .call(ClientRequest::GetData {
             path: "/z".into(),
             watch: false,
         })
@@ -539,7 +539,7 @@ async fn requests_that_need_no_permission_cannot_fill_the_audit_log() -> Result<
     let operations = Operations(Vec::new());
     all.zookeeper("user:password")
         .await?
-        .call(Request::Multi { operations })
+        .call(ClientRequest::Multi { operations })
         .await?;
     let read = json!([{"KV": {"Verb": "get-tree", "Key": "a"}}]);
     all.consul.put("/v1/txn", &read.to_string()).await?;

@@ -31,7 +31,7 @@ const PACE: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Request {
+enum ProbeKind {
     Write,
     LinearizableRead,
     SerializableRead,
@@ -46,7 +46,7 @@ struct Results {
 #[derive(Default)]
 struct Entries {
     notes: Vec<(Instant, String)>,
-    results: BTreeMap<Request, Results>,
+    results: BTreeMap<ProbeKind, Results>,
     acknowledged: Vec<String>,
 }
 
@@ -124,12 +124,12 @@ impl Observer {
             false => Watcher::start("the watch", &url, PREFIX, watch_start),
         };
         let mut tasks = JoinSet::new();
-        for request in [Request::Write, Request::LinearizableRead] {
+        for request in [ProbeKind::Write, ProbeKind::LinearizableRead] {
             tasks.spawn(send(request, Client::connect(&url)?, journal.clone()));
         }
         let reader = Client::connect(&url)?;
         tasks.spawn(send(
-            Request::SerializableRead,
+            ProbeKind::SerializableRead,
             reader.clone(),
             journal.clone(),
         ));
@@ -189,16 +189,16 @@ impl Observer {
     }
 }
 
-async fn send(request: Request, client: Client, journal: Journal) {
+async fn send(request: ProbeKind, client: Client, journal: Journal) {
     for n in 0_u64.. {
         let key = format!("{PREFIX}{n}");
         let call = async {
-            if request == Request::Write {
+            if request == ProbeKind::Write {
                 client.put(request::put(key.clone(), "")).await?;
                 journal.lock().acknowledged.push(key);
                 return Ok(());
             }
-            let serializable = request == Request::SerializableRead;
+            let serializable = request == ProbeKind::SerializableRead;
             client
                 .range(RangeRequest {
                     serializable,

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::Result;
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
-    proto::{ANY_VERSION, ConnectRequest, Request},
+    proto::{ANY_VERSION, ClientRequest, ConnectRequest},
 };
 use meridian_tests::{client::Client, consul::Consul, installation::Installation, ports, request};
 use tokio::{
@@ -87,19 +87,19 @@ impl Frontends {
         )
         .await?;
         client
-            .call(Request::SetData {
+            .call(ClientRequest::SetData {
                 path: "/".to_owned(),
                 data: None,
                 version: ANY_VERSION,
             })
             .await?;
         client
-            .call(Request::GetData {
+            .call(ClientRequest::GetData {
                 path: "/missing".to_owned(),
                 watch: false,
             })
             .await?;
-        client.call(Request::CloseSession).await?;
+        client.call(ClientRequest::CloseSession).await?;
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_delegate::LinkRole;
-use meridian_site::{MoveKind, Progress};
+use meridian_site::{MoveKind, MoveProgress};
 use meridian_standby::status::VerifyVerdict;
 
 use super::{
@@ -337,7 +337,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
             .min();
         let mut result = format!("continued at revision {}", new.base);
         for status in journal_moves.clone() {
-            if let Some(Progress::Done {
+            if let Some(MoveProgress::Done {
                 epoch, pause_ms, ..
             }) = status.ended
                 && epoch == Some(new.epoch)
@@ -360,7 +360,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
         });
     }
     for status in journal_moves {
-        if let Some(Progress::Failed { why, .. }) = &status.ended {
+        if let Some(MoveProgress::Failed { why, .. }) = &status.ended {
             let (kind, at_unix) = (
                 kind(status.kind == MoveKind::Failover),
                 Some(status.begun_unix),

@@ -69,7 +69,7 @@ pub type Action = Arc<dyn Fn(&str) -> Result<Lines, String> + Send + Sync>;
 
 /// Starts a request for keys. It ends when the returned channel closes.
 pub type KeysAction =
-    Arc<dyn Fn(protocol::Request, Operator) -> mpsc::Receiver<protocol::Line> + Send + Sync>;
+    Arc<dyn Fn(protocol::HistoryRequest, Operator) -> mpsc::Receiver<protocol::Line> + Send + Sync>;
 
 /// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
 pub type Lines = mpsc::Receiver<String>;

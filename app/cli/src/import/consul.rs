@@ -23,7 +23,7 @@ use self::{
 };
 use crate::{
     command::{Exit, report, show_note},
-    import::Progress,
+    import::ImportProgress,
 };
 
 /// How many of the records that only the target has are named.
@@ -147,7 +147,7 @@ impl Import {
                 "Make sure that no application writes to either side.",
             ),
         };
-        let (mut progress, mut counts) = (Progress::start(), BTreeMap::<Kind, Counts>::new());
+        let (mut progress, mut counts) = (ImportProgress::start(), BTreeMap::<Kind, Counts>::new());
         let settings = target.get("agent/self", "").await?["DebugConfig"].take();
         let prefixes = records::items(&settings["GlobalPrefixes"]).map(records::text);
         let prefixes = Vec::from_iter(prefixes);

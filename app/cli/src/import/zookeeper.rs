@@ -13,7 +13,7 @@ use meridian_gateway_zookeeper::{
     client::{Client, Transport},
     digest_identity,
     import::{self, Pass, Totals},
-    proto::{ConnectRequest, Identity, Request},
+    proto::{ClientRequest, ConnectRequest, Identity},
 };
 use meridian_runtime::{connect, tls};
 use serde_json::json;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use crate::{
     command::{report, show_note},
-    import::Progress,
+    import::ImportProgress,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,9 +132,9 @@ impl Import {
     async fn check_target(&self, target: &mut Client) -> Result<()> {
         let root = || "/".to_owned();
         let requests = [
-            Request::WhoAmI,
-            Request::Sync { path: root() },
-            Request::GetChildren {
+            ClientRequest::WhoAmI,
+            ClientRequest::Sync { path: root() },
+            ClientRequest::GetChildren {
                 path: root(),
                 watch: false,
             },
@@ -194,7 +194,7 @@ impl Import {
         )
         .await?;
         if let Some(file) = login {
-            let login = Request::Auth {
+            let login = ClientRequest::Auth {
                 kind: 0,
                 scheme: "digest".to_owned(),
                 credentials: read_login(file)?,
@@ -228,7 +228,7 @@ async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Resul
             totals.nodes, totals.ephemerals
         )
     };
-    let mut shown = Progress::start();
+    let mut shown = ImportProgress::start();
     let progress = |totals, problems: &[String]| {
         problems.iter().for_each(|problem| shown.problem(problem));
         shown.update(|| summary(totals));

@@ -12,7 +12,8 @@ use meridian_conf::Cluster;
 use meridian_node::{HomeClient, NodeSpec};
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
-    BootstrapOptions, BootstrapReport, Commands, Fetch, LocalMembers, Member, Plan, Progress,
+    BootstrapOptions, BootstrapProgress, BootstrapReport, Commands, Fetch, LocalMembers, Member,
+    Plan,
 };
 use serde_json::{Value, json};
 
@@ -354,7 +355,7 @@ impl ProgressDisplay {
     }
 }
 
-impl Progress for ProgressDisplay {
+impl BootstrapProgress for ProgressDisplay {
     fn step(&self, message: &str) {
         match self.0.is_hidden() {
             true => show_note(message),

@@ -10,7 +10,7 @@ use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     leases::Hold,
-    promote::{self, Progress, PromoteOptions, PromotionReport, Step},
+    promote::{self, PromoteOptions, PromoteProgress, PromotionReport, Step},
 };
 
 use super::PATH;
@@ -99,8 +99,8 @@ async fn run(options: &Options, spec: &NodeSpec, tasks: &TaskGroup) -> Result<Ex
     Ok(Exit::Success)
 }
 
-fn draw(bar: &ProgressBar, progress: Progress) {
-    let Progress { step, done, total } = progress;
+fn draw(bar: &ProgressBar, progress: PromoteProgress) {
+    let PromoteProgress { step, done, total } = progress;
     bar.set_message(match step {
         Step::Detaching => "detaching keys from leases",
         Step::Granting => "restoring TTLs",

@@ -10,7 +10,7 @@ use meridian_node::{HomeClient, NodeSpec, Verification, VerifyRequest};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     status::{Mode, StatusTracker},
-    verify::{AuthComparison, Progress, Report},
+    verify::{AuthComparison, VerifyProgress, VerifyReport},
 };
 
 use super::PATH;
@@ -160,9 +160,9 @@ impl Printer {
         Ok(())
     }
 
-    fn draw(&self, progress: Progress) -> Result<()> {
+    fn draw(&self, progress: VerifyProgress) -> Result<()> {
         match progress {
-            Progress::Started {
+            VerifyProgress::Started {
                 home,
                 standby,
                 keys,
@@ -179,13 +179,13 @@ impl Printer {
                     format!("comparing the home at {home} with the standby at {standby}")
                 });
             }
-            Progress::Compared { keys, differences } => {
+            VerifyProgress::Compared { keys, differences } => {
                 self.bar.set_position(keys);
                 if differences > 0 {
                     self.bar.set_message(format!("{differences} keys DIFFER"));
                 }
             }
-            Progress::Restarted { side, revision } => self.bar.println(format!(
+            VerifyProgress::Restarted { side, revision } => self.bar.println(format!(
                 "the {side} compacted revision {revision}; starting over"
             )),
         }
@@ -202,7 +202,7 @@ impl Printer {
     }
 }
 
-fn describe(report: &Report) -> String {
+fn describe(report: &VerifyReport) -> String {
     let mut lines = vec![
         report.result(),
         format!(
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn only_complete_and_equal_reports_succeed() {
-        let mut report = Report::default();
+        let mut report = VerifyReport::default();
         let equal = Line::from_result(&Ok(report.clone())).to_json();
         report.counts.keys = 1;
         let different = Line::from_result(&Ok(report)).to_json();

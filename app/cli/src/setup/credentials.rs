@@ -11,7 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_conf::HIDDEN;
 use meridian_installation::{
-    Clients, Directory, Key, Machine, Record, Refusal, Request, RequestedKey, Role, SettingsRequest,
+    Clients, Directory, HubRequest, Key, Machine, Record, Refusal, RequestedKey, Role,
+    SettingsRequest,
 };
 use meridian_runtime::unix_ms;
 use serde_json::json;
@@ -140,7 +141,7 @@ async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
 
 /// Adds a new certificate to the record, or leaves that to this machine's node.
 async fn add_to_list(dir: &Directory, record: &Record, new: Clients) -> Result<()> {
-    let request = Request::AddClients(new.clone());
+    let request = HubRequest::AddClients(new.clone());
     match tokio::time::timeout(LISTING_TIMEOUT, dir.call(&request, Duration::ZERO)).await {
         Ok(Ok(reply)) => {
             let listed = reply
@@ -205,7 +206,7 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
 
 async fn list(dir: &Directory) -> Result<()> {
     let record = match dir
-        .call(&Request::Fetch(-1), Duration::ZERO)
+        .call(&HubRequest::Fetch(-1), Duration::ZERO)
         .await
         .map(|reply| reply.record)
     {
@@ -251,7 +252,7 @@ async fn list(dir: &Directory) -> Result<()> {
 
 async fn revoke(dir: &Directory, name: &str) -> Result<()> {
     let was_listed = dir.record()?.0.lists_client(name);
-    let record = change(dir, Request::RevokeClient(name.to_owned())).await?;
+    let record = change(dir, HubRequest::RevokeClient(name.to_owned())).await?;
     if !was_listed {
         show_warning("no listed certificate has this name, so check its spelling");
     }
@@ -270,7 +271,7 @@ async fn revoke(dir: &Directory, name: &str) -> Result<()> {
 }
 
 async fn rotate_root(dir: &Directory) -> Result<()> {
-    let record = change(dir, Request::RotateRoot).await?;
+    let record = change(dir, HubRequest::RotateRoot).await?;
     let steps = rotation_steps(dir, &record, &operators_secrets(dir).await).join("\n");
     show_roots(
         dir,
@@ -304,7 +305,7 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String
 /// Returns the names of the settings that are files or secrets.
 pub(super) async fn operators_secrets(dir: &Directory) -> Vec<String> {
     let reply = dir
-        .call(&Request::Settings(SettingsRequest::Show), Duration::ZERO)
+        .call(&HubRequest::Settings(SettingsRequest::Show), Duration::ZERO)
         .await;
     let summary = reply
         .ok()
@@ -318,7 +319,7 @@ pub(super) async fn operators_secrets(dir: &Directory) -> Vec<String> {
 }
 
 async fn retire_root(dir: &Directory) -> Result<()> {
-    let record = change(dir, Request::RetireRoot(dir.newest_root()?)).await?;
+    let record = change(dir, HubRequest::RetireRoot(dir.newest_root()?)).await?;
     if !record.invitations.is_empty() {
         show_warning(
             "tokens from before the rotation no longer work for `join`, but stay valid. Revoke them: see `meridian token --list`",
@@ -348,7 +349,7 @@ fn show_roots(dir: &Directory, record: &Record, text: &str) -> Result<()> {
 }
 
 /// Changes the record, and waits until the machines follow it.
-async fn change(dir: &Directory, request: Request) -> Result<Record> {
+async fn change(dir: &Directory, request: HubRequest) -> Result<Record> {
     let record = dir
         .call(&request, HUB_TIMEOUT)
         .await?

@@ -14,8 +14,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
 use meridian_installation::{
-    ClientCa, Directory, Key, Machine, PublicKey, Record, Refusal, Request, Restore, Role, Token,
-    call_any, endorse, etcd,
+    ClientCa, Directory, HubRequest, Key, Machine, PublicKey, Record, Refusal, Restore, Role,
+    Token, call_any, endorse, etcd,
 };
 use meridian_node::host;
 use meridian_runtime::{TaskGroup, address::HostPort, unix_ms};
@@ -424,7 +424,7 @@ fn replace_issuer(dir: &Directory, chain: String) -> Result<&'static str> {
         return Ok("unchanged");
     }
     block_on(async |_| {
-        dir.call(&Request::Endorse(chain), HUB_TIMEOUT).await?;
+        dir.call(&HubRequest::Endorse(chain), HUB_TIMEOUT).await?;
         Ok("endorsed")
     })
 }
@@ -652,7 +652,7 @@ impl Plan {
     ) -> Result<()> {
         self.check(dir, options).await?;
         let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
-        let request = Request::Join {
+        let request = HubRequest::Join {
             secret: token.secret.clone(),
             machine: self.machine.clone(),
             client_ca: self.ca_key.client_ca()?,
@@ -660,7 +660,10 @@ impl Plan {
         };
         let call =
             async |request| call_any(&self.node_key, &token.root, &hubs, &request, limit).await;
-        let skew = call(Request::DryRun(Box::new(request.clone()))).await?.time - unix_ms();
+        let skew = call(HubRequest::DryRun(Box::new(request.clone())))
+            .await?
+            .time
+            - unix_ms();
         ensure!(
             skew.abs() <= CLOCK_SKEW_MAX_MS,
             "this machine's clock differs from the hub's by {} s. Synchronize the clocks, for example with NTP",

@@ -7,7 +7,7 @@ use clap::Args;
 use futures_util::future::join_all;
 use meridian_conf::is_within;
 use meridian_installation::{
-    Directory, Machine, Record, Request, Role, SettingsRequest, split_name,
+    Directory, HubRequest, Machine, Record, Role, SettingsRequest, split_name,
 };
 use serde_json::json;
 
@@ -39,7 +39,7 @@ pub(crate) struct Options {
 pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
     let id = options.id.as_str();
     let suspect = (!options.former).then_some(id);
-    let request = Request::Remove {
+    let request = HubRequest::Remove {
         id: id.to_owned(),
         is_stolen: options.stolen,
         is_former: options.former,
@@ -114,7 +114,7 @@ async fn take_home_from(dir: &Directory, id: &str, record: &Record, me: &Machine
     let Some(target) = target else {
         return false;
     };
-    let request = Request::Settings(SettingsRequest::Switchover(me.region.clone()));
+    let request = HubRequest::Settings(SettingsRequest::Switchover(me.region.clone()));
     let has_moved = dir.call_hub(target, &request).await.is_ok();
     if has_moved {
         show_note(&format!("Moved the home to {}", me.region));
@@ -124,7 +124,7 @@ async fn take_home_from(dir: &Directory, id: &str, record: &Record, me: &Machine
 
 /// Lets all other hubs refuse the machine named `id`. Returns those that have confirmed it.
 async fn lock_out(dir: &Directory, id: &str, record: &Record) -> Vec<String> {
-    let request = &Request::LockOut(id.to_owned());
+    let request = &HubRequest::LockOut(id.to_owned());
     let mut calls = Vec::new();
     for hub in record
         .hubs()
@@ -156,7 +156,7 @@ fn show_locked_out(id: &str, hubs: &[String]) {
 async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
     let mut steps = Vec::new();
     // Reading the newest list of tokens needs the home's lease, as a write does.
-    let probe = Request::DryRun(Box::new(Request::Invite(Vec::new())));
+    let probe = HubRequest::DryRun(Box::new(HubRequest::Invite(Vec::new())));
     if dir.call(&probe, HUB_TIMEOUT).await.is_err() {
         steps.push(
             "Run `meridian recover` now: without that machine, all writes have stopped.".to_owned(),

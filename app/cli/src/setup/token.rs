@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
 use meridian_admin::printable::printable_line;
-use meridian_installation::{Directory, Grant, Invitation, Request, Role, Token};
+use meridian_installation::{Directory, Grant, HubRequest, Invitation, Role, Token};
 use serde_json::{Value, json};
 
 use super::{HUB_TIMEOUT, name};
@@ -120,7 +120,8 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
             invitations.push(invitation);
         }
     }
-    dir.call(&Request::Invite(invitations), HUB_TIMEOUT).await?;
+    dir.call(&HubRequest::Invite(invitations), HUB_TIMEOUT)
+        .await?;
     report(
         &text,
         json!({ "tokens": tokens, "ttl_seconds": ttl.map(|ttl| ttl.as_secs()) }),
@@ -168,7 +169,7 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
             .any(|token| token.id() == id),
         "no valid token has this id. `meridian token --list` shows them"
     );
-    dir.call(&Request::RevokeToken(id.to_owned()), HUB_TIMEOUT)
+    dir.call(&HubRequest::RevokeToken(id.to_owned()), HUB_TIMEOUT)
         .await?;
     report(
         &format!("Revoked {id}. The machines that have joined with it stay until you remove them."),
@@ -179,7 +180,7 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
 
 /// Asks the home, because a hub's copy of the record may lack the newest token. An invitation also drops expired ones.
 async fn valid_tokens(dir: &Directory) -> Result<Vec<Invitation>> {
-    let request = Request::DryRun(Box::new(Request::Invite(Vec::new())));
+    let request = HubRequest::DryRun(Box::new(HubRequest::Invite(Vec::new())));
     let record = dir.call(&request, HUB_TIMEOUT).await?.record;
     Ok(record.context("the hub sent no record")?.invitations)
 }

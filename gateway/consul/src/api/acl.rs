@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     blocking::{ReadOptions, read, read_optional},
-    request::Request,
+    request::ApiRequest,
     response::Response,
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
 /// The accessor id that the configured tokens report. They have no record.
 const CONFIGURED_ID: &str = "00000000-0000-0000-0000-000000000003";
 
-pub(super) async fn list(request: &Request, kind: Kind) -> Result<Response> {
+pub(super) async fn list(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let region = request.region()?;
     let filters @ [policy, role, service, method] =
         ["policy", "role", "servicename", "authmethod"].map(|name| request.non_empty(name));
@@ -60,20 +60,20 @@ pub(super) async fn list(request: &Request, kind: Kind) -> Result<Response> {
     .await
 }
 
-pub(super) async fn get(request: &Request, kind: Kind) -> Result<Response> {
+pub(super) async fn get(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let id = request
         .required_name(&format!("{} ID", kind.as_str()))?
         .to_lowercase();
     read_one(request, kind, |index| index.acls.get(kind, &id).cloned()).await
 }
 
-pub(super) async fn get_by_name(request: &Request, kind: Kind) -> Result<Response> {
+pub(super) async fn get_by_name(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let name = request.required_name(&format!("{} Name", kind.as_str()))?;
     read_one(request, kind, |index| index.acls.named(kind, name).cloned()).await
 }
 
 async fn read_one(
-    request: &Request,
+    request: &ApiRequest,
     kind: Kind,
     find: impl Fn(&CatalogIndex) -> Option<Arc<AclEntry>>,
 ) -> Result<Response> {
@@ -119,7 +119,7 @@ async fn read_one(
 }
 
 /// Returns the request's own token. By default it needs no home, because clients use it to validate their token.
-pub(super) async fn own_token(request: &Request) -> Result<Response> {
+pub(super) async fn own_token(request: &ApiRequest) -> Result<Response> {
     let mut options = ReadOptions::with_default(request, Some(Level::Serializable))?;
     let view = options.admit().await?;
     // A client must not learn the secret of `default_token`.
@@ -151,7 +151,7 @@ pub(super) async fn own_token(request: &Request) -> Result<Response> {
 }
 
 /// Describes the replica as Consul describes a secondary datacenter's copy of the ACLs.
-pub(super) async fn replication(request: &Request) -> Result<Response> {
+pub(super) async fn replication(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     let (view, index) = (
         store.admit(Level::Serializable).await?,
@@ -168,7 +168,7 @@ pub(super) async fn replication(request: &Request) -> Result<Response> {
     })))
 }
 
-pub(super) async fn unsupported(request: &Request) -> Result<Response> {
+pub(super) async fn unsupported(request: &ApiRequest) -> Result<Response> {
     Err(api_error!(
         NOT_IMPLEMENTED,
         "{} is not supported: Meridian has no auth methods and no legacy ACL API. Create tokens with PUT /v1/acl/token",

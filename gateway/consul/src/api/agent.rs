@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{
     blocking::ReadOptions,
     register::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
-    request::Request,
+    request::ApiRequest,
     response::Response,
 };
 use crate::{
@@ -59,7 +59,7 @@ impl Health {
     }
 }
 
-pub(super) async fn services(request: &Request) -> Result<Response> {
+pub(super) async fn services(request: &ApiRequest) -> Result<Response> {
     let filter = request.filter(&schema::NODE_SERVICE)?;
     let services = visible_services(request).await?;
     let items = services
@@ -70,7 +70,7 @@ pub(super) async fn services(request: &Request) -> Result<Response> {
     )))
 }
 
-pub(super) async fn checks(request: &Request) -> Result<Response> {
+pub(super) async fn checks(request: &ApiRequest) -> Result<Response> {
     let (filter, checks) = (
         request.filter(&schema::CHECK)?,
         registered_checks(request).await?,
@@ -86,7 +86,7 @@ pub(super) async fn checks(request: &Request) -> Result<Response> {
 }
 
 /// Returns one service. Blocks while its content hash equals the `hash` parameter.
-pub(super) async fn service(request: &Request) -> Result<Response> {
+pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
     let (store, id, options) = (&request.store, &request.name, ReadOptions::new(request)?);
     let waiter = store.catalog.waiter([Topic::Node(
         Lowercase::new(&store.region),
@@ -107,7 +107,7 @@ pub(super) async fn service(request: &Request) -> Result<Response> {
     }
 }
 
-pub(super) async fn health_by_id(request: &Request) -> Result<Response> {
+pub(super) async fn health_by_id(request: &ApiRequest) -> Result<Response> {
     let (id, checks) = (&request.name, registered_checks(request).await?);
     let service = find_service(request).await?;
     let (health, body) = service
@@ -124,7 +124,7 @@ pub(super) async fn health_by_id(request: &Request) -> Result<Response> {
     ))
 }
 
-pub(super) async fn health_by_name(request: &Request) -> Result<Response> {
+pub(super) async fn health_by_name(request: &ApiRequest) -> Result<Response> {
     let (name, checks) = (&request.name, registered_checks(request).await?);
     let mut services = visible_services(request).await?;
     services.retain(|service| service.record.service.eq_ignore_ascii_case(name));
@@ -140,11 +140,11 @@ pub(super) async fn health_by_name(request: &Request) -> Result<Response> {
     ))
 }
 
-pub(super) async fn version(_: &Request) -> Result<Response> {
+pub(super) async fn version(_: &ApiRequest) -> Result<Response> {
     Ok(Response::json(&json!({"HumanVersion": VERSION})))
 }
 
-pub(super) async fn host(_: &Request) -> Result<Response> {
+pub(super) async fn host(_: &ApiRequest) -> Result<Response> {
     let memory = os::machine_memory();
     Ok(Response::json(&json!({
         "Host": {"hostname": os::host_name(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
@@ -155,7 +155,7 @@ pub(super) async fn host(_: &Request) -> Result<Response> {
 }
 
 /// Returns the few gauges that Consul's clients look for.
-pub(super) async fn metrics(request: &Request) -> Result<Response> {
+pub(super) async fn metrics(request: &ApiRequest) -> Result<Response> {
     let is_json = request.param("format") != Some("prometheus");
     ensure!(
         is_json,
@@ -181,7 +181,7 @@ pub(super) async fn metrics(request: &Request) -> Result<Response> {
     })))
 }
 
-pub(super) async fn leave(_: &Request) -> Result<Response> {
+pub(super) async fn leave(_: &ApiRequest) -> Result<Response> {
     let fix = "stop the gateway, or remove the node with /v1/catalog/deregister";
     Err(api_error!(
         NOT_IMPLEMENTED,
@@ -189,13 +189,13 @@ pub(super) async fn leave(_: &Request) -> Result<Response> {
     ))
 }
 
-pub(super) async fn force_leave(request: &Request) -> Result<Response> {
+pub(super) async fn force_leave(request: &ApiRequest) -> Result<Response> {
     removal::force_leave(&request.store, &request.name).await?;
     Ok(Response::default())
 }
 
 /// Refuses to set a token that would have an effect in Consul. The others authenticate agents, which gateways do not need.
-pub(super) async fn set_token(request: &Request) -> Result<Response> {
+pub(super) async fn set_token(request: &ApiRequest) -> Result<Response> {
     let has_effect = matches!(request.name.as_str(), "default" | "acl_token" | "dns");
     ensure!(
         !has_effect || request.acl_settings().is_none(),
@@ -206,12 +206,12 @@ pub(super) async fn set_token(request: &Request) -> Result<Response> {
 }
 
 /// Accepts a request that has no meaning without gossip or an agent configuration.
-pub(super) async fn ignore(_: &Request) -> Result<Response> {
+pub(super) async fn ignore(_: &ApiRequest) -> Result<Response> {
     Ok(Response::default())
 }
 
 /// Reads the node of the client's machine.
-async fn read_node<T>(request: &Request, read: impl FnOnce(&NodeEntry) -> T) -> Result<T> {
+async fn read_node<T>(request: &ApiRequest, read: impl FnOnce(&NodeEntry) -> T) -> Result<T> {
     request.store.admit(Level::Serializable).await?;
     let agent = request.agent();
     Ok(request
@@ -219,7 +219,7 @@ async fn read_node<T>(request: &Request, read: impl FnOnce(&NodeEntry) -> T) -> 
         .read_local_region(|region| read(region.node(&agent.name))))
 }
 
-async fn visible_services(request: &Request) -> Result<Vec<Arc<Service>>> {
+async fn visible_services(request: &ApiRequest) -> Result<Vec<Arc<Service>>> {
     let mut services = read_node(request, |entry| {
         Vec::from_iter(nodes::services(entry).cloned())
     })
@@ -230,7 +230,7 @@ async fn visible_services(request: &Request) -> Result<Vec<Arc<Service>>> {
 }
 
 /// Finds the service whose id is in the path. Fails if the token may not read it.
-async fn find_service(request: &Request) -> Result<Option<Arc<Service>>> {
+async fn find_service(request: &ApiRequest) -> Result<Option<Arc<Service>>> {
     let service = read_node(request, |entry| entry.service(&request.name).cloned()).await?;
     let permissions = request.permissions();
     if let Some(service) = &service {
@@ -239,7 +239,7 @@ async fn find_service(request: &Request) -> Result<Option<Arc<Service>>> {
     Ok(service)
 }
 
-async fn registered_checks(request: &Request) -> Result<Vec<Arc<Check>>> {
+async fn registered_checks(request: &ApiRequest) -> Result<Vec<Arc<Check>>> {
     let mut checks = read_node(request, |entry| Vec::from_iter(entry.checks().cloned())).await?;
     checks.retain(|check| check.record.check_id != SERF_HEALTH);
     Ok(request.checks.with_latest_output(checks))
@@ -280,7 +280,7 @@ fn service_health(service: &Service, checks: &[Arc<Check>]) -> (Health, Value) {
 
 /// Builds a response whose HTTP status reflects `health`. `None` means that the service does not exist.
 fn health_response(
-    request: &Request,
+    request: &ApiRequest,
     health: Option<Health>,
     body: &Value,
     not_found: String,

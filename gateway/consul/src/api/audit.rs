@@ -6,7 +6,7 @@ use http::StatusCode;
 use meridian_runtime::audit::{self, Author, Entry, Event};
 use serde_json::Value;
 
-use super::request::Request;
+use super::request::ApiRequest;
 
 /// The fields of a body that name what it changes, in lower case.
 const NAME_FIELDS: [&str; 6] = ["key", "id", "name", "node", "serviceid", "checkid"];
@@ -16,7 +16,7 @@ const OBJECT_FIELDS: [&str; 4] = ["kv", "node", "service", "check"];
 
 /// A request in progress. It is recorded when this is dropped, so also if its client leaves.
 pub(super) struct AuditedRequest<'a> {
-    pub(super) request: &'a Request,
+    pub(super) request: &'a ApiRequest,
     /// The method and the pattern of the route.
     pub(super) action: &'static str,
     pub(super) status: Option<StatusCode>,

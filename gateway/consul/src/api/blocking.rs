@@ -8,7 +8,7 @@ use meridian_keyspace::KeySpan;
 use meridian_runtime::limits;
 use tokio::time::Instant;
 
-use super::{request::Request, response::Response};
+use super::{request::ApiRequest, response::Response};
 use crate::{
     catalog::{CatalogIndex, Topic, Waiter},
     error::{Result, api_error, ensure},
@@ -44,7 +44,7 @@ pub(super) struct ReadOptions<'a> {
 }
 
 impl<'a> ReadOptions<'a> {
-    pub(super) fn new(request: &'a Request) -> Result<Self> {
+    pub(super) fn new(request: &'a ApiRequest) -> Result<Self> {
         let max_stale = request.settings.discovery_max_stale;
         let is_bounded = request.is_discovery() && !max_stale.is_zero();
         Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
@@ -52,7 +52,10 @@ impl<'a> ReadOptions<'a> {
 
     /// Parses the read parameters. If the request specifies no consistency mode, the level is `stale_default`,
     /// or linearizable if that is `None`.
-    pub(super) fn with_default(request: &'a Request, stale_default: Option<Level>) -> Result<Self> {
+    pub(super) fn with_default(
+        request: &'a ApiRequest,
+        stale_default: Option<Level>,
+    ) -> Result<Self> {
         let [index, wait, max_stale] =
             ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
         let positive = |text| {
@@ -206,7 +209,7 @@ impl<'a> ReadOptions<'a> {
 /// Runs a read that may block. `query` runs under the catalog's lock, and returns the data and its index.
 /// `render` runs once, without the lock.
 pub(super) async fn read<T>(
-    request: &Request,
+    request: &ApiRequest,
     topic: Topic,
     query: impl Fn(&CatalogIndex) -> (T, u64),
     render: impl FnOnce(T) -> Response,
@@ -223,7 +226,7 @@ pub(super) async fn read<T>(
 
 /// Like [`read`], for data that may not exist. A query for data that is still missing keeps blocking.
 pub(super) async fn read_optional<T>(
-    request: &Request,
+    request: &ApiRequest,
     topics: impl Into<Vec<Topic>>,
     query: impl Fn(&CatalogIndex, &View) -> (Option<T>, u64),
     render: impl FnOnce(Option<T>) -> Response,
@@ -305,7 +308,7 @@ pub(super) async fn read_optional<T>(
 
 /// Estimates the work of a read as the records that it can visit, times the terms that it tests on each. Lists of
 /// the catalog count only if the client adds such terms.
-fn estimate_steps(request: &Request, topic: &Topic, view: &View) -> usize {
+fn estimate_steps(request: &ApiRequest, topic: &Topic, view: &View) -> usize {
     let terms = request.uri.query().map_or(0, str::len) / TERM_BYTES;
     let count = |prefix: &[u8]| keys::count(&view.keyspace, prefix);
     match topic {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     blocking::{read, read_optional},
-    request::Request,
+    request::ApiRequest,
     response::{Response, append_array},
 };
 use crate::{
@@ -71,7 +71,7 @@ struct Deregistration {
     check_id: String,
 }
 
-pub(super) async fn register(request: &Request) -> Result<Response> {
+pub(super) async fn register(request: &ApiRequest) -> Result<Response> {
     let body: Registration = request.json(Mode::Strict)?;
     ensure!(!body.node.is_empty(), "Must provide node");
     ensure!(
@@ -109,7 +109,7 @@ pub(super) async fn register(request: &Request) -> Result<Response> {
     request.store.write_catalog(&region, plan).await
 }
 
-pub(super) async fn deregister(request: &Request) -> Result<Response> {
+pub(super) async fn deregister(request: &ApiRequest) -> Result<Response> {
     let body: Deregistration = request.json(Mode::Strict)?;
     ensure!(!body.node.is_empty(), "Must provide node");
     let region = request.region_from_body(&body.datacenter)?;
@@ -150,7 +150,7 @@ pub(super) async fn deregister(request: &Request) -> Result<Response> {
 }
 
 /// Lists this region first, then the others by distance.
-pub(super) async fn datacenters(request: &Request) -> Result<Response> {
+pub(super) async fn datacenters(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let nearest = store.regions.nearest_to(&store.region);
@@ -166,7 +166,7 @@ pub(super) async fn datacenters(request: &Request) -> Result<Response> {
 }
 
 /// Returns an empty result for cluster peers, ingress gateways and auth methods, which Meridian does not have.
-pub(super) async fn empty(request: &Request) -> Result<Response> {
+pub(super) async fn empty(request: &ApiRequest) -> Result<Response> {
     request.permissions_of(request.token())?;
     let body = match request
         .path
@@ -186,7 +186,7 @@ pub(super) async fn empty(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn nodes(request: &Request) -> Result<Response> {
+pub(super) async fn nodes(request: &ApiRequest) -> Result<Response> {
     let (region, filter, has_meta) = (
         request.region()?,
         request.filter(&schema::NODE)?,
@@ -219,7 +219,7 @@ pub(super) async fn nodes(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn node(request: &Request, shape: ServicesFormat) -> Result<Response> {
+pub(super) async fn node(request: &ApiRequest, shape: ServicesFormat) -> Result<Response> {
     let name = request.required_name("node name")?;
     let (region, filter) = (request.region()?, request.filter(&schema::NODE_SERVICE)?);
     let query = |index: &CatalogIndex, _: &_| {
@@ -254,7 +254,7 @@ pub(super) async fn node(request: &Request, shape: ServicesFormat) -> Result<Res
 }
 
 /// Lists the service names with the union of their instances' tags.
-pub(super) async fn services(request: &Request) -> Result<Response> {
+pub(super) async fn services(request: &ApiRequest) -> Result<Response> {
     let (region, filter, has_meta) = (
         request.region()?,
         request.filter(&schema::SERVICE_NODE)?,
@@ -295,7 +295,7 @@ pub(super) async fn services(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn service(request: &Request, endpoints: Endpoints) -> Result<Response> {
+pub(super) async fn service(request: &ApiRequest, endpoints: Endpoints) -> Result<Response> {
     let filter = request.filter(&schema::SERVICE_NODE)?;
     read_instances(request, endpoints, Status::Critical, |instances| {
         let items = instances
@@ -306,7 +306,7 @@ pub(super) async fn service(request: &Request, endpoints: Endpoints) -> Result<R
     .await
 }
 
-pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> Result<Response> {
+pub(super) async fn service_health(request: &ApiRequest, endpoints: Endpoints) -> Result<Response> {
     let worst = match go::parse_bool(or_default(
         request.param("passing").unwrap_or("false"),
         "true",
@@ -330,7 +330,7 @@ pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> R
     .await
 }
 
-pub(super) async fn service_checks(request: &Request) -> Result<Response> {
+pub(super) async fn service_checks(request: &ApiRequest) -> Result<Response> {
     let filter = request.filter(&schema::CHECK)?;
     read_instances(request, Endpoints::All, Status::Critical, |instances| {
         let checks = instances.iter().flat_map(|instance| &instance.checks);
@@ -343,7 +343,7 @@ pub(super) async fn service_checks(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn node_checks(request: &Request) -> Result<Response> {
+pub(super) async fn node_checks(request: &ApiRequest) -> Result<Response> {
     let name = request.required_name("node name")?;
     let (region, filter) = (request.region()?, request.filter(&schema::CHECK)?);
     let query = |index: &CatalogIndex| {
@@ -360,7 +360,7 @@ pub(super) async fn node_checks(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
+pub(super) async fn checks_in_state(request: &ApiRequest) -> Result<Response> {
     let state = request.required_name("check state")?;
     let (region, filter, has_meta) = (
         request.region()?,
@@ -393,7 +393,7 @@ pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
 
 /// Reads a service's instances whose status is `worst` or better, and applies `tag`, `node-meta` and `near`.
 async fn read_instances(
-    request: &Request,
+    request: &ApiRequest,
     endpoints: Endpoints,
     worst: Status,
     render: impl FnOnce(&[&Arc<Instance>]) -> Response,
@@ -430,7 +430,7 @@ async fn read_instances(
 }
 
 fn check_list<'a>(
-    request: &Request,
+    request: &ApiRequest,
     checks: impl Iterator<Item = &'a Arc<Check>>,
     filter: &Filter,
 ) -> Response {
@@ -444,7 +444,7 @@ fn check_list<'a>(
 }
 
 /// Returns a predicate for the `node-meta=KEY:VALUE` parameters.
-fn meta_filter(request: &Request) -> impl Fn(&Node) -> bool {
+fn meta_filter(request: &ApiRequest) -> impl Fn(&Node) -> bool {
     let pairs = Vec::from_iter(
         request
             .params("node-meta")
@@ -458,7 +458,7 @@ fn meta_filter(request: &Request) -> impl Fn(&Node) -> bool {
 }
 
 /// Applies the `near` parameter. `_agent` is the client's node, which exists only in this region.
-fn sort_near<T>(request: &Request, region: &str, items: &mut Vec<T>, node: impl Fn(&T) -> &str) {
+fn sort_near<T>(request: &ApiRequest, region: &str, items: &mut Vec<T>, node: impl Fn(&T) -> &str) {
     let origin = match request.non_empty("near") {
         Some("_agent") if region == request.store.region => &request.agent().name,
         Some("_agent") | None => return,

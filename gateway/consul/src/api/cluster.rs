@@ -7,7 +7,7 @@ use meridian_engine::Level;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{blocking::read_optional, request::Request, response::Response};
+use super::{blocking::read_optional, request::ApiRequest, response::Response};
 use crate::{
     acl::Resource,
     catalog::{CatalogIndex, Topic},
@@ -37,7 +37,7 @@ struct NodeCoordinate {
     coord: Coordinate,
 }
 
-pub(super) async fn agent_self(request: &Request) -> Result<Response> {
+pub(super) async fn agent_self(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let client = request.agent();
@@ -73,7 +73,7 @@ pub(super) async fn agent_self(request: &Request) -> Result<Response> {
 }
 
 /// Lists the region's machines or, with `wan`, the gateway machines of all regions.
-pub(super) async fn members(request: &Request) -> Result<Response> {
+pub(super) async fn members(request: &ApiRequest) -> Result<Response> {
     let invalid = |error| {
         api_error!(
             BAD_REQUEST,
@@ -155,7 +155,7 @@ fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
 }
 
 /// Reports no leader while the home cannot accept writes.
-pub(super) async fn leader(request: &Request) -> Result<Response> {
+pub(super) async fn leader(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let leader = if store.engine.has_leader() {
@@ -166,12 +166,12 @@ pub(super) async fn leader(request: &Request) -> Result<Response> {
     Ok(Response::json(&leader))
 }
 
-pub(super) async fn peers(request: &Request) -> Result<Response> {
+pub(super) async fn peers(request: &ApiRequest) -> Result<Response> {
     let servers = servers(&request.store).await?;
     Ok(Response::json(&Vec::from_iter(servers.keys())))
 }
 
-pub(super) async fn raft_configuration(request: &Request) -> Result<Response> {
+pub(super) async fn raft_configuration(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     let servers = servers(store).await?.into_iter().map(|(address, node)| {
         let is_self = address == server_address(&store.config.address);
@@ -219,7 +219,7 @@ fn server_nodes(
 }
 
 /// Puts this region at the origin, and each other region on an axis at the distance of its measured RTT.
-pub(super) async fn region_coordinates(request: &Request) -> Result<Response> {
+pub(super) async fn region_coordinates(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let gateways = store.catalog.read(nodes::gateway_nodes);
@@ -247,11 +247,11 @@ pub(super) async fn region_coordinates(request: &Request) -> Result<Response> {
     ))
 }
 
-pub(super) async fn node_coordinate(request: &Request) -> Result<Response> {
+pub(super) async fn node_coordinate(request: &ApiRequest) -> Result<Response> {
     coordinates(request, Some(Lowercase::new(&request.name))).await
 }
 
-pub(super) async fn coordinates(request: &Request, node: Option<Lowercase>) -> Result<Response> {
+pub(super) async fn coordinates(request: &ApiRequest, node: Option<Lowercase>) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex, _: &_| {
         let region = index.region(&region);
@@ -281,7 +281,7 @@ pub(super) async fn coordinates(request: &Request, node: Option<Lowercase>) -> R
     .await
 }
 
-pub(super) async fn update_coordinate(request: &Request) -> Result<Response> {
+pub(super) async fn update_coordinate(request: &ApiRequest) -> Result<Response> {
     let update: NodeCoordinate = request.json(Mode::Lenient)?;
     let region = request.region_from_body(&update.datacenter)?;
     ensure!(

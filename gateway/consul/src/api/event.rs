@@ -6,7 +6,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_engine::Level;
 use serde::{Deserialize, Serialize};
 
-use super::{blocking::ReadOptions, request::Request, response::Response};
+use super::{blocking::ReadOptions, request::ApiRequest, response::Response};
 use crate::{
     acl::Resource,
     catalog::Topic,
@@ -37,7 +37,7 @@ struct Event {
     time: u64,
 }
 
-pub(super) async fn fire(request: &Request) -> Result<Response> {
+pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
     let (name, region) = (request.required_name("name")?, request.region()?);
     let fits = request.body.len() <= PAYLOAD_BYTES_MAX;
     ensure!(
@@ -69,7 +69,7 @@ pub(super) async fn fire(request: &Request) -> Result<Response> {
     request.store.write(plan).await
 }
 
-pub(super) async fn list(request: &Request) -> Result<Response> {
+pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
     let (region, options) = (request.region()?, ReadOptions::new(request)?);
     let waiter = request
         .store

@@ -4,7 +4,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_engine::View;
 use serde::Serialize;
 
-use super::{blocking::read_optional, request::Request, response::Response};
+use super::{blocking::read_optional, request::ApiRequest, response::Response};
 use crate::{
     acl::{Access, Resource},
     catalog::{CatalogIndex, Topic},
@@ -112,7 +112,7 @@ pub(super) fn delete_cas(draft: &mut Draft, key: &[u8], index: u64) -> bool {
     !draft.exists(key) || (draft.has_index(key, index) && draft.delete(key))
 }
 
-pub(super) async fn get(request: &Request) -> Result<Response> {
+pub(super) async fn get(request: &ApiRequest) -> Result<Response> {
     if request.has("keys") || request.has("recurse") {
         return list(request).await;
     }
@@ -152,7 +152,7 @@ pub(super) async fn get(request: &Request) -> Result<Response> {
     require_read().map(|()| response)
 }
 
-async fn list(request: &Request) -> Result<Response> {
+async fn list(request: &ApiRequest) -> Result<Response> {
     let permissions = request.permissions();
     if permissions.authorizer.settings.checks_key_lists {
         permissions.require(Resource::Key, &request.name, Access::List)?;
@@ -220,7 +220,7 @@ async fn list(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn put(request: &Request) -> Result<Response> {
+pub(super) async fn put(request: &ApiRequest) -> Result<Response> {
     let (store, name) = (&request.store, request.required_name("key name")?);
     at_most_one(request, &["acquire", "cas", "release"])?;
     let flags = number(request, "flags")?.unwrap_or(0);
@@ -242,7 +242,7 @@ pub(super) async fn put(request: &Request) -> Result<Response> {
     Ok(Response::json(&succeeded))
 }
 
-pub(super) async fn delete(request: &Request) -> Result<Response> {
+pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
     if !request.has("recurse") {
         request.required_name("key name")?;
     }
@@ -269,7 +269,7 @@ pub(super) async fn delete(request: &Request) -> Result<Response> {
     Ok(Response::json(&request.store.write(plan).await?))
 }
 
-fn number(request: &Request, name: &'static str) -> Result<Option<u64>> {
+fn number(request: &ApiRequest, name: &'static str) -> Result<Option<u64>> {
     let parse = |text: &str| {
         text.parse()
             .map_err(|_| api_error!("strconv.ParseUint: parsing {text:?}: invalid syntax"))
@@ -277,7 +277,7 @@ fn number(request: &Request, name: &'static str) -> Result<Option<u64>> {
     request.param(name).map(parse).transpose()
 }
 
-fn at_most_one(request: &Request, names: &[&'static str]) -> Result<()> {
+fn at_most_one(request: &ApiRequest, names: &[&'static str]) -> Result<()> {
     let given = Vec::from_iter(
         names
             .iter()

@@ -8,7 +8,7 @@ use std::{
 
 use meridian_engine::Level;
 
-use super::request::Request;
+use super::request::ApiRequest;
 use crate::{
     acl::{self, ANONYMOUS_ID, Access, AclSettings, Authorizer, Resource},
     catalog::Topic,
@@ -32,13 +32,13 @@ pub(super) enum Rule {
     OnMachine(Resource, Access),
     /// Access to a resource without names.
     On(Resource, Access),
-    /// The handler checks or filters each record. Until it calls [`Request::permissions`], it can neither write nor succeed.
+    /// The handler checks or filters each record. Until it calls [`ApiRequest::permissions`], it can neither write nor succeed.
     PerRecord,
 }
 
 impl Rule {
     /// Like [`Self::check`], but first makes sure that the replica can decide.
-    pub(super) async fn admit(self, request: &Request) -> Result<()> {
+    pub(super) async fn admit(self, request: &ApiRequest) -> Result<()> {
         let (store, config) = (&request.store, &request.settings.acl);
         let is_configured = request
             .token()
@@ -62,7 +62,7 @@ impl Rule {
     }
 
     /// Fails unless the request's token satisfies the rule now.
-    pub(super) fn check(self, request: &Request) -> Result<()> {
+    pub(super) fn check(self, request: &ApiRequest) -> Result<()> {
         let config = &request.settings.acl;
         if !config.tokens.is_empty() && request.acl_settings().is_none() {
             ensure!(
@@ -91,7 +91,7 @@ impl Rule {
     }
 
     /// Returns when the token is deleted, expires or no longer satisfies the rule.
-    pub(super) async fn revoked(self, request: &Request) -> ApiError {
+    pub(super) async fn revoked(self, request: &ApiRequest) -> ApiError {
         loop {
             let record = |permissions: Permissions<'_>| permissions.authorizer.token;
             let token = request.resolve(request.token()).ok().and_then(record);
@@ -118,7 +118,7 @@ fn note_authorization() {
 }
 
 /// These methods take the catalog's lock.
-impl Request {
+impl ApiRequest {
     /// Returns the token's current permissions: none, if it is gone. Call it again after waiting.
     pub(super) fn permissions(&self) -> Permissions<'_> {
         self.permissions_of(self.token())
@@ -182,7 +182,7 @@ impl Request {
 
 /// A token's permissions in the datacenter of a request.
 pub(super) struct Permissions<'a> {
-    request: &'a Request,
+    request: &'a ApiRequest,
     region: String,
     /// The global prefixes of keys, and the datacenters that share them.
     sharing: OnceLock<(Arc<[String]>, BTreeSet<String>)>,

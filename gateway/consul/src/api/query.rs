@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     blocking::{ReadOptions, read, read_optional},
     permissions::Permissions,
-    request::Request,
+    request::ApiRequest,
     response::{Response, append_array},
 };
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
 const UNNAMED_MAX: usize = 1024;
 const UNNAMED_BYTES_MAX: usize = 4096;
 
-pub(super) async fn list(request: &Request) -> Result<Response> {
+pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex| {
         (
@@ -64,7 +64,7 @@ pub(super) async fn list(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn get(request: &Request) -> Result<Response> {
+pub(super) async fn get(request: &ApiRequest) -> Result<Response> {
     ensure!(
         is_uuid(&request.name),
         "failed prepared query lookup: index error: UUID must be 36 characters"
@@ -111,7 +111,7 @@ fn require_write(
 }
 
 /// As in Consul, anyone who knows a session's id may write an unnamed query. This keeps them from filling the home.
-fn require_room(request: &Request, scope: Option<&str>, definition: &Definition) -> Result<()> {
+fn require_room(request: &ApiRequest, scope: Option<&str>, definition: &Definition) -> Result<()> {
     let permissions = request.permissions();
     if acl_name(definition).is_some() || permissions.allows(Resource::Query, "", Access::Write) {
         return Ok(());
@@ -135,7 +135,7 @@ fn require_room(request: &Request, scope: Option<&str>, definition: &Definition)
 }
 
 /// Returns a query as the request's token may see it.
-fn show(request: &Request, query: &PreparedQuery) -> Result<Value> {
+fn show(request: &ApiRequest, query: &PreparedQuery) -> Result<Value> {
     let permissions = request.permissions();
     let is_manager = permissions.is_manager();
     if let Some(name) = acl_name(&query.definition).filter(|_| !is_manager) {
@@ -152,7 +152,7 @@ fn redacted(query: &PreparedQuery, is_manager: bool) -> Value {
     body
 }
 
-pub(super) async fn create(request: &Request) -> Result<Response> {
+pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
     let definition: Definition = request.json(Mode::Strict)?;
     // An import keeps the ids, because clients execute queries by them.
     let id = definition.id.to_lowercase();
@@ -189,7 +189,7 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
     Ok(Response::json(&json!({"ID": definition.id})))
 }
 
-pub(super) async fn update(request: &Request) -> Result<Response> {
+pub(super) async fn update(request: &ApiRequest) -> Result<Response> {
     let definition = validate(request.json(Mode::Strict)?, request.name.to_lowercase())?;
     let region = request.region()?;
     let plan = |draft: &mut Draft| {
@@ -208,7 +208,7 @@ pub(super) async fn update(request: &Request) -> Result<Response> {
     request.store.write(plan).await
 }
 
-pub(super) async fn delete(request: &Request) -> Result<Response> {
+pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
     let region = request.region()?;
     let plan = |draft: &mut Draft| {
         remove(
@@ -233,7 +233,7 @@ fn validate(definition: Definition, id: String) -> Result<Definition> {
 
 /// Writes a query together with the key that reserves its name, so that names are unique within its scope.
 fn put(
-    request: &Request,
+    request: &ApiRequest,
     draft: &mut Draft,
     scope: Option<&str>,
     definition: &Definition,
@@ -294,7 +294,7 @@ fn put(
 /// Frees the name of a query that `region` sees, and with `deletes` the query too. Returns its scope. If the query does
 /// not exist, fails with `Cannot <verb> ...`.
 fn remove<'a>(
-    request: &Request,
+    request: &ApiRequest,
     draft: &mut Draft,
     region: &'a str,
     id: &str,
@@ -342,7 +342,7 @@ impl QueryMeta {
     }
 }
 
-pub(super) async fn execute(request: &Request) -> Result<Response> {
+pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
     let (store, region) = (&request.store, &request.region()?);
     let [limit, connect] = ["limit", "connect"].map(|name| request.non_empty(name).unwrap_or("0"));
     let limit: isize = limit
@@ -405,7 +405,7 @@ pub(super) async fn execute(request: &Request) -> Result<Response> {
     }
 }
 
-pub(super) async fn explain(request: &Request) -> Result<Response> {
+pub(super) async fn explain(request: &ApiRequest) -> Result<Response> {
     let (regions, first) = (&request.store.regions, request.region()?);
     let (options, view, query) = prepare(request).await?;
     let candidates = lookup::candidate_regions(regions, &query, &first).map(|region| {
@@ -425,7 +425,7 @@ pub(super) async fn explain(request: &Request) -> Result<Response> {
 }
 
 /// Admits the read and finds the query. By default any staleness is accepted, so queries work without the home.
-async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, ResolvedQuery)> {
+async fn prepare(request: &ApiRequest) -> Result<(ReadOptions<'_>, View, ResolvedQuery)> {
     let mut options = ReadOptions::with_default(request, Some(Level::Serializable))?;
     let view = options.admit().await?;
     let mut query = resolve(request);
@@ -441,7 +441,7 @@ async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, ResolvedQu
     Ok((options, view, query?))
 }
 
-fn resolve(request: &Request) -> Result<ResolvedQuery> {
+fn resolve(request: &ApiRequest) -> Result<ResolvedQuery> {
     let region = request.region()?;
     request
         .store

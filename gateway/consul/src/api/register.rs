@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use meridian_home::Durability;
 use serde::Deserialize;
 
-use super::{permissions::Permissions, request::Request, response::Response};
+use super::{permissions::Permissions, request::ApiRequest, response::Response};
 use crate::{
     decode::Mode,
     draft::Draft,
@@ -65,7 +65,7 @@ impl CheckRegistration {
     /// Validates the check, and binds it to the client's machine and to this gateway.
     fn into_record(
         self,
-        request: &Request,
+        request: &ApiRequest,
         agent: &Agent,
         default_id: &str,
     ) -> Result<CheckRecord> {
@@ -150,7 +150,7 @@ fn normalize(mut check: CheckDefinition) -> Result<CheckDefinition, &'static str
     Ok(check)
 }
 
-pub(super) async fn service(request: &Request) -> Result<Response> {
+pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
     let (store, agent) = (&request.store, request.agent());
     let body: ServiceRegistration = request.json(Mode::SnakeCase)?;
     let mut service = complete_service(body.record, body.name)?;
@@ -265,7 +265,7 @@ fn put_keeping_status(
     node.put_check(draft, check)
 }
 
-pub(super) async fn check(request: &Request) -> Result<Response> {
+pub(super) async fn check(request: &ApiRequest) -> Result<Response> {
     let (store, agent) = (&request.store, request.agent());
     let body: CheckRegistration = request.json(Mode::SnakeCase)?;
     let name = body.name.clone();
@@ -283,7 +283,7 @@ pub(super) async fn check(request: &Request) -> Result<Response> {
     Ok(Response::default())
 }
 
-pub(super) async fn deregister_service(request: &Request) -> Result<Response> {
+pub(super) async fn deregister_service(request: &ApiRequest) -> Result<Response> {
     let (store, agent, id) = (
         &request.store,
         request.agent(),
@@ -302,7 +302,7 @@ pub(super) async fn deregister_service(request: &Request) -> Result<Response> {
     store.write_catalog(&store.region, plan).await
 }
 
-pub(super) async fn deregister_check(request: &Request) -> Result<Response> {
+pub(super) async fn deregister_check(request: &ApiRequest) -> Result<Response> {
     let id = request.required_name("check ID")?;
     let agent = request.agent();
     let node = request.store.node(&agent.name);
@@ -321,11 +321,11 @@ pub(super) async fn deregister_check(request: &Request) -> Result<Response> {
         .await
 }
 
-pub(super) async fn set_status(request: &Request, status: Status) -> Result<Response> {
+pub(super) async fn set_status(request: &ApiRequest, status: Status) -> Result<Response> {
     heartbeat(request, status, request.param("note").unwrap_or_default()).await
 }
 
-pub(super) async fn update_check(request: &Request) -> Result<Response> {
+pub(super) async fn update_check(request: &ApiRequest) -> Result<Response> {
     #[derive(Clone, Debug, Default, Deserialize)]
     #[serde(default, rename_all = "PascalCase")]
     struct Update {
@@ -338,7 +338,11 @@ pub(super) async fn update_check(request: &Request) -> Result<Response> {
     heartbeat(request, status, &output).await
 }
 
-pub(super) async fn heartbeat(request: &Request, status: Status, output: &str) -> Result<Response> {
+pub(super) async fn heartbeat(
+    request: &ApiRequest,
+    status: Status,
+    output: &str,
+) -> Result<Response> {
     let (store, agent, id) = (
         &request.store,
         request.agent(),
@@ -366,7 +370,7 @@ pub(super) async fn heartbeat(request: &Request, status: Status, output: &str) -
     Ok(Response::default())
 }
 
-pub(super) async fn service_maintenance(request: &Request) -> Result<Response> {
+pub(super) async fn service_maintenance(request: &ApiRequest) -> Result<Response> {
     let id = request.required_name("service ID")?;
     maintenance(
         request,
@@ -377,12 +381,12 @@ pub(super) async fn service_maintenance(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn node_maintenance(request: &Request) -> Result<Response> {
+pub(super) async fn node_maintenance(request: &ApiRequest) -> Result<Response> {
     maintenance(request, "Node", NODE_MAINTENANCE, "").await
 }
 
 async fn maintenance(
-    request: &Request,
+    request: &ApiRequest,
     kind: &str,
     check_id: &str,
     service_id: &str,

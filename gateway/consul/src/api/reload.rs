@@ -8,7 +8,7 @@ use meridian_keyspace::fnv1a;
 use serde_json::Value;
 use tokio::{sync::Mutex, task::JoinSet};
 
-use super::{register, request::Request, response::Response, scripts::Script};
+use super::{register, request::ApiRequest, response::Response, scripts::Script};
 use crate::{
     checks::Checks,
     config::Settings,
@@ -45,7 +45,7 @@ async fn load_when_possible(settings: &Arc<Settings>, store: &Arc<Store>, checks
     }
 }
 
-pub(super) async fn reload(request: &Request) -> Result<Response> {
+pub(super) async fn reload(request: &ApiRequest) -> Result<Response> {
     // Other machines have no files here.
     let agent = request.agent();
     if agent.machine.is_none() && !agent.is_other_gateway() {
@@ -83,7 +83,7 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
         let (parts, ()) = http::Request::new(()).into_parts();
         let (settings, store, checks) = (settings.clone(), store.clone(), checks.clone());
         let peer = Ipv4Addr::LOCALHOST.into();
-        let mut request = Request::new(settings, store, checks, parts, body, peer)?;
+        let mut request = ApiRequest::new(settings, store, checks, parts, body, peer)?;
         request.is_trusted = true;
         Ok::<_, ApiError>(request)
     };

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Everything that a handler needs.
-pub(super) struct Request {
+pub(super) struct ApiRequest {
     pub(super) settings: Arc<Settings>,
     pub(super) store: Arc<Store>,
     pub(super) checks: Arc<Checks>,
@@ -43,7 +43,7 @@ pub(super) struct Request {
     pub(super) is_trusted: bool,
 }
 
-impl Request {
+impl ApiRequest {
     pub(super) fn new(
         settings: Arc<Settings>,
         store: Arc<Store>,

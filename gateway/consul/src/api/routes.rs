@@ -13,7 +13,7 @@ use super::{
     cluster, event, kv,
     permissions::Rule::{self, AnyToken, On, OnMachine, OnName, PerRecord, Public},
     query, register, reload,
-    request::Request,
+    request::ApiRequest,
     response::Response,
     session, txn,
 };
@@ -29,7 +29,7 @@ use crate::{
 };
 
 pub(super) struct Route {
-    /// A path under `/v1/`. A `*` matches anything, including slashes, and becomes [`Request::name`].
+    /// A path under `/v1/`. A `*` matches anything, including slashes, and becomes [`ApiRequest::name`].
     pattern: &'static str,
     handlers: &'static [Handler],
 }
@@ -39,7 +39,7 @@ pub(super) struct Handler {
     /// The name in metrics and traces.
     pub(super) name: &'static str,
     rule: Rule,
-    run: fn(&Request) -> BoxFuture<'_, Result<Response>>,
+    run: fn(&ApiRequest) -> BoxFuture<'_, Result<Response>>,
 }
 
 macro_rules! routes {
@@ -192,7 +192,7 @@ impl Route {
     }
 
     /// Runs a request's handler between the checks of its rule. `blocks` means that it is a blocking query.
-    pub(super) async fn call(&self, request: &Request, blocks: bool) -> Result<Response> {
+    pub(super) async fn call(&self, request: &ApiRequest, blocks: bool) -> Result<Response> {
         let Some(handler) = self.handler(&request.method) else {
             let response = match request.method {
                 Method::OPTIONS => Response::default(),
@@ -226,7 +226,7 @@ impl Route {
         IS_AUTHORIZED.scope(Cell::new(false), authorized).await
     }
 
-    async fn run(&self, handler: &Handler, request: &Request) -> Result<Response> {
+    async fn run(&self, handler: &Handler, request: &ApiRequest) -> Result<Response> {
         let (method, handler) = (handler.method, handler.run);
         if self.family() == "acl" {
             if request.acl_settings().is_none() {
@@ -270,7 +270,7 @@ impl Route {
     }
 }
 
-async fn welcome(_: &Request) -> Result<Response> {
+async fn welcome(_: &ApiRequest) -> Result<Response> {
     Ok(Response::text(
         StatusCode::OK,
         "Meridian serves Consul's HTTP API under /v1/.\n",

@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{register, request::Request};
+use super::{register, request::ApiRequest};
 use crate::{go, model::Status, service_files::field};
 
 /// Consul's default.
@@ -48,7 +48,7 @@ impl Script {
     }
 
     /// Runs the script at its interval, and reports to the check that `request` names.
-    pub(super) async fn run(self, request: Request) {
+    pub(super) async fn run(self, request: ApiRequest) {
         loop {
             let result = timeout(self.timeout, self.execute()).await;
             let (status, output) = (result.unwrap_or_else(|elapsed| Err(elapsed.into())))

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     blocking::{read, read_optional},
-    request::Request,
+    request::ApiRequest,
     response::Response,
 };
 use crate::{
@@ -86,7 +86,7 @@ impl CreateRequest {
     }
 }
 
-pub(super) async fn create(request: &Request) -> Result<Response> {
+pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
     let (store, region, agent) = (&request.store, request.region()?, request.agent());
     let body = match request.body.trim_ascii() {
         [] => CreateRequest::default(),
@@ -136,7 +136,7 @@ pub(super) async fn create(request: &Request) -> Result<Response> {
     result
 }
 
-pub(super) async fn destroy(request: &Request) -> Result<Response> {
+pub(super) async fn destroy(request: &ApiRequest) -> Result<Response> {
     let (store, id) = (&request.store, request.required_name("session")?);
     let session = store
         .find_or_catch_up(|index| index.session(id).cloned())
@@ -147,7 +147,7 @@ pub(super) async fn destroy(request: &Request) -> Result<Response> {
     Ok(Response::json(&true))
 }
 
-pub(super) async fn renew(request: &Request) -> Result<Response> {
+pub(super) async fn renew(request: &ApiRequest) -> Result<Response> {
     let (store, id) = (&request.store, request.required_name("session")?);
     if let Some(session) = writable(
         request,
@@ -159,7 +159,7 @@ pub(super) async fn renew(request: &Request) -> Result<Response> {
     Err(api_error!(NOT_FOUND, "Session id '{id}' not found"))
 }
 
-pub(super) async fn info(request: &Request) -> Result<Response> {
+pub(super) async fn info(request: &ApiRequest) -> Result<Response> {
     let (id, region) = (request.required_name("session")?, request.region()?);
     let query = |index: &CatalogIndex, _: &_| match find(index, id) {
         Some(session) => (Some(Arc::clone(&session)), session.indexes.modify),
@@ -174,11 +174,11 @@ pub(super) async fn info(request: &Request) -> Result<Response> {
     .await
 }
 
-pub(super) async fn list_for_node(request: &Request) -> Result<Response> {
+pub(super) async fn list_for_node(request: &ApiRequest) -> Result<Response> {
     list(request, Some(request.required_name("node name")?)).await
 }
 
-pub(super) async fn list(request: &Request, node: Option<&str>) -> Result<Response> {
+pub(super) async fn list(request: &ApiRequest, node: Option<&str>) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex| {
         let sessions = index
@@ -203,7 +203,7 @@ pub(super) async fn list(request: &Request, node: Option<&str>) -> Result<Respon
 }
 
 /// Fails if the session exists and the token may not write it.
-fn writable(request: &Request, session: Option<Arc<Session>>) -> Result<Option<Arc<Session>>> {
+fn writable(request: &ApiRequest, session: Option<Arc<Session>>) -> Result<Option<Arc<Session>>> {
     let permissions = request.permissions();
     if let Some(session) = &session {
         permissions
@@ -220,7 +220,7 @@ fn find(index: &CatalogIndex, id: &str) -> Option<Arc<Session>> {
         .cloned()
 }
 
-fn render(request: &Request, sessions: impl IntoIterator<Item = Arc<Session>>) -> Response {
+fn render(request: &ApiRequest, sessions: impl IntoIterator<Item = Arc<Session>>) -> Response {
     let permissions = request.permissions();
     let is_visible = |session: &Arc<Session>| {
         let (region, node) = (&session.region, &session.record.node);

@@ -12,7 +12,7 @@ use super::{
     blocking::ReadOptions,
     kv::{EntryJson, PutMode, delete_cas, put_entry},
     permissions::Permissions,
-    request::Request,
+    request::ApiRequest,
     response::Response,
 };
 use crate::{
@@ -103,7 +103,7 @@ impl Op {
     }
 }
 
-pub(super) async fn execute(request: &Request) -> Result<Response> {
+pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
     let (store, region) = (&*request.store, &request.region()?);
     request.check_size("txn_max_req_len")?;
     let ops: Vec<Op> = decode::from_slice(&request.body, Mode::Strict)

@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::packet::{Request, Transport, empty_response};
+use super::packet::{DnsRequest, Transport, empty_response};
 use crate::{metrics, model::secure_random};
 
 const REPLY_BYTES_MAX: usize = 65_535;
@@ -38,7 +38,7 @@ impl Resolvers {
     /// Returns the first response that is neither SERVFAIL nor REFUSED. If there is none, returns the first
     /// response received, or SERVFAIL if no recursor responded.
     pub(super) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let request = Request::parse(query, transport).ok()?;
+        let request = DnsRequest::parse(query, transport).ok()?;
         let packet = [&secure_random::<2>(), &query[2..]].concat();
         let (mut response, mut outcome) = (None, "failed");
         for address in self.addresses.iter() {
@@ -73,7 +73,7 @@ impl Resolvers {
         reply: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let request = Request::parse(query, transport).ok()?;
+        let request = DnsRequest::parse(query, transport).ok()?;
         let mut reply = Message::from_vec(reply).ok()?;
         let RData::CNAME(alias) = &reply.answers.last()?.data else {
             return None;

@@ -44,7 +44,7 @@ pub enum Transport {
 }
 
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct DnsRequest {
     pub(super) metadata: Metadata,
     pub(super) query: Query,
     pub(super) edns: Option<Edns>,
@@ -111,7 +111,7 @@ impl From<Record> for Answer {
     }
 }
 
-impl Request {
+impl DnsRequest {
     pub(super) fn parse(bytes: &[u8], transport: Transport) -> Result<Self, ParseError> {
         let head = bytes.get(..HEADER_BYTES).ok_or(ParseError::Ignore)?;
         let word = |at: usize| u16::from_be_bytes([head[at], head[at + 1]]);
@@ -194,7 +194,7 @@ impl Reply {
     /// Replaces the contents of `into` with the reply. If the reply is too large, drops the TXT records of the
     /// additional section, and then as many answers as needed. Drops the addresses of the additional section only
     /// if no answer would fit otherwise.
-    pub(super) fn write(&self, request: &Request, config: &ZoneConfig, into: &mut Vec<u8>) {
+    pub(super) fn write(&self, request: &DnsRequest, config: &ZoneConfig, into: &mut Vec<u8>) {
         let is_address_query = matches!(
             request.query.query_type(),
             RecordType::A | RecordType::AAAA | RecordType::ANY
@@ -230,7 +230,7 @@ impl Reply {
     /// Encodes the reply with its first `count` answers. Returns the length.
     fn emit(
         &self,
-        request: &Request,
+        request: &DnsRequest,
         config: &ZoneConfig,
         count: usize,
         extra: ExtraRecords,
@@ -275,7 +275,7 @@ impl Reply {
     }
 
     /// Builds the OPT record, if the request has one.
-    fn edns(&self, request: &Request) -> Option<Edns> {
+    fn edns(&self, request: &DnsRequest) -> Option<Edns> {
         let offered = request.edns.as_ref()?;
         let mut edns = Edns::new();
         edns.set_max_payload(offered.max_payload().min(UDP_EDNS_BYTES_MAX as u16));
@@ -336,7 +336,7 @@ impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for AnswerSection<'a, I> {
 /// A response to `packet` with its question and no records. `NoError` sets the TC bit, which makes the
 /// client retry over TCP.
 pub(super) fn empty_response(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
-    let request = Request::parse(packet, Transport::Udp).ok()?;
+    let request = DnsRequest::parse(packet, Transport::Udp).ok()?;
     let mut message = Message::query();
     message.metadata = Metadata::response_from_request(&request.metadata);
     message.metadata.response_code = code;

@@ -19,7 +19,7 @@ use meridian_runtime::telemetry::requests;
 use super::{
     config::ZoneConfig,
     name::{self, Subject},
-    packet::{Answer, ParseError, Reply, Request, Transport, error_response},
+    packet::{Answer, DnsRequest, ParseError, Reply, Transport, error_response},
     records::{self, subdomain},
 };
 use crate::{
@@ -99,7 +99,7 @@ impl Zone {
     ) -> Disposition {
         into.clear();
         let started = Instant::now();
-        let request = match Request::parse(packet, transport) {
+        let request = match DnsRequest::parse(packet, transport) {
             Ok(request) => request,
             Err(ParseError::Ignore) => {
                 metrics::count(metrics::DNS_IGNORED);
@@ -123,7 +123,7 @@ impl Zone {
     }
 
     /// Returns the kind of name, for metrics, and the reply. Returns `None` if the query must be forwarded.
-    fn reply(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
+    fn reply(&self, request: &DnsRequest, from: IpAddr) -> Option<(&'static str, Reply)> {
         let query = &request.query;
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
             return Some(("none", Reply::new(ResponseCode::BADVERS)));
@@ -152,7 +152,7 @@ impl Zone {
     }
 
     /// Returns `None` if the name is in none of the zone's domains.
-    fn reply_in_domain(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
+    fn reply_in_domain(&self, request: &DnsRequest, from: IpAddr) -> Option<(&'static str, Reply)> {
         let (owner, query_type) = (request.query.name(), request.query.query_type());
         // One domain may be below another.
         let matching = self.domains.iter().filter(|domain| domain.zone_of(owner));
@@ -223,7 +223,7 @@ impl Zone {
 struct Lookup<'a> {
     zone: &'a Zone,
     authorizer: Authorizer,
-    request: &'a Request,
+    request: &'a DnsRequest,
     domain: &'a Name,
     region: &'a str,
     /// The client's address, for prepared queries with `Near = "_ip"`.

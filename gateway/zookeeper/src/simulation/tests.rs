@@ -16,7 +16,7 @@ fn create(caller: Caller, path: &str, flags: i32) -> Command {
     Command::Request {
         caller,
         xid: 1,
-        request: Request::Create { node },
+        request: ClientRequest::Create { node },
     }
 }
 
@@ -34,12 +34,12 @@ impl Simulation {
     }
 
     /// Runs a multi, and restarts the gateway between some of the checkpoints. Returns the bytes written to etcd.
-    fn store_multi(&mut self, operations: impl Iterator<Item = Request>) -> usize {
+    fn store_multi(&mut self, operations: impl Iterator<Item = ClientRequest>) -> usize {
         let operations = Operations(operations.collect());
         let command = Command::request(
             caller(1, 1),
             1,
-            Request::Multi { operations },
+            ClientRequest::Multi { operations },
             &mut self.values,
         );
         let mut written = self.values.bytes + command.to_bytes().len();
@@ -71,9 +71,9 @@ impl Simulation {
     }
 }
 
-fn new_node(path: String, bytes: usize) -> Request {
+fn new_node(path: String, bytes: usize) -> ClientRequest {
     let (data, acl) = (Some(vec![1; bytes].into()), Acl::world(Acl::ALL));
-    Request::Create {
+    ClientRequest::Create {
         node: NewNode {
             path,
             data,
@@ -83,16 +83,16 @@ fn new_node(path: String, bytes: usize) -> Request {
     }
 }
 
-fn set(path: &str, bytes: usize) -> Request {
-    Request::SetData {
+fn set(path: &str, bytes: usize) -> ClientRequest {
+    ClientRequest::SetData {
         path: path.to_owned(),
         data: Some(vec![2; bytes].into()),
         version: -1,
     }
 }
 
-fn delete(path: String) -> Request {
-    Request::Delete { path, version: -1 }
+fn delete(path: String) -> ClientRequest {
+    ClientRequest::Delete { path, version: -1 }
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn large_multi_is_stored_in_parts_and_survives_a_restart_after_each() {
 #[test]
 fn large_value_is_written_once_and_deleted_with_its_last_use() {
     let mut simulation = Simulation::new();
-    let mut check = |operations: Vec<Request>, length: Option<usize>| {
+    let mut check = |operations: Vec<ClientRequest>, length: Option<usize>| {
         let written = simulation.store_multi(operations.into_iter());
         let store = &simulation.journal.store;
         let data = Node::load(store, "/a")
@@ -187,11 +187,11 @@ fn small_requests_cannot_fill_the_memory_with_copies_of_large_acls() {
         acl: acl.clone(),
         flags: 0,
     });
-    simulation.append(0, nodes.map(|node| command(Request::Create { node })));
+    simulation.append(0, nodes.map(|node| command(ClientRequest::Create { node })));
     while simulation.checkpoint().is_some() {}
 
     let update = |path| {
-        command(Request::SetData {
+        command(ClientRequest::SetData {
             path,
             data: None,
             version: -1,

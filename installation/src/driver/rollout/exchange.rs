@@ -17,11 +17,11 @@ use crate::{
     hub::Hub,
     local::LocalRecord,
     planner::rollout::turn::{Reports, Situation},
-    protocol::{RESPONSE_TIMEOUT, Refusal, Reply, Request, SettingsRequest},
+    protocol::{HubRequest, RESPONSE_TIMEOUT, Refusal, Reply, SettingsRequest},
     record::{Machine, Record, Role, Rotations, access::UNANNOUNCED_ROTATION},
     settings::{
         Difference, Digest, Edit, SharedSettings,
-        progress::{Progress, Report, Summary},
+        progress::{MachineReport, RolloutProgress, Summary},
     },
 };
 
@@ -37,7 +37,7 @@ pub(crate) struct Exchange {
     pub(super) settings: watch::Sender<Arc<SharedSettings>>,
     hub: Option<Arc<dyn Hub>>,
     /// `None` until the machine has examined itself.
-    report: watch::Sender<Option<Report>>,
+    report: watch::Sender<Option<MachineReport>>,
     reports: Mutex<Reports>,
     editing: tokio::sync::Mutex<()>,
     started: Instant,
@@ -74,7 +74,7 @@ impl Exchange {
     }
 
     /// Replaces this machine's report.
-    pub(crate) fn publish(&self, report: Report) {
+    pub(crate) fn publish(&self, report: MachineReport) {
         let new = shortened(report);
         self.report.send_if_modified(|old| old.replace(new) != *old);
     }
@@ -206,7 +206,7 @@ impl Exchange {
         // Behind NAT, a hub may not reach its own address.
         match hub.key == self.local.me.key {
             true => self.respond(hub, request, false).await,
-            false => self.local.call(hub, &Request::Settings(request)).await,
+            false => self.local.call(hub, &HubRequest::Settings(request)).await,
         }
     }
 
@@ -292,7 +292,7 @@ impl Exchange {
         &self,
         caller: &Machine,
         known: Option<Digest>,
-        report: Report,
+        report: MachineReport,
     ) -> SharedSettings {
         let request = OpenRequest {
             reports: &self.reports,
@@ -322,7 +322,7 @@ impl Exchange {
         let machines = self.with_reports(|reports, at| reports.summary(at, self.started));
         let is_retry = machines
             .iter()
-            .any(|one| matches!(one.progress, Progress::Failed(_)));
+            .any(|one| matches!(one.progress, RolloutProgress::Failed(_)));
         let old = self.current();
         let mut new = (*old).clone();
         let changes = new
@@ -359,8 +359,9 @@ impl Exchange {
     }
 }
 
-fn shortened(mut report: Report) -> Report {
-    if let Progress::Waiting(reason) | Progress::Failed(reason) = &mut report.progress {
+fn shortened(mut report: MachineReport) -> MachineReport {
+    if let RolloutProgress::Waiting(reason) | RolloutProgress::Failed(reason) = &mut report.progress
+    {
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     }
     let mut bytes = 0;

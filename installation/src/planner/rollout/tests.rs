@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     record::{Record, tests::machine},
-    settings::{Edit, SharedSettings, progress::Report},
+    settings::{Edit, SharedSettings, progress::MachineReport},
 };
 
 const KEY: &str = "log.level";
@@ -153,15 +153,15 @@ impl World {
                     && self.rng.u8(..8) == 0
             }
         };
-        let report = Report {
+        let report = MachineReport {
             digest: facts.digest,
             progress: if restarts {
-                Progress::Restarting
+                RolloutProgress::Restarting
             } else {
                 progress
             },
             is_healthy: facts.health == Health::Good,
-            ..Report::default()
+            ..MachineReport::default()
         };
         for hub in self.nodes[..6].iter_mut().filter(|hub| hub.starts <= now) {
             hub.reports.open(&me.id().to_string(), report.clone(), now);
@@ -273,11 +273,11 @@ fn setting_that_breaks_the_standby_stays_away_from_the_home_and_can_be_taken_bac
 
 #[test]
 fn gateway_that_never_ends_its_turn_delays_the_others_only_for_a_while() {
-    let waiting = Progress::Waiting(String::new());
+    let waiting = RolloutProgress::Waiting(String::new());
     for (progress, asks) in [
-        (Progress::Restarting, false),
+        (RolloutProgress::Restarting, false),
         (waiting, false),
-        (Progress::Applied, true),
+        (RolloutProgress::Applied, true),
     ] {
         let mut world = World::new(1, Health::Good);
         world
@@ -286,11 +286,11 @@ fn gateway_that_never_ends_its_turn_delays_the_others_only_for_a_while() {
             .retain(|one| ["us/a", "ap/g"].contains(&&*one.id().to_string()));
         let [hub, gateway] = [0, 1].map(|index| &world.record.machines[index]);
         let mut reports = Reports::default();
-        let report = Report {
+        let report = MachineReport {
             digest: world.settings.digest_for(gateway),
             progress,
             is_healthy: true,
-            ..Report::default()
+            ..MachineReport::default()
         };
         reports.open("ap/g", report, world.now);
         let waited = (0..1_000).find(|seconds| {
@@ -312,7 +312,10 @@ fn gateway_that_never_ends_its_turn_delays_the_others_only_for_a_while() {
 #[test]
 fn restarted_hub_calls_no_machine_unreachable_before_it_could_report() {
     let world = World::new(1, Health::Good);
-    for (seconds, expected) in [(0, Progress::Checking), (60, Progress::Unreachable)] {
+    for (seconds, expected) in [
+        (0, RolloutProgress::Checking),
+        (60, RolloutProgress::Unreachable),
+    ] {
         let at = Situation {
             record: &world.record,
             settings: &world.settings,

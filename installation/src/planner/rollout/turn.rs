@@ -9,7 +9,7 @@ use crate::{
     record::{Machine, Record, Role},
     settings::{
         SharedSettings, is_restricted,
-        progress::{Lagging, MachineSummary, Progress, Report},
+        progress::{Lagging, MachineReport, MachineSummary, RolloutProgress},
     },
 };
 
@@ -34,7 +34,7 @@ pub(crate) struct Reports {
 }
 
 struct Received {
-    report: Report,
+    report: MachineReport,
     /// A machine that runs nearly always has a request open.
     open_requests: usize,
     last_request: Instant,
@@ -60,11 +60,11 @@ pub(crate) struct Situation<'a> {
 
 impl Reports {
     /// Notes the start of a request that carries a report.
-    pub(crate) fn open(&mut self, id: &str, report: Report, now: Instant) {
+    pub(crate) fn open(&mut self, id: &str, report: MachineReport, now: Instant) {
         self.all
             .retain(|_, old| old.open_requests > 0 || now - old.last_request < RESTART_TIMEOUT);
         self.granted
-            .take_if(|(to, _)| to == id && report.progress == Progress::Restarting);
+            .take_if(|(to, _)| to == id && report.progress == RolloutProgress::Restarting);
         let open_requests = self.all.get(id).map_or(0, |old| old.open_requests) + 1;
         let since = self.all.get(id).and_then(|old| old.unhealthy_since);
         let unhealthy_since = (!report.is_healthy).then(|| since.unwrap_or(now));
@@ -88,10 +88,10 @@ impl Reports {
     }
 
     /// Returns the report of a machine that runs or is restarting.
-    fn of(&self, machine: &Machine, now: Instant) -> Option<&Report> {
+    fn of(&self, machine: &Machine, now: Instant) -> Option<&MachineReport> {
         let received = self.all.get(&machine.id().to_string())?;
         let limit = match received.report.progress {
-            Progress::Restarting => RESTART_TIMEOUT,
+            RolloutProgress::Restarting => RESTART_TIMEOUT,
             _ => SETTLE_TIME,
         };
         (received.open_requests > 0 || now - received.last_request < limit)
@@ -104,11 +104,15 @@ impl Reports {
         received.is_some_and(|it| it.open_requests > 0 || now - it.last_request < SETTLE_TIME)
     }
 
-    fn progress(&self, machine: &Machine, at: Situation<'_>) -> Progress {
+    fn progress(&self, machine: &Machine, at: Situation<'_>) -> RolloutProgress {
         match self.of(machine, at.now) {
-            None => Progress::Unreachable,
-            Some(report) if report.progress == Progress::Restarting => Progress::Restarting,
-            Some(report) if report.digest != at.settings.digest_for(machine) => Progress::Checking,
+            None => RolloutProgress::Unreachable,
+            Some(report) if report.progress == RolloutProgress::Restarting => {
+                RolloutProgress::Restarting
+            }
+            Some(report) if report.digest != at.settings.digest_for(machine) => {
+                RolloutProgress::Checking
+            }
             Some(report) => report.progress.clone(),
         }
     }
@@ -119,7 +123,9 @@ impl Reports {
             id: machine.id().to_string(),
             is_restricted: is_restricted(machine),
             progress: match self.progress(machine, at) {
-                Progress::Unreachable if at.now - started < REPORT_TIMEOUT => Progress::Checking,
+                RolloutProgress::Unreachable if at.now - started < REPORT_TIMEOUT => {
+                    RolloutProgress::Checking
+                }
                 reported => reported,
             },
             overrides: self
@@ -150,7 +156,7 @@ impl Reports {
             hub.key != me.key
                 && matches!(
                     self.progress(hub, at),
-                    Progress::Restarting | Progress::Failed(_)
+                    RolloutProgress::Restarting | RolloutProgress::Failed(_)
                 )
         })
     }
@@ -194,11 +200,13 @@ impl Reports {
             match self.progress(other, at) {
                 // A tenant's gateway must not hold up the installation.
                 _ if is_restricted(other) && !is_restricted(caller) => {}
-                Progress::Failed(_) => return Err(format!("the settings have failed on {id}")),
+                RolloutProgress::Failed(_) => {
+                    return Err(format!("the settings have failed on {id}"));
+                }
                 _ if self.is_overdue(other) => {}
-                Progress::Restarting => ahead.push((Precedence::HasTurn, other)),
+                RolloutProgress::Restarting => ahead.push((Precedence::HasTurn, other)),
                 _ if has_turn => ahead.push((Precedence::HasTurn, other)),
-                Progress::Unreachable if is_needed => {
+                RolloutProgress::Unreachable if is_needed => {
                     obstacle = Some(format!(
                         "{id} does not respond. Start it, or run `meridian remove {id}`"
                     ));
@@ -208,21 +216,21 @@ impl Reports {
                         "{id} cannot stand in for it. See `meridian status`"
                     ));
                 }
-                Progress::Checking if self.changed.is_some_and(is_recent) => {
+                RolloutProgress::Checking if self.changed.is_some_and(is_recent) => {
                     ahead.push((Precedence::IsChecking, other))
                 }
                 // An unhealthy machine goes first, because the others wait for it.
-                Progress::Waiting(_)
+                RolloutProgress::Waiting(_)
                     if self.of(caller, at.now).is_none_or(|own| own.is_healthy)
                         && is_healthy
                         && rank(other) < rank(caller) =>
                 {
                     ahead.push((Precedence::IsWaiting, other));
                 }
-                Progress::Checking
-                | Progress::Waiting(_)
-                | Progress::Unreachable
-                | Progress::Applied => {}
+                RolloutProgress::Checking
+                | RolloutProgress::Waiting(_)
+                | RolloutProgress::Unreachable
+                | RolloutProgress::Applied => {}
             }
         }
         let first = ahead

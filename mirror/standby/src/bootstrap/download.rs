@@ -38,7 +38,7 @@ const QUEUED_CHUNKS: usize = 32;
 const SPARE_BYTES: u64 = 64 << 20;
 
 /// Receives the progress of a bootstrap.
-pub trait Progress: Send + Sync {
+pub trait BootstrapProgress: Send + Sync {
     /// A new step has started.
     fn step(&self, message: &str);
     /// Shows an informational message or a warning.
@@ -123,7 +123,7 @@ pub(super) async fn download_snapshot(
     files: &Files,
     state: &mut State,
     source: &dyn SnapshotSource,
-    progress: &dyn Progress,
+    progress: &dyn BootstrapProgress,
 ) -> Result<()> {
     let mut backoff = Retry::with_delays(200, 5000).backoff();
     let (mut failures, mut restarts) = (0, 0);
@@ -176,7 +176,7 @@ async fn receive(
     files: &Files,
     expected_size: u64,
     mut download: Download,
-    progress: &dyn Progress,
+    progress: &dyn BootstrapProgress,
 ) -> Result<Option<DownloadError>> {
     let (path, mut offset, size) = (files.partial.clone(), download.offset, download.size);
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);

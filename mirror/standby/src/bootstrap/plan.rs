@@ -15,7 +15,7 @@ use meridian_revlog::{Epoch, topology};
 use meridian_runtime::unix_secs;
 
 use super::{
-    download::{Progress, SnapshotSource, blocking, download_snapshot},
+    download::{BootstrapProgress, SnapshotSource, blocking, download_snapshot},
     error::{BootstrapError, Result, io_error},
     restore::{BootstrapOptions, Commands, Fetch, remove_data_dirs},
     snapshot::{CHECKSUM_BYTES, check_copy, inspect, prepare},
@@ -254,7 +254,7 @@ impl Plan {
     pub async fn run(
         mut self,
         source: &dyn SnapshotSource,
-        progress: &dyn Progress,
+        progress: &dyn BootstrapProgress,
     ) -> Result<BootstrapReport> {
         let (files, options) = (&self.files, &self.options);
         let mut state = State::new(self.home.header.cluster_id, self.epoch);
@@ -295,7 +295,7 @@ impl Plan {
         &self,
         state: &mut State,
         source: &dyn SnapshotSource,
-        progress: &dyn Progress,
+        progress: &dyn BootstrapProgress,
     ) -> Result<SnapshotInfo> {
         let files = &self.files;
         progress.step("fetching the snapshot");

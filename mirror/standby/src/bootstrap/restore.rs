@@ -14,7 +14,7 @@ use std::{
 use meridian_runtime::address::{Endpoint, is_word};
 
 use super::{
-    download::Progress,
+    download::BootstrapProgress,
     error::{BootstrapError, MemberError, Result, io_error},
     state::{Files, RestoredDir, State, ignore_missing, with_suffix},
     tool::Tool,
@@ -270,7 +270,7 @@ impl BootstrapOptions {
         files: &Files,
         state: &mut State,
         tool: &Tool,
-        progress: &dyn Progress,
+        progress: &dyn BootstrapProgress,
     ) -> Result<()> {
         let sha256 = state.sha256.clone().unwrap_or_default();
         let (cluster, token) = (self.initial_cluster(), self.token_for(&sha256));

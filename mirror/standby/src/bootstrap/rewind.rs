@@ -10,7 +10,7 @@ use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 
 use super::{
-    download::{DirectSnapshots, Progress, blocking, download_snapshot},
+    download::{BootstrapProgress, DirectSnapshots, blocking, download_snapshot},
     error::{BootstrapError, Result, io_error},
     snapshot::{cut, prepare},
     state::{Files, State},
@@ -28,7 +28,7 @@ pub async fn rewind(
     (local, home): (&Cluster, &Cluster),
     base: Revision,
     file: &Path,
-    progress: &dyn Progress,
+    progress: &dyn BootstrapProgress,
 ) -> Result<()> {
     let files = Files::lock(file).await?;
     files.remove_all()?;

@@ -16,7 +16,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
-pub enum Progress {
+pub enum VerifyProgress {
     /// The comparison started at these revisions. `keys` is the expected total, if known.
     Started {
         home: i64,
@@ -30,7 +30,7 @@ pub enum Progress {
 }
 
 /// Receives progress events. It must not block.
-pub type OnProgress<'a> = &'a (dyn Fn(Progress) + Send + Sync);
+pub type OnProgress<'a> = &'a (dyn Fn(VerifyProgress) + Send + Sync);
 
 /// A verification could not be completed.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::{Record, Revision, record::Fields};
 use serde::{Deserialize, Serialize};
 
-use super::{auth::AuthComparison, progress::Progress};
+use super::{auth::AuthComparison, progress::VerifyProgress};
 use crate::{
     hex_id,
     merge::Pair,
@@ -15,7 +15,7 @@ use crate::{
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct VerifyReport {
     /// The home's revision that was read.
     pub home_revision: i64,
     /// The standby's revision that was read.
@@ -111,7 +111,7 @@ pub enum Fault {
     },
 }
 
-impl Report {
+impl VerifyReport {
     /// Returns whether the keys are equal, and the users if they are mirrored.
     pub fn is_proven(&self) -> bool {
         self.counts.keys == 0 && self.users_problem().is_none()
@@ -256,7 +256,7 @@ impl fmt::Display for Fault {
 pub(super) struct ReportBuilder {
     mode: Mode,
     listed_max: usize,
-    report: Report,
+    report: VerifyReport,
     digests: [digest::Context; 2],
 }
 
@@ -265,7 +265,7 @@ impl ReportBuilder {
         Self {
             mode,
             listed_max,
-            report: Report::default(),
+            report: VerifyReport::default(),
             digests: [&SHA256; 2].map(digest::Context::new),
         }
     }
@@ -303,12 +303,12 @@ impl ReportBuilder {
         }
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> VerifyProgress {
         let (keys, differences) = (self.report.home_keys, self.report.counts.keys);
-        Progress::Compared { keys, differences }
+        VerifyProgress::Compared { keys, differences }
     }
 
-    pub(super) fn finish(mut self) -> Report {
+    pub(super) fn finish(mut self) -> VerifyReport {
         [self.report.home_digest, self.report.standby_digest] = self
             .digests
             .map(|digest| hex_id::encode(digest.finish().as_ref()));

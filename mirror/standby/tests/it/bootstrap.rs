@@ -33,7 +33,7 @@ const HOLD: Duration = Duration::from_secs(1800);
 
 struct Quiet;
 
-impl Progress for Quiet {
+impl BootstrapProgress for Quiet {
     fn step(&self, _: &str) {}
     fn note(&self, _: &str) {}
     fn bytes(&self, _: u64, _: u64) {}

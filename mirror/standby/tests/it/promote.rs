@@ -16,7 +16,7 @@ use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, extension, marker_ttl},
-    promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, PromotionReport},
+    promote::{self, LogicalScope, PromoteError, PromoteOptions, PromoteProgress, PromotionReport},
     reserved,
 };
 use tokio::sync::watch;
@@ -118,7 +118,7 @@ async fn promotion_restores_ttls_and_keeps_keys_attached() {
         // A lease without the hold belongs to a client.
         standby.grant(9, 60).await;
         let events = Mutex::new(Vec::new());
-        let record = |event: Progress| events.lock().unwrap().push(event);
+        let record = |event: PromoteProgress| events.lock().unwrap().push(event);
         let options = PromoteOptions::default();
         let promoted = promote::run(&standby, &options, &record).await.unwrap();
         let expected = PromotionReport {

@@ -18,7 +18,8 @@ use meridian_keyspace::{LeaseId, Revision};
 use meridian_standby::{
     Side, reserved,
     verify::{
-        AuthComparison, Difference, Fault, Options, Progress, Subject, VerifyError, continuous, run,
+        AuthComparison, Difference, Fault, Options, Subject, VerifyError, VerifyProgress,
+        continuous, run,
     },
 };
 
@@ -141,8 +142,8 @@ async fn compaction_restarts_the_verification() {
     pair.catch_up().await;
     let events = Mutex::new(Vec::new());
     // Compact the home after the first page.
-    let compact = |progress: Progress| {
-        let is_first = matches!(progress, Progress::Compared { .. })
+    let compact = |progress: VerifyProgress| {
+        let is_first = matches!(progress, VerifyProgress::Compared { .. })
             && !events.lock().unwrap().iter().any(is_chunk);
         events.lock().unwrap().push(progress);
         if is_first {
@@ -155,10 +156,10 @@ async fn compaction_restarts_the_verification() {
     let report = report.unwrap();
     assert_eq!(report.restarts, 1, "{report:?}");
     assert!(report.is_proven(), "{report:?}");
-    let again = |p: &Progress| {
+    let again = |p: &VerifyProgress| {
         matches!(
             p,
-            Progress::Restarted {
+            VerifyProgress::Restarted {
                 side: Side::Home,
                 ..
             }
@@ -168,8 +169,8 @@ async fn compaction_restarts_the_verification() {
     pair.stop().await;
 }
 
-fn is_chunk(progress: &Progress) -> bool {
-    matches!(progress, Progress::Compared { .. })
+fn is_chunk(progress: &VerifyProgress) -> bool {
+    matches!(progress, VerifyProgress::Compared { .. })
 }
 
 fn header_revision(json: &str) -> String {

@@ -44,7 +44,7 @@ pub(super) struct Record {
 
 /// A request to the arbiter. A site has at most one in flight.
 #[derive(Clone, Debug)]
-pub(super) enum Request {
+pub(super) enum ArbiterRequest {
     Read,
     /// Replaces the record if it still has this mod revision.
     Write(Record, Revision),
@@ -517,14 +517,14 @@ impl Machine {
     }
 
     /// Returns the next request. Check afterwards that this hub is still elected.
-    pub(super) fn request(&self, now: Instant) -> Request {
+    pub(super) fn request(&self, now: Instant) -> ArbiterRequest {
         let record = match &self.leadership {
             _ if !self.is_connected => None,
             Some(leadership) => self.renewal(now, leadership),
             None => self.claim_record(now),
         };
-        record.map_or(Request::Read, |record| {
-            Request::Write(record, self.mod_revision)
+        record.map_or(ArbiterRequest::Read, |record| {
+            ArbiterRequest::Write(record, self.mod_revision)
         })
     }
 

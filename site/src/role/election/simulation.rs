@@ -23,7 +23,7 @@ enum Bug {
 }
 
 #[derive(Clone, Copy)]
-enum Request {
+enum EtcdRequest {
     Read { sent: Duration, renews: bool },
     Command(Command),
     Release(Ticket),
@@ -59,7 +59,7 @@ struct Simulator {
     now: u64,
     hubs: [Hub; 3],
     /// Requests with their arrival times and numbers.
-    network: Vec<(u64, u32, Request)>,
+    network: Vec<(u64, u32, EtcdRequest)>,
     /// The ticket, and when it was last renewed.
     lease: Option<(Ticket, u64)>,
     revoked: Option<(Ticket, u64)>,
@@ -77,7 +77,7 @@ impl Simulator {
         self.now + self.rng.u64(1..max)
     }
 
-    fn send(&mut self, hub: usize, request: Request) {
+    fn send(&mut self, hub: usize, request: EtcdRequest) {
         self.counter += 1;
         (self.hubs[hub].request, self.hubs[hub].wakes_at) = (self.counter, self.now + TIMEOUT);
         let arrival = self.arrival();
@@ -86,9 +86,9 @@ impl Simulator {
         }
     }
 
-    fn execute(&mut self, request: Request) -> Response {
+    fn execute(&mut self, request: EtcdRequest) -> Response {
         match request {
-            Request::Read { sent, renews } => {
+            EtcdRequest::Read { sent, renews } => {
                 if renews && let Some((_, renewed)) = &mut self.lease {
                     *renewed = self.now;
                 }
@@ -101,19 +101,19 @@ impl Simulator {
                 });
                 return Response::Read(sent, lease);
             }
-            Request::Command(Command::Replace(then_grant)) => {
+            EtcdRequest::Command(Command::Replace(then_grant)) => {
                 self.revoked = self.lease.take();
                 return Response::Revoked { then_grant };
             }
-            Request::Command(Command::TakeToken(ticket)) => {
+            EtcdRequest::Command(Command::TakeToken(ticket)) => {
                 if self.tokens.remove(&ticket) || self.bug == Some(Bug::InheritsWithoutToken) {
                     return Response::TokenTaken;
                 }
             }
-            Request::Command(Command::Grant(ticket)) => {
+            EtcdRequest::Command(Command::Grant(ticket)) => {
                 _ = self.lease.get_or_insert((ticket, self.now))
             }
-            Request::Release(ticket) => _ = self.tokens.insert(ticket),
+            EtcdRequest::Release(ticket) => _ = self.tokens.insert(ticket),
         }
         Response::Other
     }
@@ -138,7 +138,7 @@ impl Simulator {
                 .resign()
                 .filter(|_| resigns)
             {
-                return self.send(index, Request::Release(ticket));
+                return self.send(index, EtcdRequest::Release(ticket));
             }
         }
         let command = match response.unwrap_or(Response::Other) {
@@ -155,11 +155,11 @@ impl Simulator {
             Response::TokenTaken => Some(hub.machine.inherit(fresh_ticket)),
             Response::Other => {
                 let renews = hub.machine.has_ticket();
-                return self.send(index, Request::Read { sent: now, renews });
+                return self.send(index, EtcdRequest::Read { sent: now, renews });
             }
         };
         match command {
-            Some(command) => self.send(index, Request::Command(command)),
+            Some(command) => self.send(index, EtcdRequest::Command(command)),
             None => {
                 hub.wakes_at = self
                     .now

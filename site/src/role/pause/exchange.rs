@@ -7,11 +7,11 @@ use meridian_runtime::tick;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    moves::progress::Progress,
+    moves::progress::MoveProgress,
     parts::Parts,
     role::{
         hedge::first_response,
-        peers::{self, Request},
+        peers::{self, PeerRequest},
     },
 };
 
@@ -59,7 +59,7 @@ async fn with_member(parts: &Parts, first: Option<usize>) -> Result<Option<usize
 
 /// Returns the sites that did not respond. Only the home's elected hub has links to them.
 async fn with_sites(parts: &Parts) -> Vec<&str> {
-    let request = &Request::Pause(parts.pause.get());
+    let request = &PeerRequest::Pause(parts.pause.get());
     let exchanges = parts.config.others().map(|region| async move {
         let response = timeout(TIMEOUT, peers::send(&parts.hub, region, request)).await;
         let merged = response.ok().flatten().map(|new| parts.pause.merge(new));
@@ -70,7 +70,7 @@ async fn with_sites(parts: &Parts) -> Vec<&str> {
 
 /// Pauses or resumes. Succeeds only if every standby has the setting, or reads it before an automatic failover.
 /// Without an arbiter there is no such failover, and the result names the sites that may still repair themselves.
-pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
+pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
     let started = Instant::now();
     // The new setting must follow the arbiter's, whatever the clocks say.
     let _ = with_arbiter(parts).await;
@@ -78,7 +78,7 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
     let (saved, arbiter, silent) =
         tokio::join!(parts.pause.save(), with_arbiter(parts), with_sites(parts));
     let elapsed_ms = started.elapsed().as_millis() as u64;
-    let failed = |why, fix: &str| Progress::Failed {
+    let failed = |why, fix: &str| MoveProgress::Failed {
         why,
         what_to_do: fix.to_owned(),
         elapsed_ms,
@@ -102,7 +102,7 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> Progress {
             ),
             "Repeat the command on a machine of each of those sites",
         ),
-        _ => Progress::Done {
+        _ => MoveProgress::Done {
             text: match is_paused {
                 true => "automatic failover and repair are paused until `meridian move resume`",
                 false => "automatic failover and repair are resumed",

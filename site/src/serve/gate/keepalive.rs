@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 
-use super::{Gate, Request, Route};
+use super::{AdmissionRequest, Gate, Route};
 
 /// Unanswered renewals per stream, about 100 bytes each.
 const IN_FLIGHT_MAX: usize = 2048;
@@ -75,7 +75,10 @@ impl KeepAliveProxy {
     async fn forward(&mut self) -> Result<StreamEnd, CallError> {
         let gate = self.gate.clone();
         // Renewals create no revisions, so they continue while writes are paused.
-        let permit = match gate.admit(Request::query(CallClass::Reads, None)).await? {
+        let permit = match gate
+            .admit(AdmissionRequest::query(CallClass::Reads, None))
+            .await?
+        {
             Route::Local(permit, _) => Some(permit),
             Route::Forward => None,
         };

@@ -35,7 +35,7 @@ use tokio::{
 };
 
 use self::overdue::Overdue;
-use super::{Checks, Condition, Gate, Request, Route};
+use super::{AdmissionRequest, Checks, Condition, Gate, Route};
 use crate::{role::record::with_timeout, serve::changed_leases::ChangedLeases};
 
 /// etcd's minimum TTL with its default election timeout.
@@ -537,10 +537,10 @@ impl Gate {
         cluster: &Cluster,
         id: LeaseId,
     ) -> Result<(), CallError> {
-        let request = Request {
+        let request = AdmissionRequest {
             checks: Checks::ALL,
             standbys: Some(Condition::Writable),
-            ..Request::query(CallClass::Writes, None)
+            ..AdmissionRequest::query(CallClass::Writes, None)
         };
         let Ok(Route::Local(_, _write)) = self.try_admit(request) else {
             return Err(CallError::no_connection());

@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// What the admission of a call depends on.
 #[derive(Clone, Copy)]
-pub(super) struct Request<'a> {
+pub(super) struct AdmissionRequest<'a> {
     pub(super) class: CallClass,
     /// What must hold before it is sent. The call waits unsent until then, so that it can still go to another home.
     pub(super) checks: Checks,
@@ -42,7 +42,7 @@ pub(super) struct Request<'a> {
     pub(super) deadline: Option<Instant>,
 }
 
-impl Request<'_> {
+impl AdmissionRequest<'_> {
     /// A request without a body or side effects.
     pub(super) fn query(class: CallClass, deadline: Option<Instant>) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl Gate {
     /// Runs a call where the authority allows it.
     pub(super) async fn route<'g, T, L, F>(
         &'g self,
-        request: Request<'_>,
+        request: AdmissionRequest<'_>,
         local: impl Fn(Permit, Option<Admitted<'g>>) -> L,
         forward: impl Fn() -> F,
     ) -> Result<T, CallError>
@@ -163,14 +163,17 @@ impl Gate {
     }
 
     /// Waits until a call has a route. On error, the call was not sent.
-    pub(super) async fn admit(&self, request: Request<'_>) -> Result<Route<'_>, CallError> {
+    pub(super) async fn admit(
+        &self,
+        request: AdmissionRequest<'_>,
+    ) -> Result<Route<'_>, CallError> {
         match self.try_admit(request) {
             Ok(route) => Ok(route),
             Err(obstacle) => Box::pin(self.wait_for_route(request, obstacle)).await,
         }
     }
 
-    pub(super) fn try_admit(&self, request: Request<'_>) -> Result<Route<'_>, Obstacle> {
+    pub(super) fn try_admit(&self, request: AdmissionRequest<'_>) -> Result<Route<'_>, Obstacle> {
         let (state, is_write) = (self.authority.state(), request.class.is_write());
         let (cluster, mut validity, writes) = match &state.authority {
             Authority::Closed => return Err(Obstacle::Authority),
@@ -229,7 +232,7 @@ impl Gate {
 
     async fn wait_for_route(
         &self,
-        request: Request<'_>,
+        request: AdmissionRequest<'_>,
         mut obstacle: Obstacle,
     ) -> Result<Route<'_>, CallError> {
         let _waiting = self.waiting.add(request.call)?;

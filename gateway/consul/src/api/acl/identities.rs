@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     acl::{AclRecord, Rules},
-    api::{request::Request, response::Response},
+    api::{request::ApiRequest, response::Response},
     decode::Mode,
     error::{Result, api_error, ensure},
     policy,
@@ -147,18 +147,18 @@ pub(super) fn has_service(record: &AclRecord, name: &str) -> bool {
         })
 }
 
-pub(in crate::api) async fn list_templates(_: &Request) -> Result<Response> {
+pub(in crate::api) async fn list_templates(_: &ApiRequest) -> Result<Response> {
     let all = TEMPLATES
         .iter()
         .map(|(name, _)| Ok(((*name).to_owned(), describe(name)?)));
     Ok(Response::json(&all.collect::<Result<Map<_, _>>>()?))
 }
 
-pub(in crate::api) async fn get_template(request: &Request) -> Result<Response> {
+pub(in crate::api) async fn get_template(request: &ApiRequest) -> Result<Response> {
     Ok(Response::json(&describe(&request.name)?))
 }
 
-pub(in crate::api) async fn preview_template(request: &Request) -> Result<Response> {
+pub(in crate::api) async fn preview_template(request: &ApiRequest) -> Result<Response> {
     let variables: Variables = match request.body.trim_ascii() {
         [] => Variables::default(),
         _ => request.json(Mode::Lenient)?,

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     acl::{self, AclConfig, AclEntry, AclRecord, Kind, MANAGEMENT_ID, Resource},
-    api::{request::Request, response::Response},
+    api::{request::ApiRequest, response::Response},
     catalog::Topic,
     decode::Mode,
     draft::Draft,
@@ -73,7 +73,7 @@ struct Link {
 }
 
 impl Input {
-    fn of(request: &Request) -> Result<Self> {
+    fn of(request: &ApiRequest) -> Result<Self> {
         match request.body.trim_ascii() {
             [] => Ok(Self::default()),
             _ => request.json(Mode::Lenient),
@@ -81,7 +81,7 @@ impl Input {
     }
 
     /// Validates the fields that do not depend on an earlier version of the record.
-    fn to_record(&self, request: &Request, kind: Kind, id: &str) -> Result<AclRecord> {
+    fn to_record(&self, request: &ApiRequest, kind: Kind, id: &str) -> Result<AclRecord> {
         let mut record = AclRecord {
             id: id.to_owned(),
             description: self.description.clone(),
@@ -153,7 +153,7 @@ impl Input {
 }
 
 /// Creates a record, or replaces the one whose id is in the path.
-pub(in crate::api) async fn put(request: &Request, kind: Kind) -> Result<Response> {
+pub(in crate::api) async fn put(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let (input, is_new, word) = (Input::of(request)?, request.name.is_empty(), kind.as_str());
     let given = if kind == Kind::Token {
         &input.accessor_id
@@ -247,7 +247,7 @@ fn updated(kind: Kind, old: &AclRecord, new: AclRecord) -> Result<AclRecord> {
     Ok(new)
 }
 
-pub(in crate::api) async fn clone_token(request: &Request) -> Result<Response> {
+pub(in crate::api) async fn clone_token(request: &ApiRequest) -> Result<Response> {
     let (input, id) = (Input::of(request)?, random_uuid());
     catch_up(request).await?;
     let source = request.store.catalog.read(|index| {
@@ -274,7 +274,7 @@ pub(in crate::api) async fn clone_token(request: &Request) -> Result<Response> {
 }
 
 /// Creates the first management token.
-pub(in crate::api) async fn bootstrap(request: &Request) -> Result<Response> {
+pub(in crate::api) async fn bootstrap(request: &ApiRequest) -> Result<Response> {
     let (id, secret) = (
         random_uuid(),
         or_default(&Input::of(request)?.bootstrap_secret, &random_uuid()).to_owned(),
@@ -305,7 +305,7 @@ pub(in crate::api) async fn bootstrap(request: &Request) -> Result<Response> {
     Ok(Response::json(&body))
 }
 
-pub(in crate::api) async fn delete(request: &Request, kind: Kind) -> Result<Response> {
+pub(in crate::api) async fn delete(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let (word, id) = (kind.as_str(), request.required_name("ID")?.to_lowercase());
     ensure!(
         kind.built_in(&id).is_none(),
@@ -327,7 +327,7 @@ pub(in crate::api) async fn delete(request: &Request, kind: Kind) -> Result<Resp
 }
 
 /// Deletes the shared settings. Gateways whose configuration enables ACLs store theirs again.
-pub(in crate::api) async fn delete_settings(request: &Request) -> Result<Response> {
+pub(in crate::api) async fn delete_settings(request: &ApiRequest) -> Result<Response> {
     catch_up(request).await?;
     request
         .permissions()
@@ -380,13 +380,13 @@ pub(crate) async fn record_settings(store: Arc<Store>, config: Arc<AclConfig>) {
 }
 
 /// Waits for all earlier changes of ACLs, so that links resolve and a revoked token cannot create another.
-async fn catch_up(request: &Request) -> Result<()> {
+async fn catch_up(request: &ApiRequest) -> Result<()> {
     request.store.admit(Level::Linearizable).await?;
     request.permissions().require_write(Resource::Acl, "")
 }
 
 /// Requires `acl:write` wherever a record applies: in all datacenters, unless it is a local token of the request's.
-fn require_scope(request: &Request, record: &AclRecord) -> Result<()> {
+fn require_scope(request: &ApiRequest, record: &AclRecord) -> Result<()> {
     let permissions = request.permissions();
     match record.local_to == Some(request.region()?) {
         true => permissions.require_write(Resource::Acl, ""),
@@ -396,7 +396,7 @@ fn require_scope(request: &Request, record: &AclRecord) -> Result<()> {
 
 /// Writes the record that `build` makes from its current version, and returns it as a response body.
 async fn save(
-    request: &Request,
+    request: &ApiRequest,
     kind: Kind,
     id: &str,
     build: impl Fn(&mut Draft, Option<&AclRecord>) -> Result<AclRecord>,
@@ -476,7 +476,7 @@ fn name_key(kind: Kind, name: &str) -> Vec<u8> {
 }
 
 /// Returns the distinct ids of the linked records.
-fn resolve(request: &Request, kind: Kind, links: &[Link]) -> Result<Vec<String>> {
+fn resolve(request: &ApiRequest, kind: Kind, links: &[Link]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for Link { id, name } in links {
         let found = request.store.catalog.read(|index| match id.is_empty() {

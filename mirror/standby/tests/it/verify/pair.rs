@@ -7,14 +7,14 @@ use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
     reserved::GUARD,
-    verify::{Options, Progress, Report, VerifyError, run},
+    verify::{Options, VerifyError, VerifyProgress, VerifyReport, run},
 };
 use meridian_testkit::{Etcd, EtcdConfig, Release};
 
 use crate::support::{TestCluster, delete, eventually, put, stop_tasks};
 
 /// Ignores progress.
-pub(super) fn quiet(_: Progress) {}
+pub(super) fn quiet(_: VerifyProgress) {}
 
 pub(super) struct Pair {
     pub(super) home: TestCluster,
@@ -48,7 +48,7 @@ impl Pair {
         .await;
     }
 
-    pub(super) async fn verify(&self, options: &Options) -> Result<Report, VerifyError> {
+    pub(super) async fn verify(&self, options: &Options) -> Result<VerifyReport, VerifyError> {
         run(&self.home, &self.standby, options, &quiet).await
     }
 

@@ -45,7 +45,7 @@ struct Site {
 }
 
 enum Message {
-    Request(Instant, Request),
+    Request(Instant, ArbiterRequest),
     Response(Instant, Response),
     /// From the home, with its record and its log up to this revision.
     Heartbeat(usize, Instant, Heartbeat, Topology, Revision),
@@ -162,14 +162,16 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
                         Message::Response(
                             sent,
                             match request {
-                                Request::Read => Response::Read(stored.clone(), mod_revision),
-                                Request::Write(_, expect)
+                                ArbiterRequest::Read => {
+                                    Response::Read(stored.clone(), mod_revision)
+                                }
+                                ArbiterRequest::Write(_, expect)
                                     if expect != mod_revision
                                         && bug != Some(Bug::WritesWithoutCompare) =>
                                 {
                                     Response::Failed
                                 }
-                                Request::Write(record, _) => {
+                                ArbiterRequest::Write(record, _) => {
                                     (stored, mod_revision) =
                                         (Some(record.clone()), mod_revision.next());
                                     Response::Written(record, mod_revision)
