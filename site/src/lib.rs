@@ -9,6 +9,9 @@
 //! observes etcd and the other sites. A move passes `checks` before the driver starts it. `takeover` has the checks of a
 //! standby, which `status` reports too.
 //!
+//! The modules are layers, which `cargo xtask tidy` checks. From the bottom: `role` decides, `serve` enforces the
+//! result, `tenure` holds what an elected hub observes, `moves` changes the home, and `control` runs them all.
+//!
 //! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled
 //! back. The *hand-over* names the new home and is final. See `docs/decisions/`, from 0010 on.
 
@@ -23,41 +26,45 @@ macro_rules! planted {
 }
 
 mod config;
+mod control;
+mod load;
 mod maintenance;
+mod metrics;
 mod moves;
 mod parts;
 mod role;
 mod serve;
 mod site;
 mod status;
+mod tenure;
 #[cfg(test)]
 mod tests;
 mod users;
 
 pub use config::{FailoverConfig, Recovery, SiteConfig, Timeouts, disturbs_etcd};
+pub use control::handle::{MoveRequest, SiteHandle};
+pub use control::siblings::HostProbe;
 pub use maintenance::verification::VERIFICATION_INTERVAL;
 pub use meridian_home::cluster::DIRECT_ROLE;
+pub use metrics::METRICS;
 pub use moves::accepted_loss::AcceptedLoss;
 pub use moves::comparison::{Comparison, LostWrites};
 pub use moves::lost::{
     LostTail,
     history::{Blob, LostKey, LostRevision, LostTailError},
 };
-pub use moves::progress::{
-    MoveKind, MoveProgress, MoveStatus, MoveStep, StepRecord, TAKEOVER_TIMEOUT,
-};
 pub use moves::recovery::Outlook;
 pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};
 pub use role::arbiter::FailoverStatus;
-pub use role::context::Divergence;
-pub use role::handle::{MoveRequest, SiteHandle};
+pub use role::health::SiteHealth;
 pub use role::machine::Stage;
-pub use role::siblings::HostProbe;
 pub use role::state::StateError;
 pub use serve::holds::{LocalReads, LocalReadsStatus};
 pub use site::{CommandHandler, FORWARDED, Site, StartError, handover::Remaining};
-pub use status::health::SiteHealth;
-pub use status::metrics::METRICS;
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
+pub use tenure::context::Divergence;
+pub use tenure::progress::{
+    MoveKind, MoveProgress, MoveStatus, MoveStep, StepRecord, TAKEOVER_TIMEOUT,
+};
 pub use users::own::FrontendPrefixes;

@@ -19,7 +19,10 @@ use meridian_runtime::tick;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::policy::{Compactor, Space};
-use crate::role::{context::Context, machine::Stage, record::with_timeout};
+use crate::{
+    role::{machine::Stage, record::with_timeout},
+    tenure::context::Context,
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,9 +17,8 @@ use parking_lot::Mutex;
 
 use crate::{
     config::{CurrentConfig, SiteConfig},
-    role::pause::Pause,
+    role::{authority::Publisher, pause::Pause},
     serve::{
-        authority::Publisher,
         gate::{Gate, Uplink, users::UserLayer},
         log::ClusterLog,
         standbys::Standbys,

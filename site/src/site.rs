@@ -32,21 +32,20 @@ use tokio::{
 
 use crate::{
     config::SiteConfig,
+    control::{
+        handle::SiteHandle,
+        siblings::{self, HostProbe, Siblings},
+        supervisor::Supervisor,
+    },
     moves::{
-        progress::MoveProgress,
+        pause,
         recovery::{self, Outlook},
     },
     parts::{Clusters, Parts, Threads},
-    role::{
-        handle::SiteHandle,
-        pause,
-        shared_state::StateDir,
-        siblings::{self, HostProbe, Siblings},
-        state::StateError,
-        supervisor::Supervisor,
-    },
+    role::{shared_state::StateDir, state::StateError},
     serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
+    tenure::progress::MoveProgress,
 };
 
 /// Time for the driver to stop, and for the hub to leave its release token.
@@ -148,7 +147,7 @@ impl Site {
             .map_err(StartError::Duplicate)?;
         (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
         // The connections to the arbiter belong to these threads.
-        (threads.authority).spawn_until_stopped("pause", pause::exchange::run(parts.clone()));
+        (threads.authority).spawn_until_stopped("pause", pause::run(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
         let supervisor = Supervisor::new(
             parts.clone(),
@@ -302,7 +301,7 @@ impl Site {
     /// Pauses or resumes automatic failover and repair at all sites. This hub need not be elected, and no site's etcd
     /// needs to run.
     pub async fn set_paused(&self, is_paused: bool) -> MoveProgress {
-        pause::exchange::command(&self.parts, is_paused).await
+        pause::command(&self.parts, is_paused).await
     }
 
     /// Why no driver may be running.

@@ -1,9 +1,5 @@
 //! What a hub reports about its site.
 
-pub(crate) mod health;
-pub(crate) mod metrics;
-pub(crate) mod verification;
-
 use meridian_home::HomeStatus;
 use meridian_keyspace::Revision;
 use meridian_revlog::{
@@ -14,18 +10,16 @@ use meridian_standby::status::{MirrorStatus, Mode, State, StatusTracker};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    moves::adopt::RESTORE_GAP,
     moves::{
-        progress::MoveStatus,
+        adopt::RESTORE_GAP,
         takeover::{self, Takeover},
     },
-    role::{
-        arbiter::FailoverStatus,
-        context::{Context, Divergence},
-        machine::Stage,
-    },
+    role::{arbiter::FailoverStatus, health::SiteHealth, machine::Stage},
     serve::holds::{Holds, LocalReadsStatus},
-    status::health::SiteHealth,
+    tenure::{
+        context::{Context, Divergence},
+        progress::MoveStatus,
+    },
 };
 
 /// The state of a site. All its hubs show what the elected one reports, apart from `election` and `etcd`.

@@ -9,7 +9,7 @@ use meridian_standby::{
 };
 use tokio::time::sleep;
 
-use crate::role::context::Context;
+use crate::tenure::context::Context;
 
 /// How often a standby site compares all its keys with the home's.
 pub const VERIFICATION_INTERVAL: Duration = Duration::from_hours(24);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::moves::progress::{Refusal, refuse};
+use crate::role::refusal::{Refusal, refuse};
 
 /// After this long without contact, the number of missing revisions counts as unknown. The home is polled
 /// every second, with a timeout of five seconds.

@@ -7,11 +7,11 @@ use meridian_home::{
 use meridian_keyspace::{KeySpan, Record, Revision};
 
 use crate::{
-    moves::progress::{Move, Refusal},
     role::{
-        context::Context,
         record::{self, with_timeout},
+        refusal::Refusal,
     },
+    tenure::{context::Context, progress::Move},
 };
 
 /// The revision of a new cluster.

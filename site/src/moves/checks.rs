@@ -14,16 +14,16 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::{
     moves::{
         accepted_loss::{AcceptedLoss, PossibleLoss},
-        progress::{Move, RETRY_LATER, Refusal, refuse},
         takeover,
     },
     role::{
-        context::Context,
         machine::{Role, Stage},
-        monitor, peers,
+        peers,
         record::{self, with_timeout},
+        refusal::{RETRY_LATER, Refusal, refuse},
     },
     serve::lockout,
+    tenure::{context::Context, monitor, progress::Move},
 };
 
 /// How long a failover waits for the home to confirm that it has a quorum.

@@ -10,10 +10,12 @@ use meridian_home::{CallError, cluster::is_compacted};
 use meridian_keyspace::Revision;
 use tokio::time::{sleep, timeout};
 
-use crate::role::{
-    context::Context,
-    peers::{self, PeerRequest},
-    record::with_timeout,
+use crate::{
+    role::{
+        peers::{self, PeerRequest},
+        record::with_timeout,
+    },
+    tenure::context::Context,
 };
 
 /// The work that does not fit into this time is left to the pause.

@@ -5,7 +5,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use meridian_standby::status::State;
 
-use crate::role::context::{Context, Divergence};
+use crate::tenure::context::{Context, Divergence};
 
 /// How a site's data relates to the home's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,11 +9,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     moves::{compaction, leases::finish},
-    role::{
-        context::{Context, DrainEvent, Input},
-        record,
-    },
+    role::record,
     serve::{changed_leases::ChangedLeases, gate::pause::WritePause},
+    tenure::context::{Context, DrainEvent, Input},
 };
 
 pub(crate) struct Drain {

@@ -14,13 +14,13 @@ use meridian_standby::leases::extension;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    moves::progress::{Move, Refusal, refuse},
     role::{
-        context::Context,
         peers::{self, PeerRequest},
         record::{self, backoff, with_timeout},
+        refusal::{Refusal, refuse},
     },
     serve::changed_leases::ChangedLeases,
+    tenure::{context::Context, progress::Move},
 };
 
 /// For all work before the pause. The target keeps what it has copied, so a repeated command gets further.

@@ -18,9 +18,9 @@ use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::Epoch;
 use tokio::fs;
 
-use crate::role::{
-    context::{Context, Divergence},
-    record::{LocalState, with_timeout},
+use crate::{
+    role::record::{LocalState, with_timeout},
+    tenure::context::{Context, Divergence},
 };
 
 /// Concurrent lookups at the home.

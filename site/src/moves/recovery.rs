@@ -12,15 +12,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    moves::{
-        adopt,
-        progress::{Move, MoveKind, Refusal},
-    },
+    moves::adopt,
     parts::Parts,
     role::{
-        context::{Context, Input},
         machine::{Event, Stage},
         record,
+        refusal::Refusal,
+    },
+    tenure::{
+        context::{Context, Input},
+        progress::{Move, MoveKind},
     },
 };
 

@@ -12,11 +12,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    moves::progress::{RETRY_LATER, Refusal, refuse},
     role::{
-        context::{Context, Inspection},
         machine::Stage,
-        monitor, record,
+        record,
+        refusal::{RETRY_LATER, Refusal, refuse},
+    },
+    tenure::{
+        context::{Context, Inspection},
+        monitor,
     },
 };
 

@@ -17,10 +17,10 @@ use self::machine::{ArbiterRequest, Machine, Record, Response};
 pub(crate) use self::machine::{Claim, Heartbeat};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
-    role::hedge::first_response,
-    serve::{
+    load::ClusterLoad,
+    role::{
         authority::{Policy, TenureHandle},
-        gate::load::ClusterLoad,
+        hedge::first_response,
     },
 };
 use meridian_home::{

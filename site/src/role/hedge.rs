@@ -10,7 +10,7 @@ const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Calls the member `first`, and all others if it has not succeeded within [`HEDGE_DELAY`]. Without `first`, calls all
 /// at once. Returns the first success and its member.
-pub(super) async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
+pub(crate) async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
     members: usize,
     first: Option<usize>,
     call: impl Fn(usize) -> F,

@@ -3,8 +3,6 @@
 //! Every hub stores the latest setting in its state directory, whether or not it is elected. Hubs exchange it with
 //! the arbiter, with the hubs of their site and with the home, so it depends on no site's etcd.
 
-pub(crate) mod exchange;
-
 use std::{
     io,
     path::{Path, PathBuf},

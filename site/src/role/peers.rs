@@ -10,8 +10,7 @@ use meridian_revlog::{Epoch, Position};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    role::{arbiter::Heartbeat, pause::Setting},
-    status::health::SiteHealth,
+    role::{arbiter::Heartbeat, health::SiteHealth, pause::Setting},
     users::{
         logins::{Batch, Cursor},
         state::Update,

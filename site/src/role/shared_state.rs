@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::SiteConfig,
-    role::state::{self, Contents, StateError, StateFile},
-    status::verification,
+    role::{
+        state::{self, Contents, StateError, StateFile},
+        verification,
+    },
 };
 
 /// The contents of a state directory, for transfer to another hub.

@@ -8,7 +8,6 @@ mod administration;
 mod keepalive;
 mod layers;
 pub(crate) mod leases;
-pub(crate) mod load;
 pub(crate) mod pause;
 pub(crate) mod permit;
 mod release;
@@ -54,7 +53,6 @@ use tonic::Code;
 use self::{
     layers::{Exchange, Layer},
     leases::Leases,
-    load::ClusterLoad,
     permit::{Checks, Failure, Permit},
     release::release_each,
     route::{AdmissionRequest, Route},
@@ -64,10 +62,9 @@ use self::{
 };
 use crate::{
     config::SiteConfig,
-    serve::{
-        authority::Publisher,
-        standbys::{Condition, Standbys},
-    },
+    load::ClusterLoad,
+    role::authority::Publisher,
+    serve::standbys::{Condition, Standbys},
     users::state::UserState,
 };
 

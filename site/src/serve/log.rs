@@ -13,10 +13,12 @@ use meridian_keyspace::{Fingerprint, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::time::Instant;
 
-use crate::serve::{
-    authority::Publisher,
-    gate::permit::{Checks, Permit},
-    standbys::Standbys,
+use crate::{
+    role::authority::Publisher,
+    serve::{
+        gate::permit::{Checks, Permit},
+        standbys::Standbys,
+    },
 };
 
 /// The log of the hub's own cluster. While the hub serves, it delivers only what the authority covers. Otherwise

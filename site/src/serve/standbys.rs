@@ -30,9 +30,8 @@ use tokio::{
 
 use crate::{
     config::{CurrentConfig, Timeouts},
-    role::peers,
+    role::{authority::Publisher, peers},
     serve::{
-        authority::Publisher,
         holds::{Holds, LocalReads},
         trail::{Tail, Trail, checksum},
     },

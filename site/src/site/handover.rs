@@ -15,7 +15,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{RESIGN_TIMEOUT, Site};
-use crate::role::{context::Context, handle::SiteHandle, machine::Stage, siblings::PROBE_TIMEOUT};
+use crate::{
+    control::{handle::SiteHandle, siblings::PROBE_TIMEOUT},
+    role::machine::Stage,
+    tenure::context::Context,
+};
 
 /// The response is an [`Intention`].
 const STAYS: &str = "stays";

@@ -1,4 +1,4 @@
-//! Finds import cycles between the files of a crate.
+//! Finds import cycles between the files of a crate, and imports against the order of the layers in `site`.
 //!
 //! A re-exported name counts as an import from the file that defines it. A submodule is part of its
 //! parent, so it may use items that the parent defines. Test code is ignored.
@@ -15,6 +15,23 @@ use syn::{
 /// Limits the recursion for self-referring imports such as `use anyhow::anyhow`.
 const ALIAS_DEPTH_MAX: usize = 8;
 
+/// The modules of `site/src`. Each may import only those before it.
+const SITE_LAYERS: [&str; 13] = [
+    "config",
+    "metrics",
+    "load",
+    "users",
+    "role",
+    "serve",
+    "parts",
+    "tenure",
+    "maintenance",
+    "moves",
+    "status",
+    "control",
+    "site",
+];
+
 /// Modules by file path without `.rs`. A crate's root module is named after its `src` directory.
 type Modules<'a> = BTreeMap<&'a str, Imports>;
 
@@ -26,7 +43,7 @@ struct Imports {
     paths: Vec<Vec<String>>,
 }
 
-/// Returns one description for each group of files that import each other.
+/// Returns one description for each group of files that import each other, and for each import of a higher layer.
 pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
     let mut modules = Modules::new();
     for (path, text) in sources {
@@ -64,7 +81,21 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Result<Vec<String>> {
     Ok(groups
         .filter(|files| files.len() > 1)
         .map(describe)
+        .chain(graph.all_edges().filter_map(check_layers))
         .collect())
+}
+
+fn check_layers((from, to, name): (&str, &str, &&str)) -> Option<String> {
+    let layer = |module: &str| {
+        let top = module.strip_prefix("site/src/")?.split('/').next()?;
+        Some(SITE_LAYERS.iter().position(|layer| *layer == top))
+    };
+    let problem = match (layer(from)?, layer(to)?) {
+        (Some(own), Some(other)) if other <= own => return None,
+        (Some(_), Some(_)) => "which is a higher layer. Move one of them",
+        (None, _) | (_, None) => "and one of them is not in SITE_LAYERS. Add it",
+    };
+    Some(format!("{from}.rs uses {name} from {to}.rs, {problem}"))
 }
 
 /// Returns the module that defines `path`, or `module` itself for local and external names.
@@ -157,6 +188,24 @@ mod tests {
         ];
         let sources = files.map(|(name, text)| (format!("x/src/{name}.rs"), text.to_owned()));
         super::check(&sources.into()).unwrap().len()
+    }
+
+    #[test]
+    fn a_layer_of_the_site_may_import_only_lower_ones() {
+        for (from, to, problems) in [
+            ("moves", "role", 0),
+            ("role", "moves", 1),
+            ("new", "role", 1),
+        ] {
+            let sources = [
+                (
+                    format!("site/src/{from}/a.rs"),
+                    format!("use crate::{to}::B;"),
+                ),
+                (format!("site/src/{to}.rs"), String::new()),
+            ];
+            assert_eq!(super::check(&sources.into()).unwrap().len(), problems);
+        }
     }
 
     #[test]

@@ -17,8 +17,10 @@ use tokio::time::Instant;
 
 use crate::{
     config::{FailoverConfig, Timeouts, with_drift},
-    role::machine::{Machine as SiteMachine, Stage},
-    serve::authority::Policy,
+    role::{
+        authority::Policy,
+        machine::{Machine as SiteMachine, Stage},
+    },
 };
 
 /// The value of the arbiter's key.

@@ -8,7 +8,7 @@ use meridian_home::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use crate::serve::authority::Publisher;
+use crate::role::authority::Publisher;
 
 /// The parts of the [`Validity`] that a response depends on. Each includes the cluster's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use super::{
     pause::WriteInFlight,
     permit::{Checks, Failure, Permit},
 };
-use crate::{serve::standbys::Condition, status::metrics::CALLS_FORWARDED};
+use crate::{metrics::CALLS_FORWARDED, serve::standbys::Condition};
 
 /// Maximum time that a call waits to be admitted, unless a switchover has announced a longer pause.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -16,7 +16,7 @@ use tokio::{sync::oneshot, time::timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::{
-    serve::authority::Publisher,
+    role::authority::Publisher,
     users::{
         logins::{Presented, Replacement, TOKEN_KEYS},
         state::{UserState, changes_users},

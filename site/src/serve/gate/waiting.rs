@@ -7,7 +7,7 @@ use meridian_runtime::limits::Origin;
 use metrics::gauge;
 use parking_lot::Mutex;
 
-use crate::status::metrics::CALLS_WAITING;
+use crate::metrics::CALLS_WAITING;
 
 /// For all clients together: ten seconds at 1,000 writes per second, or about forty requests of etcd's maximum size.
 const SOFT_LIMIT: Usage = Usage {

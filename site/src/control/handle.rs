@@ -16,30 +16,34 @@ use tokio::{
 };
 
 use crate::{
+    control::{driver, worker},
     maintenance,
     moves::{
         self,
         accepted_loss::AcceptedLoss,
-        checks,
+        automatic, checks,
         lost::{LostTail, history::LostTailError},
-        progress::{Move, MoveKind, MoveProgress, Refusal},
         recovery, takeover,
     },
     parts::Parts,
     role::{
-        arbiter, automatic,
-        context::{Context, DriverState, Input},
-        driver,
+        arbiter,
+        authority::TenureHandle,
         machine::Stage,
-        monitor,
         peers::{self, PeerRequest},
         record,
+        refusal::Refusal,
         state::{self, StateError},
-        worker,
+        verification,
     },
-    serve::{authority::TenureHandle, continuity, lockout},
-    status::{SiteStatus, verification},
-    users,
+    serve::lockout,
+    status::SiteStatus,
+    tenure::{
+        context::{Context, DriverState, Input},
+        continuity, jwt, monitor,
+        progress::{Move, MoveKind, MoveProgress},
+        users,
+    },
 };
 
 const INPUTS_MAX: usize = 64;
@@ -327,7 +331,7 @@ impl SiteHandle {
                 Some(peers::encode(&own))
             }
             PeerRequest::CheckToken { epoch, token } if users::is_from_home(cx, region, epoch) => {
-                Some(peers::encode(&users::jwt::check(cx, &token).await?))
+                Some(peers::encode(&jwt::check(cx, &token).await?))
             }
             PeerRequest::Compact { .. }
             | PeerRequest::Users(_)

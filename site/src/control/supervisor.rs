@@ -12,18 +12,15 @@ use tokio::{
 
 use crate::{
     config::Timeouts,
+    control::{handle::SiteHandle, siblings::Siblings},
     parts::Parts,
     role::{
+        authority::{Election as Elected, TenureHandle},
         election::{Candidacy, Election, ElectionRole},
-        handle::SiteHandle,
         machine::Stage,
-        siblings::Siblings,
         state::StateError,
     },
-    serve::{
-        authority::{Election as Elected, TenureHandle},
-        gate::pause::WritePause,
-    },
+    serve::gate::pause::WritePause,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -18,9 +18,9 @@ use tokio::{
 };
 
 use crate::{
+    control::handle::SiteHandle,
     parts::Parts,
     role::{
-        handle::SiteHandle,
         pause::Setting,
         shared_state::{StateCopy, StateDir},
     },

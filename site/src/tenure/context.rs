@@ -16,20 +16,22 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    moves::progress::{Move, MoveStatus, REBUILD_COMMANDS},
     parts::Parts,
     role::{
         arbiter::ArbiterClient,
+        authority::TenureHandle,
+        health::SiteHealth,
         machine::{Event, Role, Stage, WriteOutcome},
         record::{self, LocalState},
+        refusal::REBUILD_COMMANDS,
         state::{DiskSlot, StateFile},
+        verification::LastVerification,
     },
     serve::{
-        authority::TenureHandle,
         lockout::Lockout,
         trail::{Tail, Trail},
     },
-    status::{health::SiteHealth, verification::LastVerification},
+    tenure::progress::{Move, MoveStatus},
 };
 
 /// The revisions that exist only in this site's cluster.

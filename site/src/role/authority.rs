@@ -15,7 +15,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{role::machine::Role, status::metrics::HUB_SERVING};
+use crate::{metrics::HUB_SERVING, role::machine::Role};
 
 /// Everything that the authority depends on.
 #[derive(Clone, Debug, Default)]

@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use crate::{
     role::{
-        context::Context,
+        health::TokenRejection,
         peers::{self, PeerRequest},
     },
-    status::health::TokenRejection,
+    tenure::context::Context,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

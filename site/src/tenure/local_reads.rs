@@ -7,10 +7,7 @@ use meridian_revlog::Log;
 use meridian_runtime::tick;
 use tokio::time::{sleep, sleep_until, timeout_at};
 
-use crate::{
-    role::{context::Context, record::with_timeout},
-    serve::holds::LocalReads,
-};
+use crate::{role::record::with_timeout, serve::holds::LocalReads, tenure::context::Context};
 
 /// How soon a hub notices that local reads were turned on. Until then it offers none, so a delay is safe.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,12 +22,14 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     moves::lost::history::Cursor,
     role::{
-        context::{Context, Divergence, Input, MirrorState},
         machine::Event,
         record::{backoff, etcd_problem, with_timeout},
         state::StateFile,
     },
-    serve::continuity::ChecksumLog,
+    tenure::{
+        context::{Context, Divergence, Input, MirrorState},
+        continuity::ChecksumLog,
+    },
 };
 
 /// Enough to renew 100,000 leases.

@@ -15,11 +15,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     role::{
-        context::{Context, Input},
+        health::{MemberHealth, SiteHealth},
         machine::Event,
         peers, record,
     },
-    status::health::{MemberHealth, SiteHealth},
+    tenure::context::{Context, Input},
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -20,17 +20,17 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    moves::{
-        drain::Drain,
-        progress::{Move, MoveKind},
-    },
+    control::worker::Job,
+    moves::drain::Drain,
     role::{
-        context::{Context, DrainEvent, DriverState, Input},
         machine::{Command, Event, Machine, MachineConfig, Role, Stage, WriteOutcome},
         record::{self, LocalState, backoff},
-        worker::Job,
     },
     serve::gate::pause::WritePause,
+    tenure::{
+        context::{Context, DrainEvent, DriverState, Input},
+        progress::{Move, MoveKind},
+    },
 };
 
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(2);

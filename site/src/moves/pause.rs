@@ -7,12 +7,12 @@ use meridian_runtime::tick;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    moves::progress::MoveProgress,
     parts::Parts,
     role::{
         hedge::first_response,
         peers::{self, PeerRequest},
     },
+    tenure::progress::MoveProgress,
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -21,15 +21,14 @@ use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    role::{
-        context::{Context, Findings, Stored},
-        machine::Role,
-        record,
-    },
+    role::{machine::Role, record},
     serve::{
-        local_reads,
         standbys::Comparison,
         trail::{TAIL_COMMITS, Tail, checksum},
+    },
+    tenure::{
+        context::{Context, Findings, Stored},
+        local_reads,
     },
 };
 

@@ -9,7 +9,7 @@ use meridian_runtime::unix_secs;
 use meridian_standby::status::VerifySummary;
 use serde::{Deserialize, Serialize};
 
-use crate::moves::progress::{REBUILD_COMMANDS, Refusal, refuse};
+use crate::role::refusal::{REBUILD_COMMANDS, Refusal, refuse};
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
 /// A new home needs free space immediately for the writes of its clients.

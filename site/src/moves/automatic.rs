@@ -8,12 +8,16 @@ use meridian_runtime::tick;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    moves::progress::{Move, MoveKind, Refusal, refuse},
+    moves::pause,
     role::{
         arbiter::Claim,
-        context::{Context, Input},
         machine::Event,
-        pause, peers,
+        peers,
+        refusal::{Refusal, refuse},
+    },
+    tenure::{
+        context::{Context, Input},
+        progress::{Move, MoveKind},
     },
 };
 
@@ -85,7 +89,7 @@ async fn fail_over(cx: &Context) -> Result<(), Refusal> {
     let (mut report, _) = Move::new(MoveKind::Failover, &cx.parts.config.region);
     let (revision, exchanged) = tokio::join!(
         crate::moves::takeover::check_automatic(cx),
-        pause::exchange::with_arbiter(&cx.parts)
+        pause::with_arbiter(&cx.parts)
     );
     let revision = revision?;
     if let Err(error) = exchanged {

@@ -11,7 +11,7 @@ use meridian_runtime::TaskGroup;
 use metrics::counter;
 use tokio::time::sleep;
 
-use crate::{config::Timeouts, status::metrics::LOAD_SHED};
+use crate::{config::Timeouts, metrics::LOAD_SHED};
 
 /// The calls that all nodes have at this hub's own cluster.
 pub(crate) struct ClusterLoad {
@@ -36,7 +36,7 @@ impl ClusterLoad {
         }
     }
 
-    pub(super) async fn admit(&self, call: &Call) -> Result<Admitted<'_>, CallError> {
+    pub(crate) async fn admit(&self, call: &Call) -> Result<Admitted<'_>, CallError> {
         self.load.admit(call, self.host.replica()).await
     }
 
