@@ -64,10 +64,8 @@ async fn measure(
     launcher: &Launcher,
     report: &BenchReport,
 ) -> Result<()> {
-    let (home, dir) = (
-        launcher.cluster(1, false).await?,
-        launcher.new_dir("archive")?,
-    );
+    let home = launcher.cluster(1, false).await?;
+    let dir = launcher.new_dir("archive")?;
     let fill = async |n| {
         let mut value = vec![0; VALUE_BYTES];
         fastrand::fill(&mut value);
@@ -81,10 +79,12 @@ async fn measure(
         .await?;
     report.progress(format_args!("stored {mib} MiB of random values"));
 
-    let (url, key) = (format!("file://{}/archive", dir.display()), dir.join("key"));
+    let url = format!("file://{}/archive", dir.display());
+    let key = dir.join("key");
     fs::write(&key, "0123456789abcdef".repeat(4))?;
     let node = |name, archive: &str| {
-        let ([listen], home) = (ports::free()?, endpoints(home.addresses()));
+        let [listen] = ports::free()?;
+        let home = endpoints(home.addresses());
         launcher.configure(
             "us",
             name,
@@ -95,10 +95,8 @@ async fn measure(
         "archiver",
         &format!("[archive]\nurl = {url:?}\nkey_file = {key:?}"),
     )?;
-    let (archiver, plain) = (
-        launcher.node(&file).await?,
-        launcher.node(&node("plain", "")?).await?,
-    );
+    let archiver = launcher.node(&file).await?;
+    let plain = launcher.node(&node("plain", "")?).await?;
     let archived = async || {
         let revision = home.client.revision().await?;
         let check = || async {
@@ -115,13 +113,11 @@ async fn measure(
     };
     archived().await?;
 
-    let (objects, timers) = (
-        RefCell::new(Objects::new(5_000, 1)),
-        [
-            CpuTimer::start([archiver.id()])?,
-            CpuTimer::start([plain.id()])?,
-        ],
-    );
+    let objects = RefCell::new(Objects::new(5_000, 1));
+    let timers = [
+        CpuTimer::start([archiver.id()])?,
+        CpuTimer::start([plain.id()])?,
+    ];
     let update = async |_| {
         let (key, value) = objects.borrow_mut().write();
         home.client.put(key, value).await.map(drop)
@@ -152,10 +148,8 @@ async fn measure(
     );
 
     // etcd's own snapshot is at its smallest, without the history.
-    let (etcdctl, revision) = (
-        format!("--endpoints {} --command-timeout 10m", home.leader()),
-        home.client.revision().await?,
-    );
+    let etcdctl = format!("--endpoints {} --command-timeout 10m", home.leader());
+    let revision = home.client.revision().await?;
     for step in [
         &*format!("compact --physical {revision}"),
         "defrag",

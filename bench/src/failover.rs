@@ -128,7 +128,8 @@ impl Benchmark<'_> {
     async fn load(&self) -> Result<()> {
         // Use `on_standby_loss = "wait"`. With "continue", an overloaded standby would make the writes asynchronous.
         let deployment = self.deployment("wait").await?;
-        let (sites, remote) = (&deployment.sites, in_sync(&deployment.sites).await?);
+        let sites = &deployment.sites;
+        let remote = in_sync(&deployment.sites).await?;
         let synchronous = self.measure_sites("synchronous", sites, remote).await?;
         let local_read =
             round_trips::enable_local_reads(&deployment.sites, remote, "flags/").await?;
@@ -138,11 +139,10 @@ impl Benchmark<'_> {
             .await?;
         let (cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
         let servers = [0, 1].map(|n| (cluster.members[n].address, cluster.members[n].process.id()));
-        let members = Vec::from_iter(
-            ["leader", "follower 1", "follower 2"]
-                .into_iter()
-                .zip(cluster.pids()),
-        );
+        let members: Vec<_> = ["leader", "follower 1", "follower 2"]
+            .into_iter()
+            .zip(cluster.pids())
+            .collect();
         let stretched = self
             .measure(STRETCHED, servers, &members, async || Ok(()))
             .await?;
@@ -212,7 +212,8 @@ impl Benchmark<'_> {
         remote: usize,
     ) -> Result<Vec<Sample>> {
         // Clients in the home region use the hub's own gateway.
-        let (hub, gateway) = (sites.site("us"), &sites.gateways[remote]);
+        let hub = sites.site("us");
+        let gateway = &sites.gateways[remote];
         let servers = [
             (hub.client_address(), hub.process.id()?),
             (gateway.client_address(), gateway.process.id()?),
@@ -222,7 +223,8 @@ impl Benchmark<'_> {
                 .wait_for_revision(&sites.sites(), sites.write_marker("us").await?)
                 .await
         };
-        let (names, mut processes) = (SITE_PROCESSES.into_iter(), Vec::new());
+        let names = SITE_PROCESSES.into_iter();
+        let mut processes = Vec::new();
         for ((site, node), names) in sites.hubs.iter().zip(&sites.gateways).zip(names) {
             let pids = [
                 sites.cluster(&site.region).pid(0)?,
@@ -243,7 +245,8 @@ impl Benchmark<'_> {
         processes: &[(&'static str, u32)],
         catch_up: impl AsyncFn() -> Result<()>,
     ) -> Result<Vec<Sample>> {
-        let (data, mut samples) = (Dataset::new(KEYS), Vec::new());
+        let data = Dataset::new(KEYS);
+        let mut samples = Vec::new();
         data.fill(&Client::connect(servers[0].0).await?).await?;
         for (name, operation, count, origin) in cases() {
             catch_up().await?;
@@ -290,7 +293,8 @@ impl Benchmark<'_> {
     }
 
     async fn kill(&self, count: usize) -> Result<()> {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..count {
             ours.push(self.kill_home().await?);
             let (mut cluster, _wan) = self.launcher.stretched_cluster(self.rtt).await?;
@@ -299,7 +303,7 @@ impl Benchmark<'_> {
             cluster.members[0].process.kill();
             theirs.push(first_write(&client, killed).await?);
         }
-        let totals = Vec::from_iter(ours.iter().map(|parts| parts.iter().sum::<f64>()));
+        let totals: Vec<_> = ours.iter().map(|parts| parts.iter().sum::<f64>()).collect();
         let systems = [("meridian", &totals), (STRETCHED, &theirs)];
         for (name, values) in [
             (
@@ -429,10 +433,8 @@ fn cases() -> impl Iterator<Item = (String, Operation, usize, usize)> {
 
 /// Returns the milliseconds until a write succeeds. Attempts overlap, so that no client timeout affects the result.
 pub(crate) async fn first_write(client: &Client, since: Instant) -> Result<f64> {
-    let (mut ticks, mut attempts) = (
-        tokio::time::interval(WRITE_INTERVAL),
-        FuturesUnordered::new(),
-    );
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+    let mut attempts = FuturesUnordered::new();
     loop {
         ensure!(
             since.elapsed() < TIMEOUT,

@@ -110,7 +110,8 @@ pub(crate) async fn run(
         .as_deref()
         .map(|binary| launcher.with_binary(binary))
         .transpose()?;
-    let (home, data) = (launcher.cluster(3, true).await?, Dataset::new(100_000));
+    let home = launcher.cluster(3, true).await?;
+    let data = Dataset::new(100_000);
     data.fill(&home.client).await?;
     let benchmark = Benchmark {
         options,
@@ -146,7 +147,8 @@ impl Benchmark<'_> {
             ("range of 100", Operation::Range100, 100, &[(0.25, "etcd")]),
         ] {
             let mut targets = self.targets(self.home.leader()).await?;
-            let (request, mut bytes) = (frame(&self.data.range(0, keys, true)), 0);
+            let request = frame(&self.data.range(0, keys, true));
+            let mut bytes = 0;
             self.home
                 .client
                 .send(Method::KvRange, request, |chunk| bytes += chunk.len())
@@ -336,11 +338,10 @@ impl Benchmark<'_> {
             let mut workload =
                 Workload::new(operation, self.data, &clients, in_flight, &self.home.client).await?;
             workload.run(schedule(warm_up_ms)).await?;
-            let (reads_before, started) = (self.home_reads().await?, Instant::now());
-            let (cpu, home_cpu) = (
-                CpuTimer::start([target.pid])?,
-                CpuTimer::start(self.home.pids())?,
-            );
+            let reads_before = self.home_reads().await?;
+            let started = Instant::now();
+            let cpu = CpuTimer::start([target.pid])?;
+            let home_cpu = CpuTimer::start(self.home.pids())?;
             let load = workload.run(schedule(run_ms)).await?;
             let sample = Sample {
                 load,

@@ -187,7 +187,8 @@ impl Client {
         watchers: Vec<pb::WatchCreateRequest>,
         on_event: impl Fn(Event<'_>) + Send + 'static,
     ) -> Result<Task> {
-        let (count, mut requests) = (watchers.len(), Vec::new());
+        let count = watchers.len();
+        let mut requests = Vec::new();
         for create in watchers {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             requests.put(frame(&pb::WatchRequest { request_union }));
@@ -301,7 +302,8 @@ pub(crate) async fn echo(address: SocketAddr, response_bytes: usize) -> Result<(
     ]);
     let listener = TcpListener::bind(address).await?;
     loop {
-        let (socket, response) = (listener.accept().await?.0, response.clone());
+        let socket = listener.accept().await?.0;
+        let response = response.clone();
         socket.set_nodelay(true)?;
         tokio::spawn(async move {
             let mut connection = h2::server::Builder::new()

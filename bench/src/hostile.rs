@@ -159,11 +159,9 @@ async fn measure(
     }
     client.write("good", "x").await?;
     let attacker = attack.clone().start_with_tls(server.clone(), credentials)?;
-    let (latencies, failed, first_error) = (
-        RefCell::new(Latencies::default()),
-        Cell::new(0),
-        RefCell::new(None),
-    );
+    let latencies = RefCell::new(Latencies::default());
+    let failed = Cell::new(0);
+    let first_error = RefCell::new(None);
     let request = async |number| {
         let started = Instant::now();
         let result = timeout(

@@ -48,7 +48,7 @@ pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &BenchReport) 
     let cluster = launcher.default_cluster().await?;
     sleep(SETTLE_DELAY).await;
     let names = ["leader", "follower 1", "follower 2"].map(str::to_owned);
-    let processes = Vec::from_iter(names.into_iter().zip(cluster.pids()));
+    let processes: Vec<_> = names.into_iter().zip(cluster.pids()).collect();
     let theirs = measure(&processes, seconds, report).await?;
 
     let compare = |metric, unit, value: fn(&Sample) -> f64| {

@@ -49,9 +49,11 @@ pub(crate) async fn run(
         .map(|word| word.replace('@', &dir.to_string_lossy()))
         .collect();
 
-    let (home, data) = (launcher.cluster(1, false).await?, Dataset::new(10_000));
+    let home = launcher.cluster(1, false).await?;
+    let data = Dataset::new(10_000);
     data.fill(&home.client).await?;
-    let (get, mut bytes) = (frame(&data.range(0, 1, true)), 0);
+    let get = frame(&data.range(0, 1, true));
+    let mut bytes = 0;
     (home
         .client
         .send(Method::KvRange, get, |chunk| bytes += chunk.len()))

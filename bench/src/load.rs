@@ -48,7 +48,8 @@ impl Schedule {
         in_flight: usize,
         operation: impl AsyncFn(usize) -> Result<()>,
     ) -> Result<Throughput> {
-        let (started, operation) = (Instant::now(), &operation);
+        let started = Instant::now();
+        let operation = &operation;
         let timed = |(n, start): (usize, Instant)| async move {
             operation(n).await.map(|()| start.elapsed())
         };
@@ -57,7 +58,8 @@ impl Schedule {
             .enumerate()
             .map(timed)
             .buffer_unordered(in_flight);
-        let (mut latencies, mut operations) = (Latencies::default(), 0);
+        let mut latencies = Latencies::default();
+        let mut operations = 0;
         while let Some(latency) = tokio::time::timeout(STALL_TIMEOUT, results.next())
             .await
             .context("the server stopped responding")?
@@ -91,7 +93,8 @@ impl Schedule {
     }
 
     fn start_times(self) -> BoxStream<'static, Instant> {
-        let (start, now) = (Instant::now(), iter::repeat_with(Instant::now));
+        let start = Instant::now();
+        let now = iter::repeat_with(Instant::now);
         match self {
             Self::For(duration) => {
                 stream::iter(now.take_while(move |now| *now < start + duration)).boxed()

@@ -182,7 +182,9 @@ impl Delivery {
 
     /// Compares the watchers' records with `written`, and clears them.
     pub(crate) fn take(written: &Times, watchers: &[Arrivals]) -> Self {
-        let (mut latencies, mut missing, mut duplicates) = (Latencies::default(), 0, 0);
+        let mut latencies = Latencies::default();
+        let mut missing = 0;
+        let mut duplicates = 0;
         for watcher in watchers {
             let arrived = watcher.times();
             duplicates += mem::take(&mut *watcher.0.lock()).len() - arrived.len();

@@ -208,7 +208,8 @@ pub(crate) async fn run(
     } else {
         (3, 10, 20_000, 1 << 30)
     };
-    let (home, mut linked) = (launcher.cluster(3, !options.no_fsync).await?, None);
+    let home = launcher.cluster(3, !options.no_fsync).await?;
+    let mut linked = None;
     if options.hub {
         let mut installation = Installation::start(&launcher.plan(&[&home])?).await?;
         let machine = installation.new_gateway("ap", Some("mirror"), &[]).await?;
@@ -247,7 +248,8 @@ pub(crate) async fn run(
 
 impl Benchmark<'_> {
     async fn catch_up(&self, rounds: usize) -> Result<()> {
-        let (mut best, mut put_rate) = (BTreeMap::new(), 0.0);
+        let mut best = BTreeMap::new();
+        let mut put_rate = 0.0;
         let mut record = |name, rtt, result: CatchUp| {
             self.report
                 .detail(format!("catch-up, {name}, RTT {rtt} ms"), result);
@@ -318,11 +320,9 @@ impl Benchmark<'_> {
 
     async fn mirror_catch_up(&self, standby: &Cluster, mode: Mode, rtt_ms: u64) -> Result<CatchUp> {
         let (file, network) = self.configure(mode, rtt_ms).await?;
-        let (from, progress, mut revisions) = (
-            self.home.client.revision().await?,
-            PositionSource::of(mode),
-            self.revisions,
-        );
+        let from = self.home.client.revision().await?;
+        let progress = PositionSource::of(mode);
+        let mut revisions = self.revisions;
         if mode == Mode::Logical {
             // Exclude the initial copy. Use more revisions, because thousands fit into one transaction.
             progress
@@ -353,13 +353,12 @@ impl Benchmark<'_> {
         home_rtt_ms: u64,
         standby_rtt_ms: u64,
     ) -> Result<CatchUp> {
-        let (from, mut network) = (self.home.client.revision().await?, Network::default());
+        let from = self.home.client.revision().await?;
+        let mut network = Network::default();
         let progress = PositionSource::Revision(from - standby.client.revision().await?);
         self.write(Schedule::Count(self.revisions)).await?;
-        let (source, target) = (
-            network.delay(self.home.leader(), home_rtt_ms)?,
-            network.delay(standby.leader(), standby_rtt_ms)?,
-        );
+        let source = network.delay(self.home.leader(), home_rtt_ms)?;
+        let target = network.delay(standby.leader(), standby_rtt_ms)?;
         // `--rev` skips the initial copy.
         let arguments = format!(
             "--endpoints {source} make-mirror --prefix {PREFIX} --dest-prefix {PREFIX} --rev {} {target}",
@@ -383,15 +382,11 @@ impl Benchmark<'_> {
         from: i64,
     ) -> Result<CatchUp> {
         let end = self.home.client.revision().await?;
-        let (first, started) = (
-            progress.reach(standby, mirror, from + 1).await?,
-            Instant::now(),
-        );
+        let first = progress.reach(standby, mirror, from + 1).await?;
+        let started = Instant::now();
         let home_cpu = CpuTimer::start(self.home.pids().chain(network.hub_pid))?;
-        let (mirror_cpu, standby_cpu) = (
-            CpuTimer::start([mirror.id()])?,
-            CpuTimer::start(standby.pids())?,
-        );
+        let mirror_cpu = CpuTimer::start([mirror.id()])?;
+        let standby_cpu = CpuTimer::start(standby.pids())?;
         let revisions = (progress.poll(standby, mirror, end, self.duration).await? - first) as u64;
         ensure!(revisions > 0, "too fast to measure: raise --revisions");
         Ok(CatchUp {
@@ -419,8 +414,8 @@ impl Benchmark<'_> {
                 PositionSource::of(mode)
                     .reach(&standby, &mut mirror, self.home.client.revision().await?)
                     .await?;
-                let (arrivals, mut watches) =
-                    ([Arrivals::default(), Arrivals::default()], Vec::new());
+                let arrivals = [Arrivals::default(), Arrivals::default()];
+                let mut watches = Vec::new();
                 for (cluster, arrivals) in [&self.home, &standby].into_iter().zip(arrivals.clone())
                 {
                     watches.push(
@@ -464,10 +459,8 @@ impl Benchmark<'_> {
         .await?;
         let tools_seconds = self.restore_standby()?.as_secs_f64();
         for &rtt in &self.options.round_trips {
-            let ((file, _network), dir) = (
-                self.configure(Mode::ClientPorts, rtt).await?,
-                self.clear_standby()?,
-            );
+            let (file, _network) = self.configure(Mode::ClientPorts, rtt).await?;
+            let dir = self.clear_standby()?;
             let mut command = clean_command(&self.launcher.meridian);
             command
                 .args(["mirror", "bootstrap", "--config"])
@@ -483,11 +476,9 @@ impl Benchmark<'_> {
             for member in &self.standby_layout {
                 command.arg(format!("--member={}={}", member.name, member.peer_url));
             }
-            let (started, mut process, mut peak) = (
-                Instant::now(),
-                self.launcher.spawn("bootstrap", &mut command)?,
-                0.0,
-            );
+            let started = Instant::now();
+            let mut process = self.launcher.spawn("bootstrap", &mut command)?;
+            let mut peak = 0.0;
             while process.exit_status()?.is_none() {
                 peak = peak_mib(process.id()).unwrap_or(peak);
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -569,10 +560,8 @@ impl Benchmark<'_> {
     }
 
     async fn write(&self, schedule: Schedule) -> Result<Throughput> {
-        let (clients, data) = (
-            Client::connect_many(self.home.leader(), 4).await?,
-            self.options.data,
-        );
+        let clients = Client::connect_many(self.home.leader(), 4).await?;
+        let data = self.options.data;
         let put = async |n: usize| {
             let number = self.puts.replace(self.puts.get() + 1);
             clients[n % clients.len()]
@@ -585,7 +574,8 @@ impl Benchmark<'_> {
 
     /// Returns the highest rate of concurrent puts that `standby` accepts.
     async fn put_rate(&self, standby: &Cluster) -> Result<f64> {
-        let (clients, mut best) = (Client::connect_many(standby.leader(), 8).await?, 0.0);
+        let clients = Client::connect_many(standby.leader(), 8).await?;
+        let mut best = 0.0;
         for in_flight in [64, 256] {
             let mut puts = Workload::new(
                 Operation::Put,
@@ -631,7 +621,8 @@ impl Benchmark<'_> {
 
     /// Copies the home into the standby's data directories with etcd's tools, and returns how long that took.
     fn restore_standby(&self) -> Result<Duration> {
-        let (file, started) = (self.clear_standby()?.join("snapshot.db"), Instant::now());
+        let file = self.clear_standby()?.join("snapshot.db");
+        let started = Instant::now();
         let save = format!("--endpoints {} snapshot save", self.home.leader());
         stdout_of(self.launcher.etcd_tool("etcdctl", &save).arg(&file))?;
         for member in &self.standby_layout {

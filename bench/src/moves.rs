@@ -58,7 +58,8 @@ async fn switchovers(
     let (sites, gateways) = start_sites(Plan::three_sites()?, options).await?;
     let clients = Client::connect_many(gateways[0], watchers / 100).await?;
     let watches = FanOut::new(Dataset::new(1), &clients, watchers, &clients[0]).await?;
-    let (longest_ms, mut pauses) = (Cell::new(0.0), Vec::new());
+    let longest_ms = Cell::new(0.0);
+    let mut pauses = Vec::new();
     let moves = async {
         for n in 0..count {
             let [from, to] = [n, n + 1].map(|n| REGIONS[n % REGIONS.len()]);
@@ -128,7 +129,8 @@ async fn failovers(options: &Options, count: usize, report: &BenchReport) -> Res
         sites.site("us").wan().gate(Port::Hub, Gate::Blackhole);
         sites.site_mut("us").process.kill();
         sites.cluster_mut("us").kill(0);
-        let (client, started) = (Client::connect(gateways[2]).await?, Instant::now());
+        let client = Client::connect(gateways[2]).await?;
+        let started = Instant::now();
         let failover =
             sites
                 .site("eu")

@@ -71,7 +71,8 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let (services, seconds) = if quick { (1000, 2) } else { (10_000, 8) };
     let duration = Duration::from_secs(options.seconds.unwrap_or(seconds));
-    let (home, mut agents) = (launcher.cluster(1, true).await?, Vec::new());
+    let home = launcher.cluster(1, true).await?;
+    let mut agents = Vec::new();
     for region in REGIONS {
         let [http, dns] = ports::free()?;
         let tables = format!(
@@ -107,7 +108,8 @@ pub(crate) async fn run(
         .process
         .signal(rustix::process::Signal::STOP)?;
 
-    let (a, srv) = (Some(RecordType::A), Some(RecordType::SRV));
+    let a = Some(RecordType::A);
+    let srv = Some(RecordType::SRV);
     for (name, pattern, count, record_type) in [
         (
             "execute, local",
@@ -254,7 +256,8 @@ impl Agent {
     ) -> Result<Sample> {
         let mut queries = Vec::new();
         for name in names {
-            let (mut message, mut edns) = (Message::query(), Edns::new());
+            let mut message = Message::query();
+            let mut edns = Edns::new();
             edns.set_max_payload(1232);
             message
                 .add_query(Query::query(name.parse()?, record_type))
@@ -263,10 +266,12 @@ impl Agent {
         }
         let sockets = try_join_all((0..CLIENTS).map(|_| UdpSocket::bind("127.0.0.1:0"))).await?;
         self.measure(sockets, duration, async |socket| {
-            let (n, mut header) = (fastrand::usize(..queries.len()), [0; 12]);
+            let n = fastrand::usize(..queries.len());
+            let mut header = [0; 12];
             socket.send_to(&queries[n], self.dns).await?;
             socket.recv(&mut header).await?;
-            let (id, answer_count) = (&header[..2], &header[6..8]);
+            let id = &header[..2];
+            let answer_count = &header[6..8];
             ensure!(
                 queries[n].starts_with(id) && answer_count != [0, 0],
                 "no answer for {}",
@@ -303,11 +308,10 @@ impl Agent {
     /// Returns the p99, in milliseconds, from the start of a write to the end of a blocking read.
     async fn measure_wake_up(&self, duration: Duration) -> Result<f64> {
         const KEY: &str = "/v1/kv/bench/k-0";
-        let (mut reader, mut writer) = (
-            HttpClient::connect(self.http).await?,
-            HttpClient::connect(self.http).await?,
-        );
-        let (mut latencies, end) = (Latencies::default(), Instant::now() + duration);
+        let mut reader = HttpClient::connect(self.http).await?;
+        let mut writer = HttpClient::connect(self.http).await?;
+        let mut latencies = Latencies::default();
+        let end = Instant::now() + duration;
         let mut response = reader.send("GET", KEY, "").await?;
         while Instant::now() < end {
             let path = format!(
@@ -383,7 +387,8 @@ async fn fill(agent: &Agent, services: usize) -> Result<()> {
 }
 
 fn instance(region: &str, service: usize, n: usize) -> [Value; 2] {
-    let (name, id) = (format!("svc-{service}"), format!("svc-{service}-{n}"));
+    let name = format!("svc-{service}");
+    let id = format!("svc-{service}-{n}");
     let node = format!("{region}-n{}", (service * 5 + n) % NODES_PER_REGION);
     [
         json!({"Service": {"Verb": "set", "Node": node, "Service": {

@@ -100,7 +100,8 @@ impl Region {
     }
 
     async fn watch(&mut self, address: SocketAddr) -> Result<()> {
-        let (client, arrivals) = (Client::connect(address).await?, self.add_consumer());
+        let client = Client::connect(address).await?;
+        let arrivals = self.add_consumer();
         self.readers.push(
             client
                 .watch(PREFIX, 1, move |event| arrivals.record(event.revision()))
@@ -232,7 +233,8 @@ impl Benchmark<'_> {
 
     async fn through_grpc(&self, count: usize, use_proxies: bool) -> Result<Sample> {
         let home = self.home().await?;
-        let (wan, mut region) = (TcpWan::start(home.cluster.leader()).await?, Region::new());
+        let wan = TcpWan::start(home.cluster.leader()).await?;
+        let mut region = Region::new();
         wan.set(Conditions::half_of(RTT));
         for _ in 0..count {
             if use_proxies {
@@ -289,12 +291,14 @@ impl Benchmark<'_> {
     /// Runs a hub with many consumers and a hub with one at the same time, so that noise affects both.
     async fn hub_cpu(&self, counts: &[usize]) -> Result<()> {
         for &count in counts.iter().filter(|count| **count > 1) {
-            let (mut hub, mut baseline) = (self.hub().await?, self.hub().await?);
+            let mut hub = self.hub().await?;
+            let mut baseline = self.hub().await?;
             let _wans = [
                 HubWan::start(&mut hub.installation, RTT).await?,
                 HubWan::start(&mut baseline.installation, RTT).await?,
             ];
-            let (many, one) = (hub.join("eu", count).await?, baseline.join("eu", 1).await?);
+            let many = hub.join("eu", count).await?;
+            let one = baseline.join("eu", 1).await?;
             let region = hub.region(many, 1).await?;
             let single = baseline.region(one, 1).await?;
             let mut ratios = Vec::new();
@@ -307,10 +311,8 @@ impl Benchmark<'_> {
                     hub.home.write(self.steady(), &region.arrivals),
                     baseline.home.write(self.steady(), &single.arrivals),
                 )?;
-                let (many, one) = (
-                    many?.micros_per(written.len() as u64)?,
-                    one?.micros_per(baseline_written.len() as u64)?,
-                );
+                let many = many?.micros_per(written.len() as u64)?;
+                let one = one?.micros_per(baseline_written.len() as u64)?;
                 ensure!(
                     Delivery::take(&written, &region.arrivals).missing == 0
                         && Delivery::take(&baseline_written, &single.arrivals).missing == 0,
@@ -335,7 +337,8 @@ impl Benchmark<'_> {
     /// Compares a node behind a delegate with a node that reads from the hub, revision by revision.
     async fn hop(&self) -> Result<()> {
         let mut hub = self.hub().await?;
-        let (ap, eu) = (hub.join("ap", 1).await?, hub.join("eu", 2).await?);
+        let ap = hub.join("ap", 1).await?;
+        let eu = hub.join("eu", 2).await?;
         let direct = hub.region(ap, 0).await?;
         let relayed = hub.region(eu, 1).await?;
         let both = [direct.arrivals[0].clone(), relayed.arrivals[1].clone()];
@@ -364,13 +367,12 @@ impl Benchmark<'_> {
     async fn fan_out(&self) -> Result<()> {
         // A node accepts only 16 links with the same name.
         const LINKS_PER_NAME: usize = 10;
-        let (mut hub, count) = (self.hub().await?, self.options.subscribers);
+        let mut hub = self.hub().await?;
+        let count = self.options.subscribers;
         let mut machines = hub.join("eu", 1 + count.div_ceil(LINKS_PER_NAME)).await?;
         let subscribers = machines.split_off(1);
-        let (delegate, address) = (
-            node_name(&machines[0]),
-            format!("{}:{RELAY_PORT}", machines[0].address),
-        );
+        let delegate = node_name(&machines[0]);
+        let address = format!("{}:{RELAY_PORT}", machines[0].address);
         let mut region = hub.region(machines, 1).await?;
         let from = hub.home.cluster.client.revision().await? + 1;
         for (first, machine) in (0..count).step_by(LINKS_PER_NAME).zip(&subscribers) {
@@ -392,9 +394,11 @@ impl Benchmark<'_> {
                 reply
                     .into_result()
                     .map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
-                let (arrivals, endpoint) = (region.add_consumer(), Arc::clone(&endpoint));
+                let arrivals = region.add_consumer();
+                let endpoint = Arc::clone(&endpoint);
                 region.readers.push(spawn(async move {
-                    let (_keep_open, mut frames) = ((endpoint, link, send), BatchReader::default());
+                    let _keep_open = (endpoint, link, send);
+                    let mut frames = BatchReader::default();
                     while let Some(chunk) = receive.chunk().await? {
                         frames.push(chunk);
                         while let Some(batch) = frames.next()? {
@@ -503,7 +507,8 @@ impl Hub {
     /// Consumer 0 is the delegate.
     async fn region(&self, machines: Vec<Machine>, processes: usize) -> Result<Region> {
         let from = Revision::new(self.home.cluster.client.revision().await? + 1);
-        let (mut region, mut machines) = (Region::new(), machines.into_iter().enumerate());
+        let mut region = Region::new();
+        let mut machines = machines.into_iter().enumerate();
         let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
         for (n, mut gateway) in machines.by_ref().take(processes) {
             gateway.start()?;
@@ -526,7 +531,8 @@ impl Hub {
                 advertise: None,
                 window_bytes: 16 << 20,
             };
-            let (node, arrivals) = (Node::start(config, &region.tasks)?, region.add_consumer());
+            let node = Node::start(config, &region.tasks)?;
+            let arrivals = region.add_consumer();
             let log = node.log();
             let mut commits =
                 eventually(TIMEOUT, "the node connects", || log.follow(from, None)).await?;

@@ -199,7 +199,8 @@ impl BenchReport {
             .margin(12)
             .build_cartesian_2d(0.0..1.25 * longest, -(lines.len() as f64)..0.0)?;
         for (n, (label, bar)) in lines.into_iter().enumerate() {
-            let (top, font) = (-(n as f64), ("sans-serif", 16).into_font());
+            let top = -(n as f64);
+            let font = ("sans-serif", 16).into_font();
             let label = match bar {
                 None => Text::new(label, (0.0, top - 0.3), font.style(FontStyle::Bold)),
                 Some((ms, color)) => {

@@ -86,7 +86,8 @@ impl Benchmark<'_> {
         source: &str,
         start: impl Future<Output = Result<(SocketAddr, T)>>,
     ) -> Result<T> {
-        let (started, cpu) = (Instant::now(), CpuTimer::start([self.etcd_pid])?);
+        let started = Instant::now();
+        let cpu = CpuTimer::start([self.etcd_pid])?;
         let (address, gateway) = start.await?;
         let row = |metric, seconds| {
             self.report.value(
@@ -161,7 +162,8 @@ impl Benchmark<'_> {
             limit: PAGE_KEYS,
             ..Default::default()
         };
-        let (client, count) = (Client::connect(server).await?, Cell::new(0));
+        let client = Client::connect(server).await?;
+        let count = Cell::new(0);
         let page = async |request: &mut pb::RangeRequest| {
             let page: pb::RangeResponse = client.call(Method::KvRange, &*request).await?;
             count.update(|count| count.max(page.count as u64));
@@ -182,22 +184,27 @@ impl Benchmark<'_> {
 
     /// Watches every tenth key, and writes some of them. Returns the seconds and MiB of the watches, and the events' p99.
     async fn watch(&self, server: SocketAddr, pid: u32) -> Result<[f64; 3]> {
-        let (client, arrivals) = (Client::connect(server).await?, [Arrivals::default()]);
-        let keys = Vec::from_iter((0..self.data.keys).step_by(10));
-        let (started, mib, mut streams) = (Instant::now(), resident_mib(pid)?, Vec::new());
+        let client = Client::connect(server).await?;
+        let arrivals = [Arrivals::default()];
+        let keys: Vec<_> = (0..self.data.keys).step_by(10).collect();
+        let started = Instant::now();
+        let mib = resident_mib(pid)?;
+        let mut streams = Vec::new();
         for keys in keys.chunks(WATCHES_PER_STREAM) {
             let create = |n: &u64| pb::WatchCreateRequest {
                 key: self.data.key(*n),
                 ..Default::default()
             };
-            let (watchers, arrivals) = (keys.iter().map(create).collect(), arrivals[0].clone());
+            let watchers = keys.iter().map(create).collect();
+            let arrivals = arrivals[0].clone();
             streams.push(
                 client
                     .watch_each(watchers, move |event| arrivals.record(event.revision()))
                     .await?,
             );
         }
-        let (seconds, mib) = (started.elapsed().as_secs_f64(), resident_mib(pid)? - mib);
+        let seconds = started.elapsed().as_secs_f64();
+        let mib = resident_mib(pid)? - mib;
         let mut written = Times::new();
         for n in keys.iter().step_by(keys.len() / 1000) {
             let sent = Instant::now();
@@ -258,7 +265,8 @@ impl Benchmark<'_> {
         }
         drop(gateways);
 
-        let (us, longest_ms) = (sites[0].client_address(), Cell::new(0.0));
+        let us = sites[0].client_address();
+        let longest_ms = Cell::new(0.0);
         let switchover = async {
             sites[0]
                 .run_move(&["switchover", "--to", "eu"])
@@ -281,7 +289,8 @@ impl Benchmark<'_> {
         sites[1].wan().gate(Port::Hub, Gate::Blackhole);
         sites[1].process.kill();
         installation.clusters[1].kill(0);
-        let (client, started) = (Client::connect(us).await?, Instant::now());
+        let client = Client::connect(us).await?;
+        let started = Instant::now();
         let failover =
             sites[0].run_move(&["failover", "--to", "us", "--accept-loss", "1000revs,10m"]);
         let (output, ms) = tokio::try_join!(failover, first_write(&client, started))?;

@@ -195,8 +195,10 @@ impl Launcher {
         &self,
         rtt: Duration,
     ) -> Result<(Cluster, Vec<DelayProxy>)> {
-        let (mut layout, listen) = (layout(3, &self.new_dir("cluster")?)?, ports::free::<3>()?);
-        let (mut members, mut wan) = (Vec::new(), Vec::new());
+        let mut layout = layout(3, &self.new_dir("cluster")?)?;
+        let listen = ports::free::<3>()?;
+        let mut members = Vec::new();
+        let mut wan = Vec::new();
         for (member, listen) in layout.iter_mut().zip(listen) {
             let proxy = DelayProxy::start(listen, rtt)?;
             member.peer_url = format!("http://{}", proxy.address());
@@ -258,7 +260,8 @@ impl Launcher {
 
     /// Writes a configuration that consists of `[node]`, `[admin]` and `tables`.
     pub(crate) fn configure(&self, region: &str, name: &str, tables: &str) -> Result<NodeFile> {
-        let ([admin], path) = (ports::free()?, self.new_dir(name)?.join("meridian.toml"));
+        let [admin] = ports::free()?;
+        let path = self.new_dir(name)?.join("meridian.toml");
         fs::write(
             &path,
             format!(

@@ -343,7 +343,11 @@ async fn memory(count: usize, report: &BenchReport) -> Result<()> {
         anyhow::Ok(())
     };
     measure("of an empty node".to_owned(), 0).await?;
-    let value = || Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(VALUE_BYTES));
+    let value = || {
+        std::iter::repeat_with(|| fastrand::u8(..))
+            .take(VALUE_BYTES)
+            .collect::<Vec<_>>()
+    };
     for_each(count, |n| client.write(format!("key/{}", n % 100), value())).await?;
     measure(format!("after {count} writes of 2 kB"), count * VALUE_BYTES).await?;
     client.compact_at(client.revision().await?).await?;

@@ -224,8 +224,10 @@ impl FanOut {
         watchers: usize,
         writer: &Client,
     ) -> Result<Self> {
-        let (origin, events) = (Instant::now(), Arc::<Mutex<(u64, Latencies)>>::default());
-        let (clients, mut streams) = (&clients[..clients.len().min(watchers)], Vec::new());
+        let origin = Instant::now();
+        let events = Arc::<Mutex<(u64, Latencies)>>::default();
+        let clients = &clients[..clients.len().min(watchers)];
+        let mut streams = Vec::new();
         for (n, client) in clients.iter().enumerate() {
             let events = Arc::clone(&events);
             // Spread the watchers evenly over the clients. The shares add up to `watchers`.

@@ -129,8 +129,12 @@ impl Benchmark<'_> {
             let [far] = ports::free()?;
             installation.add_gateway("eu", &frontend(far)).await?;
             installation.ready().await?;
-            let (hub, near) = (&installation.hubs[0], self.direct_gateway(&home).await?);
-            let pids = Vec::from_iter(home.pids().chain([hub.process.id()?, near.process.id()]));
+            let hub = &installation.hubs[0];
+            let near = self.direct_gateway(&home).await?;
+            let pids: Vec<_> = home
+                .pids()
+                .chain([hub.process.id()?, near.process.id()])
+                .collect();
             self.measure_wan(near.address, far, &pids).await?
         };
         let [quorum, election, observer_quorum, observer_election] = ports::free()?;
@@ -165,7 +169,8 @@ impl Benchmark<'_> {
     /// `pids` are the processes that store the data for `server`. Their CPU time counts too.
     async fn measure_local(&self, server: &Server, mut pids: Vec<u32>) -> Result<Results> {
         pids.push(server.process.id());
-        let (mut results, nodes) = (Results::default(), self.directories * CHILDREN);
+        let mut results = Results::default();
+        let nodes = self.directories * CHILDREN;
         let started = Instant::now();
         fill(server.address, self.directories).await?;
         results.add(
@@ -270,7 +275,8 @@ impl Benchmark<'_> {
         let mut sessions = vec![new_session(); self.sessions];
         for verb in ["connect", "reconnect"] {
             let name = format!("{verb} {} remote clients", self.sessions);
-            let (cpu, started) = (CpuTimer::start(home.iter().copied())?, Instant::now());
+            let cpu = CpuTimer::start(home.iter().copied())?;
+            let started = Instant::now();
             let clients = connect_all(far, sessions).await?;
             results.add(&name, "s", started.elapsed().as_secs_f64());
             // Includes deferred work, such as checkpoints.
@@ -325,7 +331,8 @@ impl Benchmark<'_> {
 
     async fn zookeeper(&self, id: u8, ensemble: &str) -> Result<Server> {
         self.report.progress("starting ZooKeeper");
-        let (dir, [address]) = (self.launcher.new_dir("zookeeper")?, ports::free()?);
+        let dir = self.launcher.new_dir("zookeeper")?;
+        let [address] = ports::free()?;
         let settings = format!(
             "dataDir={}\nclientPortAddress={}\nclientPort={}\nclientPortListenBacklog=1024\nmaxClientCnxns=0\n\
              tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxSessionTimeout={SESSION_TIMEOUT_MS}\nadmin.enableServer=false\n{ensemble}\n",

@@ -187,10 +187,14 @@ impl Gateway {
 
     pub(crate) fn listeners(&self) -> Vec<Listener> {
         let fix = "add [gateway.etcd.tls], or set gateway.etcd.allow_plaintext = true";
-        let mut listeners = Vec::from_iter(self.etcd.iter().map(|etcd| {
-            let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
-            ("gateway.etcd.listen", Some(etcd.listen), restriction)
-        }));
+        let mut listeners: Vec<_> = self
+            .etcd
+            .iter()
+            .map(|etcd| {
+                let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
+                ("gateway.etcd.listen", Some(etcd.listen), restriction)
+            })
+            .collect();
         listeners.extend(self.consul.iter().flat_map(|consul| consul.listeners()));
         listeners.extend(
             self.zookeeper

@@ -209,10 +209,10 @@ pub fn reference() -> String {
         if is_own_table {
             text += "It belongs in the machine's own file.\n";
         }
-        let rows = String::from_iter(
-            keys.iter()
-                .map(|key| row(key, is_own(key) && !is_own_table)),
-        );
+        let rows: String = keys
+            .iter()
+            .map(|key| row(key, is_own(key) && !is_own_table))
+            .collect();
         match described.get(&rows) {
             _ if rows.is_empty() => {}
             Some(first) => text += &format!("It has the same keys as `[{first}]`.\n"),
@@ -300,7 +300,11 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let doc = "Sends OpenTelemetry traces to a collector. Without this table, nothing is traced.";
     let tracing = root.key("tracing", doc).optional_table(Tracing::read);
 
-    let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));
+    let mut listeners: Vec<_> = gateway
+        .iter()
+        .flatten()
+        .flat_map(Gateway::listeners)
+        .collect();
     if let Some(Admin {
         listen,
         metrics_listen,

@@ -46,7 +46,8 @@ impl Quota {
 }
 
 pub(crate) fn read_quotas(section: &mut Section<'_>) -> Option<BTreeMap<String, Quota>> {
-    let (mut names, mut quotas) = (section.unread_keys(), Vec::new());
+    let mut names = section.unread_keys();
+    let mut quotas = Vec::new();
     if names.is_empty() {
         // Only the reference visits this table.
         names.push("NAME".to_owned());

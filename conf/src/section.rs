@@ -119,7 +119,8 @@ impl Reader {
         table: Table,
         read: impl Read<T>,
     ) -> Option<T> {
-        let (index, keys) = (self.tables.len(), Vec::new());
+        let index = self.tables.len();
+        let keys = Vec::new();
         self.tables.push(TableInfo { path, doc, keys });
         let mut section = Section {
             reader: self,
@@ -275,9 +276,10 @@ impl Key<'_, '_> {
 
     /// Reads a table that is optional only if the table `other`, which must be read later, is present.
     pub(crate) fn table_unless<T>(self, other: &str, read: impl Read<T>) -> Option<Option<T>> {
-        match self.section.peek(other).is_some() {
-            true => self.optional_table(read),
-            false => self.table(read).map(Some),
+        if self.section.peek(other).is_some() {
+            self.optional_table(read)
+        } else {
+            self.table(read).map(Some)
         }
     }
 
@@ -289,7 +291,8 @@ impl Key<'_, '_> {
     /// Reads keys of the enclosing table that must be set together or not at all.
     pub(crate) fn all_or_none<T>(self, read: impl Read<T>) -> Option<Option<T>> {
         let section = self.section;
-        let (unread, problems) = (section.unread.len(), section.reader.problems.len());
+        let unread = section.unread.len();
+        let problems = section.reader.problems.len();
         let first = section.keys().len();
         let value = read(section);
         if section.unread.len() < unread {

@@ -54,8 +54,9 @@ impl Setting {
                     .to_owned()
             }
             None => {
-                let known =
-                    Vec::from_iter(Self::all().map(|(known, _)| known.replace("NAME", quota)));
+                let known: Vec<_> = Self::all()
+                    .map(|(known, _)| known.replace("NAME", quota))
+                    .collect();
                 match suggest(key, &known) {
                     Some(similar) => format!("is not a known key; did you mean {similar}?"),
                     None => "is not a known key; `meridian config show --defaults` lists them"
@@ -75,9 +76,10 @@ impl Setting {
     /// Like [`Self::find`], but `path` may also name a table.
     pub fn check_path(path: &str) -> Result<(), String> {
         let (listed, _) = listed_form(path);
-        match Self::all().any(|(key, _)| is_within(key, &listed)) {
-            true => Ok(()),
-            false => Self::find(path).map(drop),
+        if Self::all().any(|(key, _)| is_within(key, &listed)) {
+            Ok(())
+        } else {
+            Self::find(path).map(drop)
         }
     }
 
@@ -85,7 +87,7 @@ impl Setting {
     pub fn parse(&self, text: &str) -> Value {
         match text.parse() {
             Ok(Value::Array(list)) if self.is_list => list.into(),
-            _ if self.is_list => Vec::from_iter(text.split(',').map(str::trim)).into(),
+            _ if self.is_list => text.split(',').map(str::trim).collect::<Vec<_>>().into(),
             Ok(value) if self.kind == Kind::Literal => value,
             _ => text.into(),
         }
@@ -131,7 +133,7 @@ impl Setting {
 
 /// Replaces the name of a quota with `NAME`. Also returns that name.
 fn listed_form(path: &str) -> (String, &str) {
-    let mut parts = Vec::from_iter(path.split('.'));
+    let mut parts: Vec<_> = path.split('.').collect();
     let name = match &mut parts[..] {
         ["quotas", name, ..] if is_word(name, "-_") => std::mem::replace(name, "NAME"),
         _ => "NAME",

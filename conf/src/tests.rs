@@ -78,7 +78,11 @@ fn problem_keys(base: &[&str], extra: &str) -> String {
 
 fn keys_of(result: Result<Conf, Vec<String>>) -> String {
     let problems = result.unwrap_err();
-    Vec::from_iter(problems.iter().map(|line| line.split_once(": ").unwrap().0)).join(" ")
+    problems
+        .iter()
+        .map(|line| line.split_once(": ").unwrap().0)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]

@@ -91,9 +91,10 @@ pub(crate) fn wrong_type(value: &Value) -> String {
 
 /// Quotes a value for an error message, unless it may contain a password.
 fn quoted(text: &str) -> String {
-    match text.contains('@') {
-        true => "the value".to_owned(),
-        false => format!("{text:?}"),
+    if text.contains('@') {
+        "the value".to_owned()
+    } else {
+        format!("{text:?}")
     }
 }
 
@@ -126,7 +127,8 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
             }
             single => vec![single],
         };
-        let (mut list, mut errors) = (Vec::new(), Vec::new());
+        let mut list = Vec::new();
+        let mut errors = Vec::new();
         if values.is_empty() {
             errors.push((None, "is empty".to_owned()));
         }
@@ -153,7 +155,7 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
 }
 
 pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
-    let names = Vec::from_iter(choices.iter().map(|(name, _)| quoted(name)));
+    let names: Vec<_> = choices.iter().map(|(name, _)| quoted(name)).collect();
     string(names.join(" or "), move |text| {
         Some(choices.iter().find(|(name, _)| *name == text)?.1)
     })
@@ -162,9 +164,10 @@ pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T
 /// Checks the name of a node or region. The error quotes the name and describes the valid ones.
 pub fn check_name(text: &str) -> Result<(), String> {
     // 63 is the maximum length of a DNS label.
-    match text.len() <= 63 && is_word(text, ".-_") && is_word(&text[..1], "") {
-        true => Ok(()),
-        false => Err(format!("{text:?} is not valid; expected {NAME}")),
+    if text.len() <= 63 && is_word(text, ".-_") && is_word(&text[..1], "") {
+        Ok(())
+    } else {
+        Err(format!("{text:?} is not valid; expected {NAME}"))
     }
 }
 

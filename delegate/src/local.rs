@@ -87,7 +87,8 @@ impl LocalNode {
         let _cancel_on_drop = tasks.token().drop_guard();
         let workers = tasks.child_beside("work", &self.host.workers);
         while let Some(accepted) = link.accept().await {
-            let (kind, link) = (accepted.0, link.clone());
+            let kind = accepted.0;
+            let link = link.clone();
             let serving = match kind {
                 // The responses to these requests can contain any key. Dropping the stream rejects it.
                 StreamKind::Status | StreamKind::StatusAll | StreamKind::Spool
@@ -130,7 +131,8 @@ impl LocalNode {
         link: Link,
         accepted: AcceptedStream,
     ) -> Result<(), StreamError> {
-        let (node, scope) = (link.peer(), &link.peer_identity().scope);
+        let node = link.peer();
+        let scope = &link.peer_identity().scope;
         match accepted {
             (StreamKind::Log, send, recv) => {
                 let distance = self.distance(&link).label();
@@ -162,15 +164,17 @@ impl LocalNode {
     }
 
     fn distance(&self, link: &Link) -> Distance {
-        match link.peer().region == self.me.region {
-            true => Distance::Lan,
-            false => Distance::Wan,
+        if link.peer().region == self.me.region {
+            Distance::Lan
+        } else {
+            Distance::Wan
         }
     }
 
     /// Returns the status fields that do not depend on the role.
     pub(crate) fn link_status(&self) -> LinkStatus {
-        let (log, [wan, lan]) = (self.relay().stats(), self.tracker.totals());
+        let log = self.relay().stats();
+        let [wan, lan] = self.tracker.totals();
         let position = log.at.map_or(0, |at| at.revision.get());
         LinkStatus {
             epoch: log.at.map_or(Epoch::ZERO, |at| at.epoch),

@@ -163,18 +163,27 @@ impl Neighbours {
     /// A random neighbour that reaches a hub directly.
     pub(crate) fn with_hub(&self) -> Option<Link> {
         let state = self.state.lock();
-        let usable = Vec::from_iter(state.links.values().filter(|peer| peer.reported.has_hub));
+        let usable: Vec<_> = state
+            .links
+            .values()
+            .filter(|peer| peer.reported.has_hub)
+            .collect();
         fastrand::choice(usable).map(|peer| peer.link.clone())
     }
 
     /// The neighbours whose replica this node may copy, the most recent replica first.
     pub(crate) fn with_replica(&self) -> Vec<Link> {
-        let (me, state) = (self.local.endpoint.identity(), self.state.lock());
-        let mut usable = Vec::from_iter(state.links.values().filter_map(|peer| {
-            let at = peer.reported.replica?;
-            me.may_follow(peer.link.peer_identity())
-                .then_some((Reverse((at.epoch, at.revision)), &peer.link))
-        }));
+        let me = self.local.endpoint.identity();
+        let state = self.state.lock();
+        let mut usable: Vec<_> = state
+            .links
+            .values()
+            .filter_map(|peer| {
+                let at = peer.reported.replica?;
+                me.may_follow(peer.link.peer_identity())
+                    .then_some((Reverse((at.epoch, at.revision)), &peer.link))
+            })
+            .collect();
         usable.sort_by_key(|(at, _)| *at);
         usable.into_iter().map(|(_, link)| link.clone()).collect()
     }
@@ -186,19 +195,22 @@ impl Neighbours {
         seeds: Vec<String>,
         serve: impl Fn(&Link) -> DropGuard,
     ) {
-        let (mut dials, mut running) = (BTreeMap::<String, Dial>::new(), FuturesUnordered::new());
+        let mut dials = BTreeMap::<String, Dial>::new();
+        let mut running = FuturesUnordered::new();
         let mut ticks = ticker(PLAN_INTERVAL);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 Some(ended) = running.next() => {
                     let (address, link): (String, Option<(Link, SendStream, RecvStream)>) = ended;
-                    let (dial, now) = (dials.entry(address).or_default(), Instant::now());
+                    let dial = dials.entry(address).or_default();
+                    let now = Instant::now();
                     let failing = now - *dial.failing_since.get_or_insert(now);
                     let delay = (REDIAL_DELAY_MIN + failing / REDIAL_DIVISOR).min(REDIAL_DELAY_MAX);
                     (dial.is_running, dial.retry_at) = (false, Some(now + delay));
                     if let Some((link, send, recv)) = link {
-                        let (this, serving) = (self.clone(), serve(&link));
+                        let this = self.clone();
+                        let serving = serve(&link);
                         task::spawn(&self.local.tasks, "neighbour", async move {
                             let _serving = serving;
                             this.run_link(&link, true, send, recv).await;
@@ -213,12 +225,13 @@ impl Neighbours {
                 dials.entry(address).or_default();
             }
             let now = Some(Instant::now());
-            let mut due = Vec::from_iter(dials.iter_mut());
+            let mut due: Vec<_> = dials.iter_mut().collect();
             due.retain(|(_, dial)| !dial.is_running && dial.retry_at <= now);
             due.sort_by_key(|(_, dial)| dial.retry_at);
             for (address, dial) in due.into_iter().take(DIALS_MAX - running.len()) {
                 dial.is_running = true;
-                let (this, address) = (&self, address.clone());
+                let this = &self;
+                let address = address.clone();
                 running.push(async move {
                     let link = timeout(DIAL_TIMEOUT, this.dial(&address)).await;
                     (address, link.ok().flatten())
@@ -229,7 +242,8 @@ impl Neighbours {
 
     /// Closes the links that neither end wants, and returns the addresses to dial.
     fn plan(&self, dials: &BTreeMap<String, Dial>, seeds: &[String]) -> BTreeSet<String> {
-        let (now, state) = (unix_ms(), &mut *self.state.lock());
+        let now = unix_ms();
+        let state = &mut *self.state.lock();
         let has_channels = self.channels(state).is_some();
         state.directory.refresh(now, has_channels);
         for entry in self.local.host.take_introductions() {
@@ -329,7 +343,8 @@ impl Neighbours {
     }
 
     fn register<'a>(&'a self, link: &'a Link, is_outgoing: bool) -> Option<Registration<'a>> {
-        let (name, me) = (&link.peer().name, self.local.endpoint.identity());
+        let name = &link.peer().name;
+        let me = self.local.endpoint.identity();
         let new = Neighbour {
             link: link.clone(),
             opened: Instant::now(),
@@ -362,7 +377,8 @@ impl Neighbours {
         loop {
             let source = self.local.host.components().map(|all| &all.replica);
             let replica = source.and_then(|source| {
-                let (epoch, revision) = (source.epoch(), source.replica()?.revision());
+                let epoch = source.epoch();
+                let revision = source.replica()?.revision();
                 let epoch = epoch.unwrap_or_default();
                 Some(Position { epoch, revision }.into())
             });
@@ -392,7 +408,8 @@ impl Neighbours {
             let own = reported.own.get_or_insert_default();
             own.name.clone_from(&link.peer().name);
             own.has_channels &= !link.peer_identity().scope.is_restricted();
-            let (own, mut others) = (own.clone(), std::mem::take(&mut reported.others));
+            let own = own.clone();
+            let mut others = std::mem::take(&mut reported.others);
             self.with(link, |peer| {
                 if std::mem::replace(&mut peer.reported, reported)
                     .own
@@ -404,7 +421,8 @@ impl Neighbours {
                 others.retain(|_| peer.is_trusted);
             });
             {
-                let (now, mut state) = (unix_ms(), self.state.lock());
+                let now = unix_ms();
+                let mut state = self.state.lock();
                 for entry in others.into_iter().chain([own]) {
                     state.directory.merge(now, entry);
                 }

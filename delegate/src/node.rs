@@ -245,14 +245,17 @@ impl Node {
     /// Returns the state of the links and the log.
     pub fn status(&self) -> LinkStatus {
         let state = &self.state;
-        let (common, delegate, term) = (state.local.link_status(), state.delegate(), state.term());
+        let common = state.local.link_status();
+        let delegate = state.delegate();
+        let term = state.term();
         let reported = state.reported.lock();
         let head = reported.head.get().max(common.position);
         let lag_revisions = head.saturating_sub(common.position);
         LinkStatus {
-            role: match delegate.as_ref() == Some(&state.local.me) {
-                true => LinkRole::Delegate,
-                false => LinkRole::Member,
+            role: if delegate.as_ref() == Some(&state.local.me) {
+                LinkRole::Delegate
+            } else {
+                LinkRole::Member
             },
             source: reported.source.label().to_owned(),
             hub: reported.hub.as_ref().map(NodeName::to_string),

@@ -83,7 +83,8 @@ impl RelayLog {
 #[async_trait]
 impl Log for RelayLog {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        let (snapshot, mut changes) = (self.origin.snapshot().await?, self.relay.changes());
+        let snapshot = self.origin.snapshot().await?;
+        let mut changes = self.relay.changes();
         // A hub's snapshot comes from etcd, so wait until its revision is released. Other nodes need not wait:
         // their snapshot comes from a replica, which has only released revisions.
         while self.relay.hub_identity().is_some() && self.relay.withholds(snapshot.revision) {
@@ -271,9 +272,10 @@ impl Reader {
         }
         let mut commits = Vec::new();
         for batch in &batches {
-            let cached = match self.bypass_cache {
-                false => self.relay.cached(cursor.generation, batch.first()),
-                true => None,
+            let cached = if self.bypass_cache {
+                None
+            } else {
+                self.relay.cached(cursor.generation, batch.first())
             };
             let decoded = match cached {
                 Some(commits) => Ok(commits.to_vec()),

@@ -141,7 +141,8 @@ mod tests {
     #[test]
     fn history_is_contiguous() {
         let replica = replica(UNLIMITED, 11..=700);
-        let (mut from, mut got) = (rev(300), Vec::new());
+        let mut from = rev(300);
+        let mut got = Vec::new();
         loop {
             let commits = history(&replica, from).unwrap();
             assert!(commits.len() <= HISTORY_CHANGES);

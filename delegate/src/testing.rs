@@ -209,7 +209,8 @@ impl LinkPair {
 
     pub(crate) async fn with_window(window_bytes: u64) -> Self {
         let authority = Authority::new();
-        let (hub_name, node_name) = (node("us", "hub-1"), node("eu", "gw-1"));
+        let hub_name = node("us", "hub-1");
+        let node_name = node("eu", "gw-1");
         let config = |config: LinkConfig| LinkConfig {
             window_bytes,
             ..config

@@ -130,7 +130,8 @@ impl LinkTracker {
             ticks.tick().await;
             let open = self.0.lock().open.clone();
             for entry in open {
-                let (rtt, mut jitter) = (entry.link.rtt(), entry.jitter.lock());
+                let rtt = entry.link.rtt();
+                let mut jitter = entry.jitter.lock();
                 let previous = jitter.last_rtt.replace(rtt).unwrap_or(rtt);
                 jitter.value = (jitter.value * 3 + rtt.abs_diff(previous)) / 4;
             }

@@ -257,7 +257,8 @@ impl Gateway {
             let (line, body) = first_line(seed);
             http(consul, line, body).await?;
         }
-        let (query, mut response) = (include_bytes!("../corpus/dns/service"), Vec::new());
+        let query = include_bytes!("../corpus/dns/service");
+        let mut response = Vec::new();
         zone.answer(
             query,
             Ipv4Addr::LOCALHOST.into(),

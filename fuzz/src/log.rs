@@ -73,7 +73,8 @@ fn frames(data: &[u8]) {
 }
 
 fn stream(size: usize, stream: &[u8]) {
-    let (mut reader, mut decoder) = (BatchReader::default(), Decoder::new());
+    let mut reader = BatchReader::default();
+    let mut decoder = Decoder::new();
     for part in stream.chunks(size) {
         reader.push(Bytes::copy_from_slice(part));
         while let Ok(Some(batch)) = reader.next() {

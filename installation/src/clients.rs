@@ -97,14 +97,15 @@ impl Clients {
 
     /// Returns the names and expiries of the clients whose last certificate expires soon, or has just expired.
     pub fn expiring(&self, now: i64) -> BTreeMap<String, i64> {
-        let mut all = Vec::from_iter(self.certificates.values());
+        let mut all: Vec<_> = self.certificates.values().collect();
         all.sort_by_key(|it| it.expires);
         let mut expiring = BTreeMap::new();
         for it in all {
             let period = WARNING_MS_MAX.min(i64::from(it.days) * DAY_MS / 4);
-            match it.expires.abs_diff(now) < period.unsigned_abs() {
-                true => expiring.insert(it.name.clone(), it.expires),
-                false => expiring.remove(&it.name),
+            if it.expires.abs_diff(now) < period.unsigned_abs() {
+                expiring.insert(it.name.clone(), it.expires)
+            } else {
+                expiring.remove(&it.name)
             };
         }
         expiring
@@ -156,7 +157,7 @@ mod tests {
         for seed in 0..50 {
             fastrand::Rng::with_seed(seed).shuffle(&mut parts);
             let all = merged(parts.clone());
-            assert_eq!(Vec::from_iter(all.certificates.keys()), ["a-1"]);
+            assert_eq!(all.certificates.keys().collect::<Vec<_>>(), ["a-1"]);
             assert_eq!(all.revoked["a"].until, 9 * DAY_MS);
         }
     }
@@ -187,7 +188,7 @@ mod tests {
             (400, ""),
         ] {
             assert_eq!(
-                String::from_iter(all.expiring(day * DAY_MS).into_keys()),
+                all.expiring(day * DAY_MS).into_keys().collect::<String>(),
                 names
             );
         }

@@ -181,9 +181,10 @@ impl Directory {
 
     /// Stores the secret of a token, if this machine needs it to join again.
     pub fn keep_token(&self, secret: &[u8]) -> Result<()> {
-        match self.record()?.1.state.is_transient {
-            true => self.write(TOKEN, serde_json::to_vec(secret)?),
-            false => Ok(()),
+        if self.record()?.1.state.is_transient {
+            self.write(TOKEN, serde_json::to_vec(secret)?)
+        } else {
+            Ok(())
         }
     }
 
@@ -209,7 +210,8 @@ impl Directory {
             "its node has not stopped yet. Try again"
         );
         if self.has(Self::CONFIG) {
-            let (from, to) = (self.path(Self::CONFIG), self.path(Self::FORMER_CONFIG));
+            let from = self.path(Self::CONFIG);
+            let to = self.path(Self::FORMER_CONFIG);
             self.disk.rename(&from, &to)?;
         }
         for file in [
@@ -323,7 +325,7 @@ impl Directory {
         let known = stored.hubs();
         let is_known = |address: &String| known.iter().any(|hub| hub.address(hub.port) == *address);
         let unknown = token.hubs.iter().filter(|hub| !is_known(hub));
-        let hubs = Vec::from_iter(unknown.map(|hub| (hub.clone(), None)));
+        let hubs: Vec<_> = unknown.map(|hub| (hub.clone(), None)).collect();
         if hubs.is_empty() {
             return Ok(false);
         }

@@ -361,15 +361,16 @@ impl Driver {
     fn restore_progress(&self) -> Option<&'static str> {
         let member = *self.site_member.borrow();
         let has_old_data = member.generation > Some(0);
-        member.is_restoring.then_some(match member.has_failed_to_found && has_old_data {
-            true => "a restore has failed, and is being repeated. To cancel it and keep the previous data, run `meridian recover` on that machine",
-            false => "a restore is replacing this site's data",
+        member.is_restoring.then_some(if member.has_failed_to_found && has_old_data {
+            "a restore has failed, and is being repeated. To cancel it and keep the previous data, run `meridian recover` on that machine"
+        } else {
+            "a restore is replacing this site's data"
         })
     }
 
     /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
     pub fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.problems.lock().values().cloned());
+        let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
         problems.extend(self.restore_progress().map(str::to_owned));
         problems.extend(self.local.rejoin_problem.lock().clone());
         problems.extend(self.local.second_home_problem());

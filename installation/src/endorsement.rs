@@ -67,7 +67,8 @@ pub fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> Result<
 pub fn has_same_issuer(one: &str, other: &str) -> bool {
     let contents = |chain: &str| {
         let all = CertificateDer::pem_slice_iter(chain.as_bytes());
-        Vec::from_iter(all.map(|der| Some(elements(&der.ok()?).ok()?.first()?.to_vec())))
+        all.map(|der| Some(elements(&der.ok()?).ok()?.first()?.to_vec()))
+            .collect::<Vec<_>>()
     };
     contents(one) == contents(other)
 }
@@ -193,7 +194,10 @@ fn encode(tag: u8, contents: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn to_pem(der: &[u8]) -> String {
-    let lines = String::from_iter(der.chunks(48).map(|line| STANDARD.encode(line) + "\n"));
+    let lines: String = der
+        .chunks(48)
+        .map(|line| STANDARD.encode(line) + "\n")
+        .collect();
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
 }
 
@@ -223,7 +227,9 @@ mod tests {
         let endorsement = endorse(&root.public(), "a.example.org", file.path(), file.path())?;
         assert!(!endorsement.contains("PRIVATE"));
         let chain = endorsement + &top.pem();
-        let chain = Vec::from_iter(CertificateDer::pem_slice_iter(chain.as_bytes()).flatten());
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
+            .flatten()
+            .collect();
         assert_eq!(chain.len(), 3);
         verify(&root, "a.example.org", &chain).unwrap();
         Ok(())

@@ -57,9 +57,10 @@ pub struct Grant {
 
 /// Whether a machine's certificate may have this IP address or DNS name.
 pub(crate) fn is_valid_host(host: &str) -> bool {
-    let address = match host.contains(':') {
-        true => format!("[{host}]:1"),
-        false => format!("{host}:1"),
+    let address = if host.contains(':') {
+        format!("[{host}]:1")
+    } else {
+        format!("{host}:1")
     };
     // Names under meridian.internal grant rights.
     address.parse::<HostPort>().is_ok_and(|parsed| {
@@ -102,7 +103,11 @@ impl Invitation {
 
     /// Returns the public name of the token.
     pub fn id(&self) -> String {
-        String::from_iter(self.hash.iter().take(6).map(|byte| format!("{byte:02x}")))
+        self.hash
+            .iter()
+            .take(6)
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
     }
 
     pub(crate) fn check(&self) -> Result<()> {

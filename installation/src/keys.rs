@@ -110,7 +110,8 @@ impl PublicKey {
     /// Returns a trust store with the root CA that has this key.
     pub(crate) fn as_root(&self) -> Result<RootCertStore> {
         // Only the subject and the key of a trust anchor matter, so anyone can sign it.
-        let (signer, mut roots) = (Key::generate()?, RootCertStore::empty());
+        let signer = Key::generate()?;
+        let mut roots = RootCertStore::empty();
         roots.add(
             self.ca_params("nodes")
                 .signed_by(self, &signer.issuer("nodes"))?
@@ -241,9 +242,13 @@ impl Key {
             + Duration::from_millis(now_ms.try_into()?)
             + DAY * NODE_DAYS;
         params.serial_number = Some(key.serial());
-        params.subject_alt_names =
-            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| host.to_string())))?
-                .subject_alt_names;
+        params.subject_alt_names = CertificateParams::new(
+            hosts
+                .iter()
+                .map(|host| host.to_string())
+                .collect::<Vec<_>>(),
+        )?
+        .subject_alt_names;
         params
             .subject_alt_names
             .push(SanType::URI(format!("meridian://{node}").try_into()?));

@@ -374,12 +374,14 @@ impl LocalRecord {
             .machines
             .iter()
             .filter(|one| is_home && one.state.is_transient);
-        *seen = BTreeMap::from_iter(watched.map(|one| {
-            let last = seen
-                .get(&one.key)
-                .filter(|_| !linked.contains(&one.id().to_string()));
-            (one.key.clone(), last.copied().unwrap_or_else(Instant::now))
-        }));
+        *seen = watched
+            .map(|one| {
+                let last = seen
+                    .get(&one.key)
+                    .filter(|_| !linked.contains(&one.id().to_string()));
+                (one.key.clone(), last.copied().unwrap_or_else(Instant::now))
+            })
+            .collect::<BTreeMap<_, _>>();
         seen.clone()
     }
 

@@ -81,7 +81,8 @@ impl Token {
         };
         // Only the inviter is known to run. One hub of each site follows, so that the token survives the loss
         // of a region.
-        let (mut hubs, mut regions) = (record.hubs(), std::collections::BTreeSet::new());
+        let mut hubs = record.hubs();
+        let mut regions = std::collections::BTreeSet::new();
         hubs.sort_by_cached_key(|hub| (hub.key != *inviter, !regions.insert(hub.region.clone())));
         hubs.truncate(TOKEN_HUBS_MAX);
         // The first one that responds certifies the machine, and chains have a limited length.

@@ -127,9 +127,10 @@ impl Machine {
 
     /// Returns `HOST:PORT` for a port of this machine.
     pub fn address(&self, port: u16) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{port}", self.host),
-            false => format!("{}:{port}", self.host),
+        if self.host.contains(':') {
+            format!("[{}]:{port}", self.host)
+        } else {
+            format!("{}:{port}", self.host)
         }
     }
 
@@ -389,7 +390,12 @@ impl Record {
     pub fn former_peers(&self, kind: Kind, region: &str) -> Vec<String> {
         let is_member = |one: &Machine| one.is_member(kind, region);
         let url = |one: &Machine| format!("https://{}", one.peer_address(kind));
-        let current = Vec::from_iter(self.machines.iter().filter(|one| is_member(one)).map(url));
+        let current: Vec<_> = self
+            .machines
+            .iter()
+            .filter(|one| is_member(one))
+            .map(url)
+            .collect();
         let unseated = (self.machines.iter().chain(&self.removed))
             .filter(|one| kind == Kind::Arbiter && one.state.has_lost_seat);
         let former = self
@@ -516,7 +522,10 @@ impl Record {
 
     /// Returns the hubs that have started, those with short certificate chains first.
     pub fn hubs(&self) -> Vec<&Machine> {
-        let mut hubs = Vec::from_iter(self.started().filter(|machine| machine.role == Role::Site));
+        let mut hubs: Vec<_> = self
+            .started()
+            .filter(|machine| machine.role == Role::Site)
+            .collect();
         hubs.sort_by_key(|hub| hub.state.depth);
         hubs
     }
@@ -552,9 +561,10 @@ impl Record {
         self.invitations
             .retain(|old| old.expires > now && new.iter().all(|new| new.hash != old.hash));
         self.invitations.extend(new.iter().map(|new| Invitation {
-            expires: match new.is_reusable {
-                true => new.expires,
-                false => new.expires.min(now + INVITATION_MS_MAX),
+            expires: if new.is_reusable {
+                new.expires
+            } else {
+                new.expires.min(now + INVITATION_MS_MAX)
             },
             ..new.clone()
         }));
@@ -737,7 +747,11 @@ impl Record {
 
     /// Notes the first start of a machine.
     pub(crate) fn start(&mut self, key: &PublicKey) {
-        let sites = BTreeSet::from_iter(self.hubs().into_iter().map(|hub| hub.region.clone()));
+        let sites: BTreeSet<_> = self
+            .hubs()
+            .into_iter()
+            .map(|hub| hub.region.clone())
+            .collect();
         if let Some(new) = self
             .machines
             .iter_mut()
@@ -752,14 +766,19 @@ impl Record {
     /// Gives the arbiter one member in each of three regions. It is created once there are three regions and two
     /// sites, by `founder` if possible. Machines that are known to be `running` come next.
     fn fill_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
-        let mut regions = BTreeSet::from_iter(self.arbiter().map(|member| member.region.clone()));
+        let mut regions: BTreeSet<_> = self.arbiter().map(|member| member.region.clone()).collect();
         let is_new = regions.is_empty();
-        let sites = BTreeSet::from_iter(self.hubs().into_iter().map(|hub| &hub.region)).len();
+        let sites = self
+            .hubs()
+            .into_iter()
+            .map(|hub| &hub.region)
+            .collect::<BTreeSet<_>>()
+            .len();
         let mut chosen = Vec::new();
-        let mut eligible = Vec::from_iter(
-            self.started()
-                .filter(|machine| machine.role != Role::Gateway),
-        );
+        let mut eligible: Vec<_> = self
+            .started()
+            .filter(|machine| machine.role != Role::Gateway)
+            .collect();
         eligible.sort_by_key(|machine| {
             let may_be_down = machine.role == Role::Site
                 && !running.is_empty()
@@ -959,7 +978,8 @@ pub(crate) mod tests {
 
     #[test]
     fn token_admits_one_machine_with_its_region_and_role_until_it_expires() {
-        let (mut record, new) = (Record::default(), machine("eu", "a", Role::Gateway));
+        let mut record = Record::default();
+        let new = machine("eu", "a", Role::Gateway);
         let token = ("eu", Role::Gateway);
         for (token, now) in [
             (("us", Role::Gateway), 0),
@@ -1072,7 +1092,10 @@ pub(crate) mod tests {
         record.version = 1_000;
         remove(record, "us/a", true).unwrap();
         assert_eq!(
-            Vec::from_iter(record.removals().filter(|it| recovered.has_missed(it))),
+            record
+                .removals()
+                .filter(|it| recovered.has_missed(it))
+                .collect::<Vec<_>>(),
             [Removal {
                 key: us_a.key.clone(),
                 is_stolen: true

@@ -129,7 +129,7 @@ impl Edit {
             if setting.kind != Kind::File {
                 setting.check(key, value).map_err(Error::msg)?;
             }
-            let sites = BTreeSet::from_iter(record.hubs().into_iter().map(|hub| &hub.region));
+            let sites: BTreeSet<_> = record.hubs().into_iter().map(|hub| &hub.region).collect();
             ensure!(
                 (key, value.as_str()) != ("move.on_standby_loss", Some("wait")) || sites.len() > 1,
                 "{key}: \"wait\" would stop all writes, because there is no standby. Join a second site first"
@@ -221,8 +221,9 @@ impl SharedSettings {
         let unset = self.0.iter().filter(|(name, entry)| {
             entry.value.is_none() && is_within(split_name(name).1, "quotas")
         });
-        let tombstones =
-            BTreeSet::from_iter(unset.map(|(name, entry)| (entry.version, name.clone())));
+        let tombstones: BTreeSet<_> = unset
+            .map(|(name, entry)| (entry.version, name.clone()))
+            .collect();
         for (_, name) in tombstones.iter().rev().skip(TOMBSTONES_MAX) {
             self.0.remove(name);
         }
@@ -249,7 +250,7 @@ impl SharedSettings {
             .0
             .iter()
             .filter(|(name, entry)| edit.removes(name, entry));
-        let mut changes = BTreeMap::from_iter(removed.map(|(name, _)| (name, None)));
+        let mut changes: BTreeMap<_, _> = removed.map(|(name, _)| (name, None)).collect();
         changes.extend(edit.set.iter().map(|(name, value)| (name, Some(value))));
         let version = now.max(self.version() + 1);
         let mut later = Self::default();
@@ -319,7 +320,7 @@ impl SharedSettings {
 
     /// Returns what applies on `machine`.
     pub(crate) fn values_for(&self, machine: &Machine) -> Values {
-        let mut used = Vec::from_iter(self.used_by(machine));
+        let mut used: Vec<_> = self.used_by(machine).collect();
         used.sort_by_key(|(name, _)| split_name(name).0.is_some());
         let mut values = Values::new();
         for (name, value) in used
@@ -376,7 +377,7 @@ impl SharedSettings {
         let names = self
             .present()
             .filter(|(name, _)| machine.role == Role::Site || uses(machine, name));
-        let present = BTreeSet::from_iter(names.map(|(name, _)| split_name(name)));
+        let present: BTreeSet<_> = names.map(|(name, _)| split_name(name)).collect();
         let needs_login = FRONTENDS.iter().any(|table| {
             let user = format!("{table}.user");
             let has_user = |region| {

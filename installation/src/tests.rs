@@ -115,6 +115,6 @@ fn check_all(results: impl IntoIterator<Item = Result<()>>) {
     println!("{} cases", results.len());
     assert!(!results.is_empty(), "no case has run");
     let errors = results.into_iter().filter_map(Result::err);
-    let errors = Vec::from_iter(errors.map(|error| format!("FAILED {error:#}")));
+    let errors: Vec<_> = errors.map(|error| format!("FAILED {error:#}")).collect();
     assert!(errors.is_empty(), "\n{}", errors.join("\n"));
 }

@@ -53,18 +53,20 @@ impl SiteConfig {
     pub(crate) fn failover_timeout(&self) -> Duration {
         /// For the takeover and for the nodes to reconnect.
         const MARGIN: Duration = Duration::from_secs(2);
-        match self.failover.has_arbiter || self.failover.sites_can_change {
-            true => with_drift(self.timeouts.home_lease) + self.timeouts.majority_wait + MARGIN,
-            false => Duration::ZERO,
+        if self.failover.has_arbiter || self.failover.sites_can_change {
+            with_drift(self.timeouts.home_lease) + self.timeouts.majority_wait + MARGIN
+        } else {
+            Duration::ZERO
         }
     }
 
     /// Whether this site can work with this many of its hubs. Each runs a member of a managed etcd.
     pub(crate) fn can_work_with(&self, hubs: usize) -> bool {
         let all = self.sites.get(&self.region).map_or(1, Vec::len);
-        match self.is_managed {
-            true => hubs * 2 > all,
-            false => hubs > 0,
+        if self.is_managed {
+            hubs * 2 > all
+        } else {
+            hubs > 0
         }
     }
 

@@ -76,7 +76,7 @@ impl Maintenance {
             .iter()
             .map(|member| async move { timeout(STATUS_TIMEOUT, member.status()).await.ok()?.ok() });
         let statuses = join_all(statuses).await;
-        let members = Vec::from_iter(statuses.iter().flatten());
+        let members: Vec<_> = statuses.iter().flatten().collect();
         let mut errors = members.iter().flat_map(|member| &member.errors);
         let etcd_has_alarm = errors.any(|it| it.contains("NOSPACE"));
         let own_quota = cx.parts.config.space_quota.map(u64::cast_signed);
@@ -138,7 +138,8 @@ impl Maintenance {
         revision: Revision,
         space: Space,
     ) -> Result<bool, CallError> {
-        let (now, cluster) = (Instant::now(), &cx.copy.cluster);
+        let now = Instant::now();
+        let cluster = &cx.copy.cluster;
         let needed_after = match self.stage {
             Stage::Leading => self.slowest_reader(cx, now),
             // The history of a cluster that is no copy of the home may be the only record of lost writes.
@@ -191,7 +192,8 @@ async fn defragment(
     index: usize,
     has_alarm: bool,
 ) -> Result<(), CallError> {
-    let (config, is_only_member) = (&cx.parts.config, members.len() == 1);
+    let config = &cx.parts.config;
+    let is_only_member = members.len() == 1;
     // While its only member is blocked, a home keeps its lease only through the promises of all other sites.
     let mut positions = config.others().map(|it| cx.parts.standbys.position(it));
     if is_only_member

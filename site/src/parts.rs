@@ -111,15 +111,11 @@ impl Parts {
         threads: Threads,
     ) -> Result<Arc<Self>, OpenError> {
         let config = CurrentConfig::new(config);
-        let (clients, log) = (
-            clusters.clients.clone(),
-            clusters.replication.cluster.home().clone(),
-        );
+        let clients = clusters.clients.clone();
+        let log = clusters.replication.cluster.home().clone();
         let authority = Publisher::new(move || clients.connections() + log.connections());
-        let (standbys, audit) = (
-            Standbys::new(config.clone(), authority.clone()),
-            Arc::<WriteAudit>::default(),
-        );
+        let standbys = Standbys::new(config.clone(), authority.clone());
+        let audit = Arc::<WriteAudit>::default();
         let host = Host::new(config.trust.clone(), &threads.clients);
         let source = HubSource {
             state: authority.subscribe(),

@@ -248,7 +248,8 @@ impl Site {
         let mut status = own
             .or_else(|| Some(self.siblings.elected()?.1))
             .unwrap_or_else(|| {
-                let (newest, config) = (self.parts.host.topology().clone(), self.config());
+                let newest = self.parts.host.topology().clone();
+                let config = self.config();
                 SiteStatus {
                     region: config.region.clone(),
                     epoch: newest.as_ref().map_or(Epoch::ZERO, |record| record.epoch),
@@ -323,12 +324,11 @@ impl Site {
     /// Runs a command on the elected hub, if that is another one and it responds. If the link fails, the output
     /// ends early.
     pub fn relay_command(&self, command: &str) -> Option<BoxStream<'static, String>> {
-        let ((elected, _), command) = (
-            self.siblings
-                .elected()
-                .filter(|_| self.driver().is_none())?,
-            command.to_owned(),
-        );
+        let (elected, _) = self
+            .siblings
+            .elected()
+            .filter(|_| self.driver().is_none())?;
+        let command = command.to_owned();
         let lines =
             stream::once(async move { stream::iter(elected.request(command).await).flatten() })
                 .flatten();

@@ -134,7 +134,8 @@ impl SiteStatus {
     }
     /// Returns the status of the site that `cx` drives, without I/O.
     pub(crate) fn of(cx: &Context) -> Self {
-        let (driver, config) = (cx.driver_state.lock().clone(), &cx.parts.config);
+        let driver = cx.driver_state.lock().clone();
+        let config = &cx.parts.config;
         let home = cx.role().record().map(|record| record.home.clone());
         let is_standby = home.as_ref() != Some(&config.region);
         let mirror = is_standby.then(|| standby_status(cx));

@@ -85,7 +85,9 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
             violation = invariants::monitor(&world) => violation,
             violation = world.rebuild_on_request() => violation,
         };
-        let mut epochs = Vec::from_iter(History::of(&world, world.home().unwrap_or(0)).records());
+        let mut epochs: Vec<_> = History::of(&world, world.home().unwrap_or(0))
+            .records()
+            .collect();
         epochs.dedup_by_key(|record| record.epoch);
         let failovers = epochs
             .iter()
@@ -152,7 +154,9 @@ fn run_seeds(default_count: u64, run_seed: impl Fn(u64) -> Run) {
     let first = setting("SEED").unwrap_or(1);
     let count = setting("SEEDS").unwrap_or(default_count);
     let _bug = setting("BUG").map(Bug::plant);
-    let (mut time, mut totals, mut failures) = (Duration::ZERO, [0; 3], Vec::new());
+    let mut time = Duration::ZERO;
+    let mut totals = [0; 3];
+    let mut failures = Vec::new();
     for seed in first..first + count {
         let run = run_seed(seed);
         time += run.time;

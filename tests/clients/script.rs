@@ -32,10 +32,8 @@ pub(crate) async fn run(program: &Path, args: &[&str], input: &str) -> Result<St
         .context("write its input")?;
     drop(stdin);
     let out = within(TIMEOUT, &format!("{args:?} ends"), child.wait_with_output()).await??;
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&out.stdout),
-        String::from_utf8_lossy(&out.stderr),
-    );
+    let stdout = String::from_utf8_lossy(&out.stdout);
+    let stderr = String::from_utf8_lossy(&out.stderr);
     ensure!(out.status.success(), "{args:?} failed: {stdout}{stderr}");
     // etcdctl 3.4 prints parts of some results to standard error.
     Ok(stdout.into_owned() + &stderr)

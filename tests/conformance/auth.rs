@@ -14,7 +14,8 @@ const DENIED: &str = "etcdserver: permission denied";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 
 async fn add_user(client: &Client, name: &str, role: &str) -> Result<()> {
-    let (name, password) = (name.to_owned(), format!("{name}-secret"));
+    let password = format!("{name}-secret");
+    let name = name.to_owned();
     client
         .user_add(AuthUserAddRequest {
             name: name.clone(),
@@ -42,7 +43,8 @@ async fn prepare(client: &Client) -> Result<()> {
             })
             .await?;
     }
-    let (key, range_end) = ("open/".into(), watching::prefix_end(b"open/"));
+    let key = "open/".into();
+    let range_end = watching::prefix_end(b"open/");
     let perm = Some(Permission {
         perm_type: permission::Type::Readwrite.into(),
         key,
@@ -234,7 +236,8 @@ async fn watches_are_checked_when_created(ctx: CaseContext) -> Result<()> {
 
 async fn enabling_directly_at_the_home_takes_effect(ctx: CaseContext) -> Result<()> {
     let target = ctx.start_target().await?;
-    let (client, home) = (target.connect()?, target.connect_home()?);
+    let client = target.connect()?;
+    let home = target.connect_home()?;
     prepare(&home).await?;
     client.range(request::get("secret/k")).await?;
     for name in all_users(&target) {

@@ -45,7 +45,8 @@ async fn write_at_home(ctx: &CaseContext, key: &Bytes, value: &'static str) -> R
 }
 
 async fn serializable_read_sees_a_write_made_elsewhere(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("k"));
+    let client = ctx.client()?;
+    let key = ctx.key("k");
     client.write(key.clone(), "old").await?;
     // Repeat the read, so that any cache stores it.
     for _ in 0..3 {
@@ -56,7 +57,8 @@ async fn serializable_read_sees_a_write_made_elsewhere(ctx: CaseContext) -> Resu
 }
 
 async fn serializable_read_is_fresh_after_a_compaction(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("k"));
+    let client = ctx.client()?;
+    let key = ctx.key("k");
     let at = client.write(key.clone(), "old").await?;
     client.range(local(request::get(key.clone()))).await?;
     client.compact_at(at).await?;
@@ -108,7 +110,8 @@ async fn watch_is_cancelled_by_its_chosen_id(ctx: CaseContext) -> Result<()> {
 }
 
 async fn empty_result_is_not_cached(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("k"));
+    let client = ctx.client()?;
+    let key = ctx.key("k");
     for _ in 0..3 {
         expect::same(
             "count",

@@ -91,7 +91,8 @@ async fn integers_may_be_numbers_or_strings(ctx: CaseContext) -> Result<()> {
 }
 
 async fn camel_case_fields_are_accepted(ctx: CaseContext) -> Result<()> {
-    let (key, end) = (b64(ctx.key("a")), b64(ctx.key("z")));
+    let key = b64(ctx.key("a"));
+    let end = b64(ctx.key("z"));
     ok(&ctx, "/v3/kv/put", json!({"key": key})).await?;
     let snake = ok(
         &ctx,

@@ -19,7 +19,8 @@ fn keep_alive(client: &Client) -> KeepAlive {
 
 async fn responses_follow_request_order(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(3600).await?, client.grant(200).await?);
+    let first = client.grant(3600).await?;
+    let second = client.grant(200).await?;
     let mut stream = keep_alive(&client);
     let order = [
         (first, 3600),

@@ -55,7 +55,8 @@ fn conflicting_values(response: TxnResponse) -> Result<Vec<Bytes>> {
 }
 
 async fn create_fails_on_an_existing_object(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("pod"));
+    let client = ctx.client()?;
+    let key = ctx.key("pod");
     let at = create(&client, &key, "1").await?;
     let again = client
         .txn(optimistic(&key, 0, request::op_put(key.clone(), "2"), None))
@@ -69,7 +70,8 @@ async fn create_fails_on_an_existing_object(ctx: CaseContext) -> Result<()> {
 }
 
 async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("pod"));
+    let client = ctx.client()?;
+    let key = ctx.key("pod");
     let seen = create(&client, &key, "1").await?;
     let get = || Some(request::op_range(request::get(key.clone())));
     let won = client
@@ -101,7 +103,8 @@ async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
 }
 
 async fn conflicting_delete_returns_the_object(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("pod"));
+    let client = ctx.client()?;
+    let key = ctx.key("pod");
     let seen = create(&client, &key, "1").await?;
     let get = || Some(request::op_range(request::get(key.clone())));
     let delete = || request::op_delete(request::delete(key.clone()));
@@ -130,7 +133,8 @@ async fn lists_are_paginated_at_one_revision(ctx: CaseContext) -> Result<()> {
         limit: 10,
         ..request::list(&ctx.prefix())
     };
-    let (mut sizes, mut revision) = (Vec::new(), 0);
+    let mut sizes = Vec::new();
+    let mut revision = 0;
     loop {
         let page = client.range(request.clone()).await?;
         if revision == 0 {
@@ -222,17 +226,16 @@ async fn progress_reaches_a_write_elsewhere(ctx: CaseContext) -> Result<()> {
 }
 
 async fn compactor_is_elected_by_a_txn(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("compact_rev_key"));
+    let client = ctx.client()?;
+    let key = ctx.key("compact_rev_key");
     let turn = |version: i64| {
         let condition = request::compare(
             key.clone(),
             CompareResult::Equal,
             TargetUnion::Version(version),
         );
-        let (put, get) = (
-            request::op_put(key.clone(), version.to_string()),
-            request::op_range(request::get(key.clone())),
-        );
+        let put = request::op_put(key.clone(), version.to_string());
+        let get = request::op_range(request::get(key.clone()));
         request::txn_if(vec![condition], vec![put], vec![get])
     };
     let first = client.txn(turn(0)).await?;

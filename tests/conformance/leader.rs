@@ -79,7 +79,8 @@ async fn require_leader_fails_watches_and_calls(ctx: CaseContext) -> Result<()> 
 
 async fn plain_watch_survives_the_outage(ctx: CaseContext) -> Result<()> {
     let mut target = three_members(&ctx).await?;
-    let (client, strict) = (target.connect()?, target.connect()?.requiring_leader()?);
+    let client = target.connect()?;
+    let strict = target.connect()?.requiring_leader()?;
     let (mut plain, _) = WatchStream::start(
         &client,
         WatchCreateRequest {

@@ -26,7 +26,8 @@ async fn attach(client: &Client, ctx: &CaseContext, name: &str, lease: i64) -> R
 
 async fn server_chooses_an_id(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
+    let first = client.grant(3600).await?;
+    let second = client.grant(3600).await?;
     ensure!(
         first > 0 && second > 0 && first != second,
         "ids {first} and {second}"
@@ -212,7 +213,8 @@ async fn revoking_an_unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
 
 async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
+    let first = client.grant(3600).await?;
+    let second = client.grant(3600).await?;
     client.revoke(second).await?;
     let listed: Vec<i64> = client
         .lease_leases(LeaseLeasesRequest {})
@@ -230,7 +232,8 @@ async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
 
 async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
-    let (first, second) = (client.grant(3600).await?, client.grant(3600).await?);
+    let first = client.grant(3600).await?;
+    let second = client.grant(3600).await?;
     attach(&client, &ctx, "k", first).await?;
     attach(&client, &ctx, "k", second).await?;
     client.revoke(first).await?;

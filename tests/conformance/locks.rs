@@ -51,7 +51,9 @@ async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
         })
         .await?;
     let second = tokio::spawn({
-        let (client, name, lease) = (client.clone(), ctx.key("lock"), client.grant(3600).await?);
+        let name = ctx.key("lock");
+        let lease = client.grant(3600).await?;
+        let client = client.clone();
         async move { client.lock(LockRequest { name, lease }).await }
     });
     eventually(TIMEOUT, "the second one queues", || async {
@@ -124,13 +126,17 @@ async fn waiting_lock_can_be_cancelled(ctx: CaseContext) -> Result<()> {
         })
         .await?;
     let waiting = tokio::spawn({
-        let (client, name, lease) = (ctx.client()?, ctx.key("lock"), client.grant(3600).await?);
+        let name = ctx.key("lock");
+        let lease = client.grant(3600).await?;
+        let client = ctx.client()?;
         async move { client.lock(LockRequest { name, lease }).await }
     });
     let queued = |n: i64| {
-        let (client, ctx) = (client.clone(), ctx.clone());
+        let client = client.clone();
+        let ctx = ctx.clone();
         eventually(TIMEOUT, "the length of the queue", move || {
-            let (client, ctx) = (client.clone(), ctx.clone());
+            let client = client.clone();
+            let ctx = ctx.clone();
             async move {
                 let queued = client.range(request::list(&ctx.key("lock"))).await?.count;
                 ensure!(queued == n, "{queued} in the queue, not {n}");
@@ -231,7 +237,8 @@ async fn resigning_elects_the_next_candidate(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let first = campaign(&client, &ctx, "first").await?;
     let second = tokio::spawn({
-        let (client, ctx) = (client.clone(), ctx.clone());
+        let client = client.clone();
+        let ctx = ctx.clone();
         async move { campaign(&client, &ctx, "second").await }
     });
     client

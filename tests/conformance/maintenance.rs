@@ -176,7 +176,9 @@ async fn snapshot_is_complete(ctx: CaseContext) -> Result<()> {
     let client: Client = ctx.client()?;
     let mut stream: GrpcStream<SnapshotRequest, SnapshotResponse> =
         client.server_stream("/etcdserverpb.Maintenance/Snapshot", SnapshotRequest {});
-    let (mut bytes, mut left, mut last) = (0, None, 0);
+    let mut bytes = 0;
+    let mut left = None;
+    let mut last = 0;
     while left != Some(0) || last > 32 {
         let part = stream.next().await?;
         last = part.blob.len();
@@ -252,10 +254,8 @@ async fn member_list_has_the_cluster_id(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let listed = client.member_list(MemberListRequest::default()).await?;
     let read = client.range(request::get(ctx.key("k"))).await?;
-    let (listed, read) = (
-        expect::header(listed.header.as_ref())?,
-        expect::header(read.header.as_ref())?,
-    );
+    let listed = expect::header(listed.header.as_ref())?;
+    let read = expect::header(read.header.as_ref())?;
     expect::same("cluster", listed.cluster_id, read.cluster_id)?;
     expect::same("revision", listed.revision, 0)
 }

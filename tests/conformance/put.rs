@@ -202,10 +202,8 @@ async fn put_checks_the_lease_first_but_txn_the_key(ctx: CaseContext) -> Result<
         ignore_value: true,
         ..request::put(ctx.key("missing"), "")
     };
-    let (no_key, no_lease) = (
-        "etcdserver: key not found",
-        "etcdserver: requested lease not found",
-    );
+    let no_key = "etcdserver: key not found";
+    let no_lease = "etcdserver: requested lease not found";
     expect::refused(client.put(put.clone()).await, Code::NotFound, no_lease).context("a put")?;
     let txn = request::txn(vec![request::op_put_request(put)]);
     expect::refused(client.txn(txn).await, Code::InvalidArgument, no_key).context("a txn")

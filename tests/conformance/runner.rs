@@ -176,13 +176,17 @@ fn label(kind: Kind, case: &Case) -> String {
 
 /// Returns a message for each failed case.
 async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
-    let (started, name) = (Instant::now(), kind.name());
+    let started = Instant::now();
+    let name = kind.name();
     let target = Arc::new(
         Target::start(kind)
             .await
             .with_context(|| format!("cannot start {name}"))?,
     );
-    let (mut passed, mut different, mut skipped, mut failures) = (0, 0, 0, Vec::new());
+    let mut passed = 0;
+    let mut different = 0;
+    let mut skipped = 0;
+    let mut failures = Vec::new();
     for (isolation, concurrency) in GROUPS {
         let group = cases.iter().filter(|case| case.isolation == isolation);
         let runs = group.map(async |case| (case, run_case(case, &target).await));
@@ -207,7 +211,8 @@ async fn run_target(kind: Kind, cases: Vec<Case>) -> Result<Vec<String>> {
             }
         }
     }
-    let (failed, elapsed) = (failures.len(), started.elapsed());
+    let failed = failures.len();
+    let elapsed = started.elapsed();
     println!(
         "{name}: {passed} passed, {different} known differences, {skipped} skipped, {failed} failed, {elapsed:.1?}"
     );

@@ -18,10 +18,8 @@ fn revision(response: &TxnResponse) -> Result<i64> {
 async fn branch_follows_the_conditions(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let txn = |mod_revision| {
-        let (yes, no) = (
-            request::op_put(ctx.key("yes"), ""),
-            request::op_put(ctx.key("no"), ""),
-        );
+        let yes = request::op_put(ctx.key("yes"), "");
+        let no = request::op_put(ctx.key("no"), "");
         request::txn_if(
             vec![request::unchanged_since(ctx.key("k"), mod_revision)],
             vec![yes],

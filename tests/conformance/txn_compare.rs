@@ -72,7 +72,8 @@ async fn every_target_with_every_relation(ctx: CaseContext) -> Result<()> {
 }
 
 async fn missing_key_is_all_zeroes(ctx: CaseContext) -> Result<()> {
-    let (client, key) = (ctx.client()?, ctx.key("missing"));
+    let client = ctx.client()?;
+    let key = ctx.key("missing");
     check(&client, &key, TargetUnion::Version).await?;
     check(&client, &key, TargetUnion::CreateRevision).await?;
     check(&client, &key, TargetUnion::ModRevision).await?;

@@ -300,10 +300,8 @@ async fn compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
 async fn refused_txn_changes_nothing(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let before = client.revision().await?;
-    let (first, second) = (
-        request::op_put(ctx.key("a"), ""),
-        request::op_put(ctx.key("b"), ""),
-    );
+    let first = request::op_put(ctx.key("a"), "");
+    let second = request::op_put(ctx.key("b"), "");
     invalid(
         &client,
         request::txn(vec![first, second.clone(), second]),

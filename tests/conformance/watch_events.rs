@@ -113,7 +113,8 @@ async fn every_change_comes_once_in_order(ctx: CaseContext) -> Result<()> {
         WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     let writers = (0..8).map(|writer| {
-        let (client, ctx) = (client.clone(), ctx.clone());
+        let client = client.clone();
+        let ctx = ctx.clone();
         tokio::spawn(async move {
             for n in 0..40 {
                 client
@@ -260,7 +261,8 @@ async fn large_revisions_are_fragmented_only_on_request(ctx: CaseContext) -> Res
         (response.events.len(), response.fragment),
         (10, false),
     )?;
-    let (mut events, mut parts) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut parts = 0;
     loop {
         let response = split.batch().await?;
         expect::same(

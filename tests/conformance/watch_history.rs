@@ -79,7 +79,8 @@ async fn thousands_of_old_revisions_come_in_order(ctx: CaseContext) -> Result<()
     let mut writers = Vec::new();
     let first = client.revision().await? + 1;
     for writer in 0..16 {
-        let (client, ctx) = (client.clone(), ctx.clone());
+        let client = client.clone();
+        let ctx = ctx.clone();
         writers.push(tokio::spawn(async move {
             for n in 0..160 {
                 client
@@ -238,7 +239,8 @@ async fn starting_while_others_write_misses_nothing(ctx: CaseContext) -> Result<
     let client = ctx.client()?;
     let first = write(&client, &ctx, 1).await?[0];
     let writer = {
-        let (client, ctx) = (client.clone(), ctx.clone());
+        let client = client.clone();
+        let ctx = ctx.clone();
         tokio::spawn(async move { write(&client, &ctx, 400).await })
     };
     let mut streams = Vec::new();

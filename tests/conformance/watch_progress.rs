@@ -143,7 +143,8 @@ async fn idle_watch_gets_notifications(ctx: CaseContext) -> Result<()> {
 async fn busy_watch_gets_no_notifications(ctx: CaseContext) -> Result<()> {
     let client = ctx.client()?;
     let (mut watch, created) = WatchStream::start(&client, notified(ctx.key("k"))).await?;
-    let (mut started, mut seen) = (Instant::now(), expect::revision(created.header.as_ref())?);
+    let mut started = Instant::now();
+    let mut seen = expect::revision(created.header.as_ref())?;
     let mut gaps = 0;
     let mut pace = tokio::time::interval(PROGRESS_INTERVAL / 8);
     while started.elapsed() < PROGRESS_INTERVAL * 4 {

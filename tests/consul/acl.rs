@@ -30,10 +30,8 @@ const FILTERED: &str = "x-consul-results-filtered-by-acls";
 /// Sends `METHOD PATH [BODY]` with a token.
 async fn call(consul: Consul, token: &str, step: &str) -> Result<HttpResponse> {
     let mut parts = step.splitn(3, ' ');
-    let (method, path) = (
-        parts.next().context("a method")?,
-        parts.next().context("a path")?,
-    );
+    let method = parts.next().context("a method")?;
+    let path = parts.next().context("a path")?;
     let body = parts.next().unwrap_or_default().to_owned();
     let mut request = plain_http::request(consul.address, method.parse()?, path, body.into())?;
     request
@@ -90,7 +88,8 @@ async fn acls_apply_on_every_gateway_and_during_a_cut() -> Result<()> {
     let us_gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), &lines).await?;
     // Its configuration does not mention ACLs.
     let eu_gateway = ConsulGateway::start(&plan(&wan.endpoint(), "eu", 1), "").await?;
-    let (us, eu) = (us_gateway.consul, eu_gateway.consul);
+    let us = us_gateway.consul;
+    let eu = eu_gateway.consul;
     for consul in [eu, us] {
         wait_for_regions(consul, &["us", "eu"]).await?;
     }
@@ -255,7 +254,8 @@ async fn blocking_queries_end_with_their_token() -> Result<()> {
     let (cluster, open) = single().await?;
     let lines = format!("tokens = [{ROOT:?}]\n[gateway.consul.acl]");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
-    let (admin, other) = (gateway.consul, open.consul);
+    let admin = gateway.consul;
+    let other = open.consul;
     wait_for_acls(other).await?;
     let rules = r#"key_prefix "" { policy = "read" }"#;
     let policy = create(admin, "policy", json!({"Name": "read", "Rules": rules})).await?;
@@ -454,7 +454,7 @@ async fn bootstrap_works_once_and_records_follow_the_api() -> Result<()> {
     }
     for batch in 0..5 {
         let set = |n: u32| json!({"KV": {"Verb": "set", "Key": format!("{batch}/{n}")}});
-        let sets = Value::from_iter((0..32).map(set));
+        let sets: Value = (0..32).map(set).collect();
         expect_status(200, consul, ROOT, &format!("PUT /v1/txn {sets}")).await?;
     }
     for (status, count) in [(200, 1), (429, 128)] {

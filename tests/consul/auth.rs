@@ -187,7 +187,8 @@ async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
 #[tokio::test]
 async fn changed_passwords_are_reported_until_their_files_have_them() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
-    let (root, directory) = (enable(&home).await?, tempfile::tempdir()?);
+    let root = enable(&home).await?;
+    let directory = tempfile::tempdir()?;
     let write = |user, password| {
         let lines = users::login_config(directory.path(), user, password)?;
         anyhow::Ok(lines.replacen("root", user, 1))

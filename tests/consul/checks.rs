@@ -95,7 +95,8 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
     register(us[0], "web", &target, 6).await?;
     wait_for_status(&us, "web", "passing").await?;
     // Six checks run once per second each. The rate would double if both gateways ran them.
-    let (before, began) = (target.requests(), Instant::now());
+    let before = target.requests();
+    let began = Instant::now();
     eventually(TIMEOUT, "each check has been run four times", || async {
         let requests = target.requests() - before;
         ensure!(requests >= 24, "{requests}");

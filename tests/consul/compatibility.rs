@@ -84,7 +84,8 @@ struct Side {
 
 impl Side {
     async fn send(&self, method: &Method, path: &str, sent: &str) -> Result<HttpResponse> {
-        let (mut path, mut sent) = (path.to_owned(), sent.to_owned());
+        let mut path = path.to_owned();
+        let mut sent = sent.to_owned();
         for (name, id) in &self.ids {
             path = path.replace(&format!("${name}"), id);
             sent = sent.replace(&format!("${name}"), id);
@@ -164,18 +165,18 @@ async fn responses_match_a_real_consul() -> Result<()> {
             .split_once(" =>")
             .map_or((step, None), |(s, name)| (s, Some(name)));
         let mut parts = step.splitn(3, ' ');
-        let (method, path) = (
-            parts.next().context("method")?,
-            parts.next().context("path")?,
-        );
-        let (method, sent) = (method.parse::<Method>()?, parts.next().unwrap_or_default());
+        let method = parts.next().context("method")?;
+        let path = parts.next().context("path")?;
+        let method = method.parse::<Method>()?;
+        let sent = parts.next().unwrap_or_default();
         let our = ours.send(&method, path, sent).await?;
         let their = theirs.send(&method, path, sent).await?;
         if let Some(name) = name {
             ours.keep(name, &our)?;
             theirs.keep(name, &their)?;
         }
-        let (here, there) = (body(&our, &ours.ids), body(&their, &theirs.ids));
+        let here = body(&our, &ours.ids);
+        let there = body(&their, &theirs.ids);
         if !reviewed && (our.status != their.status || here != there) {
             differing.push(format!(
                 "{line}\n  ours   {} {here}\n  theirs {} {there}",

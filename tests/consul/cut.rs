@@ -118,17 +118,13 @@ async fn three_gateways() -> Result<(Installation, [Gateway; 3])> {
 #[tokio::test]
 async fn a_cut_keeps_the_regions_own_locks_and_releases_its_global_ones() -> Result<()> {
     let (_regions, [us, one, two]) = three_gateways().await?;
-    let (with_ttl, without_ttl) = (
-        json!({"TTL": "10s", "LockDelay": "0s"}),
-        json!({"LockDelay": "0s"}),
-    );
+    let with_ttl = json!({"TTL": "10s", "LockDelay": "0s"});
+    let without_ttl = json!({"LockDelay": "0s"});
     let regional = create_session(one.consul, &with_ttl).await?;
     let global = create_session(one.consul, &with_ttl).await?;
     let endless = create_session(two.consul, &without_ttl).await?;
-    let (rival, remote) = (
-        create_session(two.consul, &without_ttl).await?,
-        create_session(us.consul, &without_ttl).await?,
-    );
+    let rival = create_session(two.consul, &without_ttl).await?;
+    let remote = create_session(us.consul, &without_ttl).await?;
     ensure!(one.acquire("leader", &regional).await? && us.acquire("leader", &remote).await?);
     ensure!(one.acquire("global/a", &global).await? && two.acquire("global/b", &endless).await?);
     ensure!(!us.acquire("global/a", &remote).await? && !two.acquire("leader", &rival).await?);
@@ -222,13 +218,14 @@ async fn force_leave_removes_a_dead_machine_and_a_dead_region() -> Result<()> {
     let (mut regions, [us, mut one, mut two]) = three_gateways().await?;
     let nodes = async || {
         let nodes = us.consul.get("/v1/catalog/nodes?dc=eu").await?;
-        anyhow::Ok(Value::from_iter(
+        anyhow::Ok(
             nodes
                 .as_array()
                 .into_iter()
                 .flatten()
-                .map(|node| node["Node"].clone()),
-        ))
+                .map(|node| node["Node"].clone())
+                .collect::<Value>(),
+        )
     };
     us.consul.put("/v1/kv/config", "us").await?;
     one.consul.put("/v1/kv/config?dc=eu", "eu").await?;
@@ -397,8 +394,8 @@ impl Fleet {
 
     /// Changes an instance, and returns how long DNS was wrong at `observers`.
     async fn change(&self, n: usize, to: State, observers: &[&Gateway]) -> Result<Duration> {
-        let (consul, (service, address)) =
-            (self.gateways[n % self.gateways.len()].consul, self.names(n));
+        let consul = self.gateways[n % self.gateways.len()].consul;
+        let (service, address) = self.names(n);
         let started = Instant::now();
         self.is_healthy[n].store(to != State::Failing, SeqCst);
         let check = json!({"HTTP": format!("http://{}/{n}", self.targets), "Interval": format!("{:?}", self.interval), "Status": "passing"});
@@ -573,9 +570,11 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
         let region = format!("r{}", n % regions);
         gateways.push(Gateway::launch(&mut sites, &region, &format!("gw-{n}")).await?);
     }
-    let is_healthy = Arc::new(Vec::from_iter(
-        (0..instances).map(|_| AtomicBool::new(true)),
-    ));
+    let is_healthy = Arc::new(
+        (0..instances)
+            .map(|_| AtomicBool::new(true))
+            .collect::<Vec<_>>(),
+    );
     let mut fleet = Fleet {
         gateways,
         regions,
@@ -598,8 +597,10 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
     })
     .await?;
 
-    let (mut random, started) = (fastrand::Rng::with_seed(campaign.seed), Instant::now());
-    let (mut by_check, mut by_request) = (Vec::new(), Vec::new());
+    let mut random = fastrand::Rng::with_seed(campaign.seed);
+    let started = Instant::now();
+    let mut by_check = Vec::new();
+    let mut by_request = Vec::new();
     for fault in [
         CutAndRestart,
         CutOutgoing,
@@ -611,16 +612,21 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
     .into_iter()
     .cycle()
     {
-        let (region, home) = (random.usize(..regions), sites.settle().await?.home);
-        let members = Vec::from_iter((region..fleet.gateways.len()).step_by(regions));
+        let region = random.usize(..regions);
+        let home = sites.settle().await?.home;
+        let members: Vec<_> = (region..fleet.gateways.len()).step_by(regions).collect();
         let is_split = matches!(fault, Split | CutAndSplit);
         set_partition(
-            &Vec::from_iter(members.iter().map(|n| &fleet.gateways[*n])),
+            &members
+                .iter()
+                .map(|n| &fleet.gateways[*n])
+                .collect::<Vec<_>>(),
             is_split,
         );
         for n in &members {
             let node = &fleet.gateways[*n].node;
-            let (open, closed) = (node.wan().conditions, Network::Blackhole.into());
+            let open = node.wan().conditions;
+            let closed = Network::Blackhole.into();
             let (outgoing, incoming) = match fault {
                 CutOutgoing => (closed, open),
                 CutIncoming => (open, closed),
@@ -644,14 +650,19 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
                 .await?;
             }
             let chosen = random.choose_multiple((region..instances).step_by(regions), 20);
-            let changes = Vec::from_iter(chosen.into_iter().map(|n| match fleet.states[n] {
-                State::Passing => (
-                    n,
-                    [State::Absent, State::Failing, State::Maintenance][random.usize(..3)],
-                ),
-                State::Failing | State::Maintenance if random.u8(..4) == 0 => (n, State::Absent),
-                _ => (n, State::Passing),
-            }));
+            let changes: Vec<_> = chosen
+                .into_iter()
+                .map(|n| match fleet.states[n] {
+                    State::Passing => (
+                        n,
+                        [State::Absent, State::Failing, State::Maintenance][random.usize(..3)],
+                    ),
+                    State::Failing | State::Maintenance if random.u8(..4) == 0 => {
+                        (n, State::Absent)
+                    }
+                    _ => (n, State::Passing),
+                })
+                .collect();
             let change = async |&(n, to): &(usize, State)| {
                 let is_isolated = |gateway: usize| is_split && gateway == members[0];
                 let side = members
@@ -661,7 +672,9 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
                     .change(
                         n,
                         to,
-                        &Vec::from_iter(side.map(|other| &fleet.gateways[*other])),
+                        &side
+                            .map(|other| &fleet.gateways[*other])
+                            .collect::<Vec<_>>(),
                     )
                     .await
             };
@@ -683,7 +696,10 @@ async fn discovery_follows_the_instances_through_cuts() -> Result<()> {
         }
 
         set_partition(
-            &Vec::from_iter(members.iter().map(|n| &fleet.gateways[*n])),
+            &members
+                .iter()
+                .map(|n| &fleet.gateways[*n])
+                .collect::<Vec<_>>(),
             false,
         );
         fleet

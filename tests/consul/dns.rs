@@ -95,7 +95,8 @@ async fn register(consul: Consul, region: &str, n: u8, status: &str) -> Result<(
 #[tokio::test]
 async fn registered_services_resolve_over_udp_and_tcp() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let (consul, dns) = (gateway.consul, gateway.dns);
+    let consul = gateway.consul;
+    let dns = gateway.dns;
     for (n, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
         register(consul, "dc1", n, status).await?;
     }
@@ -134,7 +135,8 @@ async fn registered_services_resolve_over_udp_and_tcp() -> Result<()> {
 #[tokio::test]
 async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Result<()> {
     let mut regions = TwoRegions::start().await?;
-    let (consul, dns) = (regions.us[0].consul, regions.us[0].dns);
+    let consul = regions.us[0].consul;
+    let dns = regions.us[0].dns;
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 2}}, "DNS": {"TTL": "9s"}});
     consul
         .request(http::Method::POST, "/v1/query", &query.to_string())

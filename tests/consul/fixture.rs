@@ -125,8 +125,10 @@ impl Target {
     pub(crate) async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let (status, requests) = (Arc::new(AtomicU16::new(200)), Arc::new(AtomicU64::new(0)));
-        let (current_status, counted) = (Arc::clone(&status), Arc::clone(&requests));
+        let status = Arc::new(AtomicU16::new(200));
+        let requests = Arc::new(AtomicU64::new(0));
+        let current_status = Arc::clone(&status);
+        let counted = Arc::clone(&requests);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 counted.fetch_add(1, Ordering::SeqCst);

@@ -16,7 +16,8 @@ const PREFIX: &str = "meridian/v1/consul";
 #[tokio::test]
 async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
     let (cluster, gateway) = single().await?;
-    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let consul = gateway.consul;
+    let etcd = cluster.connect(0)?;
     let target = Target::start().await?;
     let url = format!("http://{}/", target.address);
     let mut checks = vec![
@@ -86,8 +87,10 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
 #[tokio::test]
 async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
     let (cluster, gateway) = single().await?;
-    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
-    let (stranger, target) = (Target::start().await?, Target::start().await?);
+    let consul = gateway.consul;
+    let etcd = cluster.connect(0)?;
+    let stranger = Target::start().await?;
+    let target = Target::start().await?;
     let lease = etcd.lease_grant(request::lease(600)).await?.id;
     for n in 0..8 {
         let record =
@@ -190,7 +193,8 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
 #[tokio::test]
 async fn names_cannot_escape_the_consul_prefix() -> Result<()> {
     let (cluster, gateway) = single().await?;
-    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let consul = gateway.consul;
+    let etcd = cluster.connect(0)?;
     etcd.put(request::put("meridian/v1/secret", "kept")).await?;
     for name in [
         "../../secret",
@@ -264,7 +268,8 @@ async fn flapping_checks_are_throttled_and_end_with_their_last_status() -> Resul
 #[tokio::test]
 async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()> {
     let (cluster, gateway) = single().await?;
-    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let consul = gateway.consul;
+    let etcd = cluster.connect(0)?;
     let check =
         json!({"Name": "big", "TTL": "1h", "Status": "passing", "Notes": "x".repeat(254 << 10)});
     consul
@@ -290,7 +295,8 @@ async fn no_catalog_entry_gives_a_client_the_loopback_of_a_gateway() -> Result<(
     let (cluster, _first) = single().await?;
     let lines = "trusted_proxies = [\"127.0.0.1\"]\naddress = \"127.0.0.6\"";
     let second = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), lines).await?;
-    let (consul, target) = (second.consul, Target::start().await?);
+    let consul = second.consul;
+    let target = Target::start().await?;
     consul.put(REGISTER, r#"{"Name": "web"}"#).await?;
     eventually(TIMEOUT, "both gateways have a node", || async {
         let checks = consul.get("/v1/health/state/passing").await?;

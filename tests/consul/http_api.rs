@@ -244,7 +244,8 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
 #[tokio::test]
 async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
     let mut regions = TwoRegions::start().await?;
-    let (us, eu) = (regions.us[0].consul, regions.eu.consul);
+    let us = regions.us[0].consul;
+    let eu = regions.eu.consul;
     eu.put(
         "/v1/catalog/register",
         &registration("n-eu", "web", "passing"),
@@ -378,7 +379,8 @@ async fn transactions_can_read_and_write_where_they_have_deleted() -> Result<()>
     let service = |verb, id| json!({"Service": {"Verb": verb, "Node": "n", "Service": {"ID": id, "Service": "s"}}});
     let delete_tree = || json!({"KV": {"Verb": "delete-tree", "Key": "txn/"}});
     let key = |verb, n| op(verb, n, "");
-    let (applied, refused) = (StatusCode::OK, StatusCode::CONFLICT);
+    let applied = StatusCode::OK;
+    let refused = StatusCode::CONFLICT;
     for (ops, expected) in [
         (
             vec![node("set"), service("set", "a"), service("set", "b")],

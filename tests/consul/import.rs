@@ -46,7 +46,8 @@ async fn import_copies_a_real_consul_and_can_be_repeated() -> Result<()> {
     let Some(program) = require("Consul", release::consul())? else {
         return Ok(());
     };
-    let (dir, [http, server, lan]) = (tempfile::tempdir()?, ports::free()?);
+    let dir = tempfile::tempdir()?;
+    let [http, server, lan] = ports::free()?;
     let config = format!(
         "ports {{ http={} server={} serf_lan={} serf_wan=-1 dns=-1 grpc=-1 }} primary_datacenter=\"dc1\" \
          acl {{ enabled=true default_policy=\"deny\" tokens {{ master=\"{ROOT}\" }} }}",
@@ -65,7 +66,8 @@ async fn import_copies_a_real_consul_and_can_be_repeated() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     let lines = format!("tokens = [{ROOT:?}]\n[gateway.consul.acl]");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), &lines).await?;
-    let (source, target) = (Consul { address: http }, gateway.consul);
+    let source = Consul { address: http };
+    let target = gateway.consul;
     let put = async |path: &str, body: Value| send(source, Method::PUT, path, body).await;
 
     let rules = "key_prefix \"app/\" { policy = \"write\" }";
@@ -134,11 +136,12 @@ async fn import_copies_a_real_consul_and_can_be_repeated() -> Result<()> {
     let token = dir.path().join("token");
     fs::write(&token, ROOT)?;
     let import = |options: &str, code: i32, expected: &str| {
-        let (token, to) = (token.display(), target.address);
+        let token = token.display();
+        let to = target.address;
         let line = format!(
             "import consul --from {http} --to {to} --datacenter dc1=us --from-token-file {token} --to-token-file {token} {options}"
         );
-        let (exit, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
+        let (exit, output) = run_cli(&line.split_whitespace().collect::<Vec<_>>(), &[])?;
         ensure!(
             exit == Some(code) && output.contains(expected) && !output.contains(SECRET),
             "{options}: {exit:?} {output}"
@@ -224,7 +227,7 @@ async fn dry_run_applies_the_size_limit_and_the_global_prefixes_of_the_gateway()
             "import consul --from {} --to {} {options}",
             source.address, target.address
         );
-        let (exit, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
+        let (exit, output) = run_cli(&line.split_whitespace().collect::<Vec<_>>(), &[])?;
         ensure!(
             exit == Some(code) && output.contains(expected),
             "{options}: {exit:?} {output}"
@@ -253,10 +256,8 @@ async fn dry_run_applies_the_size_limit_and_the_global_prefixes_of_the_gateway()
 
 #[tokio::test]
 async fn only_local_files_run_scripts() -> Result<()> {
-    let (cluster, file) = (
-        Cluster::single(Release::newest()?).await?,
-        tempfile::NamedTempFile::new()?,
-    );
+    let cluster = Cluster::single(Release::newest()?).await?;
+    let file = tempfile::NamedTempFile::new()?;
     let definitions = r#"
         check { name = "slow" status = "passing" args = ["sleep", "600"] interval = "1s" timeout = "100ms" }
         service {
@@ -292,10 +293,8 @@ async fn only_local_files_run_scripts() -> Result<()> {
 
 #[tokio::test]
 async fn service_files_are_loaded_at_the_start_and_on_reload() -> Result<()> {
-    let (cluster, dir) = (
-        Cluster::single(Release::newest()?).await?,
-        tempfile::tempdir()?,
-    );
+    let cluster = Cluster::single(Release::newest()?).await?;
+    let dir = tempfile::tempdir()?;
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text);
     write(
         "a.json",

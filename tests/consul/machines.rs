@@ -39,7 +39,8 @@ async fn agent_calls_affect_only_the_machine_that_sends_them() -> Result<()> {
     let (cluster, untrusting) = single().await?;
     let lines = format!("{PROXIED}\nclient_nodes = [\"named=127.0.0.3\"]");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
-    let (consul, none) = (gateway.consul, json!({}));
+    let consul = gateway.consul;
+    let none = json!({});
     let web = |ttl| json!({"Name": "web", "Check": {"TTL": ttl}});
     for machine in ["127.0.0.2", "127.0.0.3"] {
         send(consul, machine, Method::PUT, REGISTER, &web("1h")).await?;
@@ -115,7 +116,8 @@ async fn agent_calls_affect_only_the_machine_that_sends_them() -> Result<()> {
 #[tokio::test]
 async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> Result<()> {
     let mut regions = TwoRegions::start().await?;
-    let (first, second) = (regions.us[0].consul, regions.us[1].consul);
+    let first = regions.us[0].consul;
+    let second = regions.us[1].consul;
     let decoy = TcpListener::bind("127.0.0.1:0").await?;
     let port = decoy.local_addr()?.port();
     let service = TcpListener::bind(("127.0.0.2", port)).await?;

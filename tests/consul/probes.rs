@@ -57,7 +57,8 @@ impl Servers {
             let health = health.clone();
             tasks.push(tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
-                    let (tls, health) = (tls.clone(), health.clone());
+                    let tls = tls.clone();
+                    let health = health.clone();
                     tokio::spawn(async move {
                         let Some((stream, h2)) = secured(stream, tls).await else {
                             return;
@@ -149,7 +150,9 @@ async fn wait_for_checks(consul: Consul, expected: &[(&str, &str, &str)]) -> Res
 async fn grpc_h2ping_and_tls_checks_work_against_real_servers() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let servers = Servers::start().await?;
-    let (grpc, secure, https) = (servers.grpc, servers.secure_grpc, servers.https);
+    let grpc = servers.grpc;
+    let secure = servers.secure_grpc;
+    let https = servers.https;
     let check = |id: &str, fields: Value| {
         let mut check = json!({"CheckID": id, "Name": id, "Interval": "1s", "Timeout": "5s"});
         let known = check.as_object_mut().into_iter();

@@ -243,7 +243,8 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
 #[tokio::test]
 async fn a_global_query_serves_all_regions_and_each_prefers_itself() -> Result<()> {
     let regions = TwoRegions::start().await?;
-    let (us, eu) = (regions.us[0].consul, regions.eu.consul);
+    let us = regions.us[0].consul;
+    let eu = regions.eu.consul;
     let service = json!({"Service": "web", "Failover": {"NearestN": 3}});
     created(
         us,

@@ -173,7 +173,8 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
     // Releasing this many takes long enough to kill the gateway halfway.
     const KEYS: usize = 1_500;
     let mut regions = TwoRegions::start().await?;
-    let (one, eu) = (regions.us[0].consul, regions.eu.consul);
+    let one = regions.us[0].consul;
+    let eu = regions.eu.consul;
     let id = create_session(one, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &id, KEYS).await?;
     eventually(TIMEOUT, "all are held", || async {

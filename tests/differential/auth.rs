@@ -41,7 +41,8 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
     for release in Release::tested()? {
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
-        let (trusted, own) = (ca.file(), ca.issue("no-name")?);
+        let trusted = ca.file();
+        let own = ca.issue("no-name")?;
         let mut plan = EtcdConfig::new(release, 1);
         plan.tls = Some(EtcdTls {
             ca: ca.file(),
@@ -80,7 +81,8 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_kinds_of_token_get_the_verdicts_of_etcd_behind_a_hub() -> Result<()> {
-    let (release, dir) = (Release::newest()?, tempfile::tempdir()?);
+    let release = Release::newest()?;
+    let dir = tempfile::tempdir()?;
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
         let etcd = EtcdConfig::new(release, 1).flag(tokens);
         let plan = Plan::one_site(&[("eu", 1)])?.with_wan(Default::default());
@@ -123,7 +125,9 @@ async fn run(release: &Release, without_token: &[Caller]) -> Result<()> {
         admin.write(key, key).await?;
     }
     users::add_reader(admin, PUBLIC, &[PUBLIC]).await?;
-    let (campaign, started, mut counts) = (Campaign::from_env(), Instant::now(), [0; 2]);
+    let campaign = Campaign::from_env();
+    let started = Instant::now();
+    let mut counts = [0; 2];
     let sequences = 0..env_number("MERIDIAN_SEQUENCES").unwrap_or(SEQUENCES);
     for n in sequences.take_while(|_| !campaign.is_over(started)) {
         let seed = campaign.seed.wrapping_add(n);
@@ -184,7 +188,8 @@ impl Sequence<'_> {
 
     /// A single key, an open range, or a bounded one that may be empty.
     fn range(&mut self) -> (Bytes, Bytes) {
-        let (key, other) = (self.pick(&KEYS), self.pick(&KEYS));
+        let key = self.pick(&KEYS);
+        let other = self.pick(&KEYS);
         let bounded = (key.min(other), key.max(other));
         let (key, range_end) =
             self.pick(&[(key, ""), (key, ""), (key, "\0"), bounded, bounded, bounded]);
@@ -202,7 +207,8 @@ impl Sequence<'_> {
     }
 
     async fn replace_role(&self, name: &str) -> Result<()> {
-        let (role, name) = (name.to_owned(), name.to_owned());
+        let role = name.to_owned();
+        let name = name.to_owned();
         optional(
             self.admin
                 .role_delete(pb::AuthRoleDeleteRequest { role })
@@ -230,7 +236,9 @@ impl Sequence<'_> {
     }
 
     async fn change(&mut self) -> Result<()> {
-        let (user, role, admin) = (self.pick(&USERS), self.pick(&ROLES), self.admin);
+        let user = self.pick(&USERS);
+        let role = self.pick(&ROLES);
+        let admin = self.admin;
         let role_or_root = self.pick(&[role, role, "root"]);
         match self.random.u8(..16) {
             0 => self.replace_user(user).await,
@@ -238,7 +246,8 @@ impl Sequence<'_> {
             2 => users::reset_password(admin, user).await,
             3..=5 => users::grant_role(admin, user, role_or_root).await,
             6 | 7 => {
-                let (name, role) = (user.to_owned(), role_or_root.to_owned());
+                let name = user.to_owned();
+                let role = role_or_root.to_owned();
                 optional(
                     admin
                         .user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role })

@@ -192,7 +192,8 @@ impl Generator {
         } else {
             self.rng.u16(..).to_string().into()
         };
-        let (ignore_value, ignore_lease) = (self.rarely(), self.rarely());
+        let ignore_value = self.rarely();
+        let ignore_lease = self.rarely();
         // Keep half of the requests with an ignore flag valid.
         let value = if ignore_value && self.rng.bool() {
             Bytes::new()
@@ -237,11 +238,9 @@ impl Generator {
 
     fn txn(&mut self, depth: u8) -> TxnRequest {
         let count = |rng: &mut Rng| rng.usize(0..4);
-        let (compare, success, failure) = (
-            count(&mut self.rng),
-            count(&mut self.rng),
-            count(&mut self.rng),
-        );
+        let compare = count(&mut self.rng);
+        let success = count(&mut self.rng);
+        let failure = count(&mut self.rng);
         TxnRequest {
             compare: (0..compare).map(|_| self.compare()).collect(),
             success: (0..success).map(|_| self.op(depth)).collect(),

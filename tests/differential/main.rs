@@ -54,7 +54,9 @@ async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()>
     let release = Release::newest()?;
     let etcd = Target::start(Kind::Etcd(release)).await?;
     let gateway = Target::start(Kind::Gateway(release)).await?;
-    let (plain, client, home) = (etcd.connect()?, gateway.connect()?, gateway.connect_home()?);
+    let plain = etcd.connect()?;
+    let client = gateway.connect()?;
+    let home = gateway.connect_home()?;
     let mut puts = vec![
         request::op_put("meridian.", "v"),
         request::op_put("meridian0", "v"),
@@ -113,7 +115,8 @@ async fn compare(left: Kind, right: Kind) -> Result<()> {
 }
 
 async fn run(left: Kind, right: Kind, campaign: Campaign, steps: usize) -> Result<()> {
-    let (mut left, mut right) = (Target::start(left).await?, Target::start(right).await?);
+    let mut left = Target::start(left).await?;
+    let mut right = Target::start(right).await?;
     if !matches!(right.kind, Kind::Etcd(_) | Kind::Gateway(_)) {
         let first = right.connect()?.range(request::get("a")).await?;
         for _ in 1..meridian_tests::expect::revision(first.header.as_ref())? {
@@ -136,7 +139,8 @@ async fn compare_targets(
     steps: usize,
 ) -> Result<()> {
     let started = Instant::now();
-    let (one, other) = (left.connect()?, right.connect()?);
+    let one = left.connect()?;
+    let other = right.connect()?;
     let mut source = Generator::new(campaign.seed);
     let mut watches = Vec::new();
     for _ in 0..WATCHES {
@@ -156,7 +160,8 @@ async fn compare_targets(
             normalize::execute(&other, &step)
         );
         if first != second {
-            let (left, right) = (normalize::keys(&one).await, normalize::keys(&other).await);
+            let left = normalize::keys(&one).await;
+            let right = normalize::keys(&other).await;
             bail!(
                 "step {n}: {step:?}\n  left:  {first:?}\n  right: {second:?}\n  keys left:  {left:?}\n  keys right: {right:?}"
             );
@@ -181,10 +186,8 @@ async fn compare_targets(
 /// Compares the remaining history. `keeps_deletions` is true if etcd retains deletions at the compaction revision.
 /// Otherwise those deletions are ignored, because a gateway may still have them.
 async fn same_history(one: &Client, other: &Client, keeps_deletions: bool) -> Result<()> {
-    let (mut first, mut second) = (
-        normalize::history(one).await?,
-        normalize::history(other).await?,
-    );
+    let mut first = normalize::history(one).await?;
+    let mut second = normalize::history(other).await?;
     if !keeps_deletions {
         first = first.without_deletions_at_the_compaction();
         second = second.without_deletions_at_the_compaction();

@@ -45,7 +45,8 @@ pub(crate) fn start(regions: &Installation) -> Result<Callers> {
     let mut tasks = Vec::new();
     for (name, node) in regions.gateways.iter().enumerate() {
         let other = &regions.gateways[(name + 1) % regions.gateways.len()];
-        let (write, read) = (node.connect()?, other.connect()?);
+        let write = node.connect()?;
+        let read = other.connect()?;
         tasks.push(tokio::spawn(call(name, write, read, stopped.clone())));
     }
     Ok(Callers { stopped, tasks })

@@ -35,9 +35,12 @@ pub(crate) enum Recovery {
 impl Fault {
     /// Returns the label for the report.
     pub(crate) fn kind(&self, delegates: &[usize]) -> String {
-        let role = |n: &usize| match delegates.contains(n) {
-            true => "delegate",
-            false => "member",
+        let role = |n: &usize| {
+            if delegates.contains(n) {
+                "delegate"
+            } else {
+                "member"
+            }
         };
         match self {
             Self::KillHub(hub) => format!("hub {hub} killed"),

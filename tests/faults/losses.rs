@@ -46,7 +46,7 @@ async fn every_loss_ends_as_predicted() -> Result<()> {
 
 /// `filters` are separated by commas. Each is the name of a case, or its first one or two parts.
 fn select(filters: &str) -> Result<Vec<Case>> {
-    let filters = Vec::from_iter(filters.split_terminator(','));
+    let filters: Vec<_> = filters.split_terminator(',').collect();
     let matches = |case: &Case, filter: &str| format!("{case}/").starts_with(&format!("{filter}/"));
     let mut cases = cases::all();
     for filter in &filters {

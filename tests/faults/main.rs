@@ -112,10 +112,11 @@ async fn run(campaign: Campaign) -> Result<()> {
         writes > faults * 10,
         "only {writes} writes, so the test is inconclusive"
     );
-    match campaign.is_timed() {
+    if campaign.is_timed() {
         // Recovery times are meaningful only in a long campaign, which has the machine to itself.
-        true => recovery.verify(),
-        false => Ok(()),
+        recovery.verify()
+    } else {
+        Ok(())
     }
 }
 

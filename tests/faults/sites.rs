@@ -490,9 +490,10 @@ impl<'a> Run<'a> {
     /// Turns local reads on or off for the keys of all rounds.
     async fn set_local_reads(&self, is_on: bool) -> Result<()> {
         let prefixes = format!("local_reads.prefixes=round/,local/,{CONSUL_PREFIX}round/");
-        let args: &[&str] = match is_on {
-            true => &["config", "set", &prefixes],
-            false => &["config", "unset", "local_reads"],
+        let args: &[&str] = if is_on {
+            &["config", "set", &prefixes]
+        } else {
+            &["config", "unset", "local_reads"]
         };
         log(&format!("  {}", args.join(" ")));
         let hub = self.world.machine(self.roles.hub);

@@ -89,7 +89,8 @@ async fn run(installation: &mut Installation, network: &Network) -> Result<()> {
 /// Writes new keys. Fails if a write's revision is not above all that were acknowledged before it began.
 async fn write(gateway: &Client, site: usize, acknowledged: &Acknowledged) -> Result<()> {
     for count in 0_u64.. {
-        let (key, before) = (format!("key/{site}/{count}"), newest(acknowledged));
+        let key = format!("key/{site}/{count}");
+        let before = newest(acknowledged);
         if let Ok(Ok(revision)) = timeout(WRITE_TIMEOUT, gateway.write(key.clone(), "")).await {
             ensure!(
                 revision > before,
@@ -137,11 +138,10 @@ async fn check(gateways: &[Client], acknowledged: &Acknowledged) -> Result<usize
     for gateway in gateways {
         let read = async || anyhow::Ok(gateway.range(request::list(&Bytes::from("key/"))).await?);
         let stored = poll("a gateway serves reads", read).await?.kvs;
-        let stored = BTreeMap::from_iter(
-            stored
-                .into_iter()
-                .map(|stored| (stored.mod_revision, stored.key)),
-        );
+        let stored: BTreeMap<_, _> = stored
+            .into_iter()
+            .map(|stored| (stored.mod_revision, stored.key))
+            .collect();
         for (revision, (key, _)) in &expected {
             ensure!(
                 stored

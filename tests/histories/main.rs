@@ -109,7 +109,8 @@ async fn run(campaign: Campaign) -> Result<()> {
     .await?;
     let expected = home_events(&home, PREFIX, 1, last).await?;
     for watcher in watchers {
-        let (name, reached) = (watcher.name.clone(), watcher.wait_for(last, TIMEOUT).await);
+        let name = watcher.name.clone();
+        let reached = watcher.wait_for(last, TIMEOUT).await;
         compare(&name, &watcher.stop().await?, &expected)?;
         reached?;
     }

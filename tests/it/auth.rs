@@ -151,7 +151,8 @@ async fn expired_token_is_refused_on_its_first_use() -> Result<()> {
     for tokens in [&users::jwt_flag(dir.path(), "4s")?, "--auth-token-ttl=2"] {
         let (home, _) = home(Release::newest()?, &[tokens]).await?;
         let gateway = gateway(&home, "").await?;
-        let (busy, idle) = (ann(&gateway).await?, ann(&gateway).await?);
+        let busy = ann(&gateway).await?;
+        let idle = ann(&gateway).await?;
         // Asking etcd whether a simple token has expired would renew it, so time has to pass.
         let start = std::time::Instant::now();
         eventually(TIMEOUT, "the TTL has passed", || async {

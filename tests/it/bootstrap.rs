@@ -43,7 +43,8 @@ async fn partial_replica_is_never_served() -> Result<()> {
         count_only: true,
         ..request::list(&"k".into())
     };
-    let (client, mut refused) = (gateway.connect()?, 0);
+    let client = gateway.connect()?;
+    let mut refused = 0;
     let started = Instant::now();
     let first_count = loop {
         ensure!(
@@ -117,7 +118,8 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
 #[tokio::test]
 async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
     let mut region = Region::start("").await?;
-    let (home, client) = (region.home()?, region.gateway.connect()?);
+    let home = region.home()?;
+    let client = region.gateway.connect()?;
     for n in 0..20 {
         home.write(format!("k{n}"), "before").await?;
     }
@@ -179,7 +181,8 @@ async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
 #[tokio::test]
 async fn log_resumes_without_a_gap_after_a_disconnect() -> Result<()> {
     let region = Region::start("").await?;
-    let (home, client) = (region.home()?, region.gateway.connect()?);
+    let home = region.home()?;
+    let client = region.gateway.connect()?;
     let (mut watch, created) =
         WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;

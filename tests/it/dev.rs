@@ -24,7 +24,8 @@ fn connect(address: SocketAddr) -> Result<Client> {
 #[tokio::test]
 async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> {
     let dev = Dev::start(Duration::from_millis(120)).await?;
-    let (us, eu) = (connect(dev.us)?, connect(dev.eu)?);
+    let us = connect(dev.us)?;
+    let eu = connect(dev.eu)?;
     us.write("k", "v").await?;
     eventually(TIMEOUT, "the far region has it", || async {
         ensure!(eu.range(local("k")).await?.count == 1, "not yet");
@@ -55,12 +56,12 @@ async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> 
 
 #[test]
 fn startup_errors_are_short_and_name_the_port_or_directory() -> Result<()> {
-    let (listener, dir) = (TcpListener::bind("127.0.0.1:0")?, tempfile::tempdir()?);
-    let (busy, writable) = (
-        listener.local_addr()?.to_string(),
-        dir.path().display().to_string(),
-    );
-    let (any, unwritable) = ("127.0.0.1:0", "/proc/meridian-cannot-be-here");
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let dir = tempfile::tempdir()?;
+    let busy = listener.local_addr()?.to_string();
+    let writable = dir.path().display().to_string();
+    let any = "127.0.0.1:0";
+    let unwritable = "/proc/meridian-cannot-be-here";
     for (dir, listen, cause) in [(&*writable, &*busy, &*busy), (unwritable, any, unwritable)] {
         let (code, text) = gateway::run_cli(
             &[

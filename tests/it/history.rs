@@ -27,11 +27,14 @@ use serde_json::{Value, json};
 /// Runs a command that must exit with `code` and print `expected`.
 fn run(admin: SocketAddr, line: &str, code: i32, expected: &str) -> Result<String> {
     let line = format!("{line} --admin {admin}");
-    let arguments = Vec::from_iter(
-        line.split(' ')
-            .map(|word| word.replace("PASSWORD", PASSWORD)),
-    );
-    let (status, output) = run_cli(&Vec::from_iter(arguments.iter().map(String::as_str)), &[])?;
+    let arguments: Vec<_> = line
+        .split(' ')
+        .map(|word| word.replace("PASSWORD", PASSWORD))
+        .collect();
+    let (status, output) = run_cli(
+        &arguments.iter().map(String::as_str).collect::<Vec<_>>(),
+        &[],
+    )?;
     let tail = &output[output.floor_char_boundary(output.len().saturating_sub(2000))..];
     ensure!(
         status == Some(code) && output.contains(expected),
@@ -80,7 +83,8 @@ async fn deleted_prefix_returns_behind_a_hub_while_clients_run() -> Result<()> {
     }
     let hostile = "app/\x1b]0;title\x07\n'$(false)\u{9b}";
     eu.write(hostile, "\x1b[2J\nsecond line").await?;
-    let (good, lease) = (contents(&eu, "app/").await?, eu.grant(600).await?);
+    let good = contents(&eu, "app/").await?;
+    let lease = eu.grant(600).await?;
     eu.put(PutRequest {
         lease,
         ..put("app/lock", "mine")
@@ -200,10 +204,8 @@ async fn deleted_prefix_returns_behind_a_hub_while_clients_run() -> Result<()> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    let (mut stdout, mut text) = (
-        BufReader::new(undo.stdout.take().context("no stdout")?),
-        String::new(),
-    );
+    let mut stdout = BufReader::new(undo.stdout.take().context("no stdout")?);
+    let mut text = String::new();
     while !text.contains("99 to put") {
         ensure!(stdout.read_line(&mut text)? > 0, "{text}");
     }

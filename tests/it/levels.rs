@@ -55,7 +55,8 @@ async fn response_reports_staleness_and_source() -> Result<()> {
 async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
     let region = Region::start("").await?;
     region.wan.set(Network::Delay(Duration::from_millis(15)));
-    let (home, client) = (region.home()?, region.gateway.connect()?);
+    let home = region.home()?;
+    let client = region.gateway.connect()?;
     for n in 0..40 {
         home.write("k", n.to_string()).await?;
         let response = client.range(request::get("k")).await?;
@@ -72,7 +73,8 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
 async fn session_sees_at_least_its_revision() -> Result<()> {
     let region = Region::start("").await?;
     region.wan.set(Network::Delay(Duration::from_millis(15)));
-    let (home, client) = (region.home()?, region.gateway.connect()?);
+    let home = region.home()?;
+    let client = region.gateway.connect()?;
     for n in 0..40 {
         let at = home.write("k", n.to_string()).await?;
         let session = client.with("meridian-min-revision", &at.to_string())?;
@@ -232,7 +234,8 @@ impl TwoGateways {
 #[tokio::test]
 async fn session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
     let gateways = TwoGateways::start().await?;
-    let (near, far) = (&gateways.near, &gateways.far);
+    let near = &gateways.near;
+    let far = &gateways.far;
     let mut behind = 0;
     for n in 0..25 {
         let put = near.put(request::put("k", n.to_string())).await?;
@@ -307,7 +310,8 @@ async fn session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
 #[tokio::test]
 async fn both_watch_the_same_history() -> Result<()> {
     let gateways = TwoGateways::start().await?;
-    let (near, far) = (&gateways.near, &gateways.far);
+    let near = &gateways.near;
+    let far = &gateways.far;
     let prefix = "k".into();
     let (mut here, _) = WatchStream::start(near, watching::of_prefix(&prefix)).await?;
     let (mut there, _) = WatchStream::start(far, watching::of_prefix(&prefix)).await?;

@@ -85,10 +85,8 @@ impl Fixture {
         limit: &str,
         expected: impl Fn(f64) -> bool,
     ) -> Result<()> {
-        let (name, label) = (
-            format!("meridian_client_limit_{metric}"),
-            format!("limit=\"{limit}"),
-        );
+        let name = format!("meridian_client_limit_{metric}");
+        let label = format!("limit=\"{limit}");
         eventually(TIMEOUT, "a limiter metric", || async {
             let page = plain_http::get(self.node.gateway.admin, "/metrics").await?;
             let lines = std::str::from_utf8(&page.body)?.lines();
@@ -157,7 +155,8 @@ fn dns_query(name: &str) -> Result<Vec<u8>> {
 }
 
 async fn dns_over_tcp(client: u8, fixture: &Fixture, name: &str) -> Result<Message> {
-    let (mut stream, query) = (connect(client, fixture.node.dns).await?, dns_query(name)?);
+    let mut stream = connect(client, fixture.node.dns).await?;
+    let query = dns_query(name)?;
     stream.write_u16(query.len() as u16).await?;
     stream.write_all(&query).await?;
     let mut response = vec![
@@ -179,7 +178,8 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
         ("home_streams", 2, 100),
     ];
     let fixture = Fixture::start(&limits, "").await?;
-    let (etcd, consul) = (fixture.node.gateway.client, fixture.node.consul.address);
+    let etcd = fixture.node.gateway.client;
+    let consul = fixture.node.consul.address;
 
     let idle = try_join_all((0..8).map(|_| connect(1, etcd))).await?;
     let mut ninth = fixture.stalled(1).await?;
@@ -283,7 +283,8 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
         .map(|(limit, weight)| limit.2 * weight)
         .sum();
     let mut fixture = Fixture::start(&limits, "").await?;
-    let (etcd, consul) = (fixture.node.gateway.client, fixture.node.consul.address);
+    let etcd = fixture.node.gateway.client;
+    let consul = fixture.node.consul.address;
     let list = fixture.fill(8).await?;
     fixture
         .node
@@ -339,7 +340,8 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
 
     // Requests that are never finished, and requests on streams whose responses are never read.
     let half = framed(&request::put("k", vec![0; MIB + 1000])).slice(..MIB);
-    let (mut clients, mut sockets) = (vec![amplifier], Vec::new());
+    let mut clients = vec![amplifier];
+    let mut sockets = Vec::new();
     for client in 2..5 {
         let mut sender = fixture.stalled(client).await?;
         sender.send(20, Method::KvPut, &half, false).await?;
@@ -467,7 +469,8 @@ async fn json_response_that_does_not_fit_is_never_built() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pathological_requests_are_answered() -> Result<()> {
     let fixture = Fixture::start(&[], "").await?;
-    let (etcd, consul) = (fixture.node.gateway.client, fixture.node.consul.address);
+    let etcd = fixture.node.gateway.client;
+    let consul = fixture.node.consul.address;
 
     let watch = format!(
         r#"{{"x":"{}","create_request":{{"key":"aw=="}}}}"#,
@@ -580,7 +583,8 @@ async fn dns_over_udp_is_small_and_rate_limited() -> Result<()> {
     ensure!(forwarded.metadata.truncation);
 
     let name = "web.service.consul.";
-    let (started, mut full) = (std::time::Instant::now(), 0);
+    let started = std::time::Instant::now();
+    let mut full = 0;
     for _ in 0..100 {
         let (length, response) = exchange(name).await?;
         ensure!(response.metadata.truncation);
@@ -594,7 +598,8 @@ async fn dns_over_udp_is_small_and_rate_limited() -> Result<()> {
     assert_eq!(dns_over_tcp(1, &fixture, name).await?.answers.len(), 100);
 
     // Localhost has no rate limit, and a client that waits for each response causes no backlog, however fast it is.
-    let (socket, query) = (std::net::UdpSocket::bind("127.0.0.1:0")?, dns_query(name)?);
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0")?;
+    let query = dns_query(name)?;
     socket.connect(fixture.node.dns)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     for n in 0..2000 {

@@ -29,7 +29,8 @@ fn watch_from(start_revision: i64) -> pb::WatchCreateRequest {
 #[tokio::test]
 async fn acknowledged_write_is_visible_on_every_connection() -> Result<()> {
     let region = Region::start("").await?;
-    let (writer, reader) = (region.gateway.connect()?, region.gateway.connect()?);
+    let writer = region.gateway.connect()?;
+    let reader = region.gateway.connect()?;
     for n in 0..300 {
         let written = match n % 3 {
             0 => writer.put(request::put("k", "v")).await?.header,
@@ -89,7 +90,8 @@ async fn own_size_limit_applies_to_writes_that_the_home_would_accept() -> Result
         ..GatewayPlan::new(cluster.endpoints())
     })
     .await?;
-    let (client, large) = (gateway.connect()?, vec![1; LIMIT]);
+    let client = gateway.connect()?;
+    let large = vec![1; LIMIT];
     let txn = |op| client.txn(request::txn(vec![op]));
     for result in [
         client.put(request::put("k", large.clone())).await.map(drop),
@@ -108,7 +110,8 @@ async fn own_size_limit_applies_to_writes_that_the_home_would_accept() -> Result
 #[tokio::test]
 async fn compaction_at_the_home_is_followed() -> Result<()> {
     let region = Region::start("").await?;
-    let (home, client) = (region.home()?, region.gateway.connect()?);
+    let home = region.home()?;
+    let client = region.gateway.connect()?;
     for _ in 0..5 {
         client.write("k", "v").await?;
     }

@@ -38,7 +38,8 @@ fn configure(dir: &Path, home: &str, tables: &str) -> Result<()> {
 
 async fn start(dir: &Path, home: &str, tables: &str) -> Result<Process> {
     configure(dir, home, tables)?;
-    let (file, log) = (dir.join("node.toml"), dir.join("log"));
+    let file = dir.join("node.toml");
+    let log = dir.join("log");
     fs::write(&log, "")?;
     let args = ["run", "--config", file.to_str().context("a UTF-8 path")?];
     let node = Process::start("gw", &gateway::binary(), args, &[], &log)?;
@@ -258,7 +259,8 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
         .await?;
         let grpc =
             |identity| Client::connect_tls(&format!("https://{etcd}"), &ca.file(), Some(identity));
-        let (valid, revoked) = (grpc(&identities[0])?, grpc(&identities[1])?);
+        let valid = grpc(&identities[0])?;
+        let revoked = grpc(&identities[1])?;
         let (mut kept, _) = WatchStream::start(&valid, watching::of_key("k")).await?;
         let (mut closed, _) = WatchStream::start(&revoked, watching::of_key("k")).await?;
         ca.revoke_named(&["bob"])?;
@@ -338,10 +340,8 @@ async fn actions_need_an_operators_token_or_certificate() -> Result<()> {
             expected,
         )
     };
-    let (old, new) = (
-        "--admin-ca ca.crt --admin-token-file old",
-        "--admin-ca ca.crt --admin-token-file new",
-    );
+    let old = "--admin-ca ca.crt --admin-token-file old";
+    let new = "--admin-ca ca.crt --admin-token-file new";
     verify("", AUTHORIZED).await?;
     verify(
         "--admin-ca ca.crt --admin-cert ca-alice.crt --admin-key ca-alice.key",
@@ -379,7 +379,8 @@ async fn cli_sends_no_token_to_another_process() -> Result<()> {
     node.kill();
     let stranger = TcpListener::bind(admin).await?;
     let receive = async {
-        let (mut stream, mut head) = (stranger.accept().await?.0, String::new());
+        let mut stream = stranger.accept().await?.0;
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await?.into());
         }
@@ -480,7 +481,8 @@ async fn setting_makes_the_etcd_port_of_one_region_plaintext() -> Result<()> {
 
 #[tokio::test]
 async fn config_check_prints_absolute_paths() -> Result<()> {
-    let (dir, elsewhere) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let dir = tempfile::tempdir()?;
+    let elsewhere = tempfile::tempdir()?;
     let ca = Authority::new(dir.path(), "ca")?;
     ca.issue("server")?;
     let tables = "[gateway.etcd.tls]\ncert = 'ca-server.crt'\nkey = 'ca-server.key'";

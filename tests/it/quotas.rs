@@ -82,15 +82,12 @@ async fn put_many(client: &Client, prefix: &str, count: usize) -> Result<usize> 
 
 #[tokio::test]
 async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Result<()> {
-    let (home, quotas) = (
-        Cluster::single(Release::newest()?).await?,
-        "[quotas.a]\nprefix = '/a/'\nkeys = 30\nbytes = 20000",
-    );
-    let ((first, one), (second, two)) = (
-        start(&home, "one", quotas).await?,
-        start(&home, "two", quotas).await?,
-    );
-    let (etcd, mut zookeeper) = (one.connect()?, two.open_session().await?);
+    let home = Cluster::single(Release::newest()?).await?;
+    let quotas = "[quotas.a]\nprefix = '/a/'\nkeys = 30\nbytes = 20000";
+    let (first, one) = start(&home, "one", quotas).await?;
+    let (second, two) = start(&home, "two", quotas).await?;
+    let etcd = one.connect()?;
+    let mut zookeeper = two.open_session().await?;
     ensure!(put_many(&etcd, "/a/etcd", 10).await? == 10);
     for n in 0..10 {
         second.consul.put(&format!("/v1/kv/a/{n}"), "x").await?;
@@ -101,9 +98,16 @@ async fn all_protocols_and_gateways_share_the_keys_and_bytes_of_a_prefix() -> Re
         .await?
         .parse::<String>()?;
     let responses = zookeeper
-        .pipeline(&Vec::from_iter((0..15).map(|n| create(format!("/a/{n}")))))
+        .pipeline(
+            &(0..15)
+                .map(|n| create(format!("/a/{n}")))
+                .collect::<Vec<_>>(),
+        )
         .await?;
-    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    let errors: Vec<_> = responses
+        .iter()
+        .map(|response| response.header.error)
+        .collect();
     ensure!(
         errors == [vec![0; 10], vec![Error::QuotaExceeded as i32; 5]].concat(),
         "{errors:?}"
@@ -189,10 +193,8 @@ async fn candidates_count_whatever_their_lease() -> Result<()> {
 #[tokio::test]
 async fn a_user_is_limited_on_all_gateways_and_others_are_not() -> Result<()> {
     const RATE: usize = 10;
-    let (home, dir) = (
-        Cluster::single(Release::newest()?).await?,
-        tempfile::tempdir()?,
-    );
+    let home = Cluster::single(Release::newest()?).await?;
+    let dir = tempfile::tempdir()?;
     let root = users::enable(&home).await?;
     users::add_reader(&root, "alice", &[]).await?;
     let perm = Some(Permission {
@@ -224,7 +226,9 @@ async fn a_user_is_limited_on_all_gateways_and_others_are_not() -> Result<()> {
     ensure!(put_many(&gateways[0].2, "/a/", 8).await? == 3);
     ensure!(put_many(&users::login(&gateways[0].1, "root").await?, "/a/", 8).await? == 8);
 
-    let (started, mut accepted, mut attempts) = (Instant::now(), 0, gateways.iter().cycle());
+    let started = Instant::now();
+    let mut accepted = 0;
+    let mut attempts = gateways.iter().cycle();
     while accepted < 4 * RATE
         && let Some((.., alice)) = attempts.next()
     {
@@ -439,14 +443,13 @@ async fn check_every_revision(with_znodes: bool) -> Result<()> {
     let mut stored = BTreeMap::new();
     let mut most = [0, 0];
     loop {
-        let records = Vec::from_iter(
-            history
-                .next()
-                .await?
-                .events
-                .into_iter()
-                .filter_map(|event| event.kv),
-        );
+        let records: Vec<_> = history
+            .next()
+            .await?
+            .events
+            .into_iter()
+            .filter_map(|event| event.kv)
+            .collect();
         for revision in records.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
             if revision[0].key == "end" {
                 ensure!(
@@ -498,7 +501,10 @@ async fn a_prefix_can_end_within_the_name_of_a_znode() -> Result<()> {
     let (_node, target) = start(&home, "one", "[quotas.a]\nprefix = '/team'\nkeys = 2").await?;
     let creates = ["/team", "/team/a", "/other", "/team-b"].map(|path| create(path.into()));
     let responses = target.open_session().await?.pipeline(&creates).await?;
-    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    let errors: Vec<_> = responses
+        .iter()
+        .map(|response| response.header.error)
+        .collect();
     ensure!(
         errors == [0, 0, 0, Error::QuotaExceeded as i32],
         "{errors:?}"

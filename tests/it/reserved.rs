@@ -298,7 +298,8 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
         };
         let (mut watch, _) = WatchStream::start(client, create).await?;
         home.write(KEY, "alone in its revision").await?;
-        let (last, mut seen) = (seed(home).await?, 0);
+        let last = seed(home).await?;
+        let mut seen = 0;
         while seen < last {
             let events = watch.next().await?.events;
             ensure!(!events.is_empty(), "a watch response without events");

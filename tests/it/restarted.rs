@@ -56,7 +56,8 @@ async fn lease_is_kept_alive_across_a_restart() -> Result<()> {
     stream.send(LeaseKeepAliveRequest { id });
     ensure!(stream.next().await.is_err(), "a dead gateway answered");
     let client = region.gateway.connect()?;
-    let (home, mut open_stream) = (region.home()?, None);
+    let home = region.home()?;
+    let mut open_stream = None;
     // Continue for more than half of the TTL, to detect renewals that do not reach the home.
     for _ in 0..6 {
         let lookup = LeaseTimeToLiveRequest { id, keys: false };
@@ -101,7 +102,8 @@ fn revision(event: &Event) -> i64 {
 
 /// Collects the events of `first..=last`, resuming as clients do. Also returns how often the stream broke.
 async fn follow(url: String, first: i64, last: i64) -> Result<(Vec<Event>, usize)> {
-    let (mut events, mut breaks) = (Vec::<Event>::new(), 0);
+    let mut events = Vec::<Event>::new();
+    let mut breaks = 0;
     while events.last().map_or(0, revision) < last {
         let request = WatchCreateRequest {
             start_revision: events.last().map_or(first, |event| revision(event) + 1),

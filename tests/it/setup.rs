@@ -23,7 +23,8 @@ fn run(scenario: &str) -> Result<()> {
             .into_iter()
             .chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
     )?;
-    let (mut command, dir): (Command, _) = (clean_command("bash".as_ref()), tempfile::tempdir()?);
+    let mut command: Command = clean_command("bash".as_ref());
+    let dir = tempfile::tempdir()?;
     command
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("it/setup.sh"))
         .arg(scenario);

@@ -111,10 +111,8 @@ async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload()
     const REASON: &str = "it has a common name";
     let mut fixture = Fixture::start().await?;
     meridian_tests::users::enable_through(&fixture.cluster.connect(0)?).await?;
-    let (root, own) = (
-        fixture.home.issue_user("root")?,
-        fixture.home.issue("gateway")?,
-    );
+    let root = fixture.home.issue_user("root")?;
+    let own = fixture.home.issue("gateway")?;
     let mut refused = Gateway::launch(&fixture.plan(&fixture.home.file(), &root)?)?;
     ensure!(!refused.process().wait_exit(TIMEOUT).await?.success());
     ensure!(refused.process().log().contains(REASON));
@@ -155,12 +153,11 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
     let fixture = Fixture::start().await?;
     let plan = fixture.plan(&fixture.home.file(), &fixture.home.issue("gateway")?)?;
     let gateway = Gateway::start(&plan).await?;
-    let (url, ca) = (url(&gateway), fixture.frontend.file());
+    let url = url(&gateway);
+    let ca = fixture.frontend.file();
     let foreign_ca = Authority::new(fixture.dir.path(), "strangers")?;
-    let (own, foreign) = (
-        fixture.frontend.issue("client")?,
-        foreign_ca.issue("client")?,
-    );
+    let own = fixture.frontend.issue("client")?;
+    let foreign = foreign_ca.issue("client")?;
     let refused = [
         ("no certificate", Client::connect_tls(&url, &ca, None)?),
         (

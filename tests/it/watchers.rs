@@ -46,7 +46,8 @@ async fn watchers(gateway: &Gateway) -> Result<u64> {
 /// Waits until the number of watchers stops changing, and returns it.
 async fn wait_until_stable(gateway: &Gateway) -> Result<u64> {
     let started = Instant::now();
-    let (mut count, mut since) = (0, Instant::now());
+    let mut count = 0;
+    let mut since = Instant::now();
     while count < WATCHERS_MIN || since.elapsed() < STABLE_INTERVAL {
         ensure!(
             started.elapsed() < FLOOD_TIMEOUT,
@@ -119,7 +120,8 @@ async fn watches_over_the_stream_limit_are_refused() -> Result<()> {
     let client = region.gateway.connect()?;
     let before = resident(region.gateway.process().id())?;
     let (mut flooding, proxy) = flood(&region.gateway).await?;
-    let (mut created, mut refused) = (0_u64, 0_u64);
+    let mut created = 0_u64;
+    let mut refused = 0_u64;
     while refused == 0 {
         let response = flooding.next().await?;
         ensure!(

@@ -49,10 +49,8 @@ async fn call(socket: &mut Socket, request: Value) -> Result<Value> {
 
 #[tokio::test]
 async fn streams_work_over_websocket_as_in_etcd() -> Result<()> {
-    let (home, dir) = (
-        Cluster::single(Release::newest()?).await?,
-        tempfile::tempdir()?,
-    );
+    let home = Cluster::single(Release::newest()?).await?;
+    let dir = tempfile::tempdir()?;
     let root = users::enable(&home).await?;
     let plan = GatewayPlan {
         home_lines: users::login_config(dir.path(), "password", PASSWORD)?,
@@ -61,8 +59,10 @@ async fn streams_work_over_websocket_as_in_etcd() -> Result<()> {
         ..GatewayPlan::new(home.endpoints())
     };
     let gateway = Gateway::start(&plan).await?;
-    let (token, lease) = (users::token(&root, "root").await?, root.grant(60).await?);
-    let (protocol, cookie) = (format!("Bearer, {token}"), format!("a=b; token={token}"));
+    let token = users::token(&root, "root").await?;
+    let lease = root.grant(60).await?;
+    let protocol = format!("Bearer, {token}");
+    let cookie = format!("a=b; token={token}");
     let logins = [("sec-websocket-protocol", &*protocol), ("cookie", &*cookie)];
     let create = json!({"create_request": {"key": "aw=="}});
     for address in [home.address(0), gateway.client] {

@@ -53,7 +53,8 @@ async fn keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>> {
 
 /// Compares all keys at `revision` and returns their number.
 async fn same_keys(home: &Client, standby: &Client, revision: i64) -> Result<usize> {
-    let (home, standby) = (keys(home, revision).await?, keys(standby, revision).await?);
+    let home = keys(home, revision).await?;
+    let standby = keys(standby, revision).await?;
     for (ours, theirs) in home.iter().zip(&standby) {
         if ours != theirs {
             bail!(
@@ -148,10 +149,8 @@ pub(crate) async fn equal(
 /// Waits until all members list the same leases, apart from the marker.
 pub(crate) async fn equal_leases(fixture: &Fixture) -> Result<usize> {
     eventually(LEASES_TIMEOUT, "both have the same leases", || async {
-        let (home, standby) = (
-            leases(&fixture.home).await?,
-            leases(&fixture.standby).await?,
-        );
+        let home = leases(&fixture.home).await?;
+        let standby = leases(&fixture.standby).await?;
         let home = common_leases("home", &home)?;
         let standby = common_leases("standby", &standby)?;
         let missing: Vec<_> = home.difference(standby).collect();

@@ -135,7 +135,8 @@ impl Writer {
     }
 
     fn put(&mut self) -> PutRequest {
-        let (key, value) = (self.key(), self.value());
+        let key = self.key();
+        let value = self.value();
         request::put(key, value)
     }
 
@@ -284,12 +285,13 @@ impl Writer {
                     ..Default::default()
                 })
             };
-            let ops = match self.rng.bool() {
-                true => vec![range(long_key(0), long_key(LARGE_PREFIX_KEYS))],
-                false => vec![
+            let ops = if self.rng.bool() {
+                vec![range(long_key(0), long_key(LARGE_PREFIX_KEYS))]
+            } else {
+                vec![
                     range(long_key(0), long_key(spared)),
                     range(long_key(spared + 1), long_key(LARGE_PREFIX_KEYS)),
-                ],
+                ]
             };
             drop(self.client().txn(request::txn(ops)).await);
         }

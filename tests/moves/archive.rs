@@ -41,11 +41,10 @@ pub(crate) struct Archived {
 
 impl Archived {
     pub(crate) async fn start(retention: &str) -> Result<Self> {
-        let (config, dir) = (
-            EtcdConfig::new(Release::newest()?, 1).flag("--bcrypt-cost=4"),
-            TempDir::new()?,
-        );
-        let (home, key) = (Cluster::start(&config).await?, dir.path().join("key"));
+        let config = EtcdConfig::new(Release::newest()?, 1).flag("--bcrypt-cost=4");
+        let dir = TempDir::new()?;
+        let home = Cluster::start(&config).await?;
+        let key = dir.path().join("key");
         let client = home.connect(0)?;
         client.write("old", "x").await?;
         fs::write(&key, KEY)?;
@@ -135,7 +134,7 @@ async fn history_and_undo_reach_into_the_archive() -> Result<()> {
         ),
     ] {
         let line = format!("{line} --admin {}", all.gateway.admin);
-        let (code, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;
+        let (code, output) = run_cli(&line.split(' ').collect::<Vec<_>>(), &[])?;
         ensure!(
             code == Some(0) && output.contains(expected),
             "{line}: {output}"
@@ -269,7 +268,7 @@ impl Restored {
             contents(&self.client, 0).await? == *expected,
             "the keys of revision {revision} differ"
         );
-        let ids = BTreeSet::from_iter(expected.values().map(|fields| fields.4));
+        let ids: BTreeSet<_> = expected.values().map(|fields| fields.4).collect();
         for id in ids.into_iter().filter(|id| *id != 0) {
             let lease = self
                 .client
@@ -352,8 +351,9 @@ async fn a_long_history_has_every_change_with_the_previous_value() -> Result<()>
     .await?;
     let first = |record: &Record| record.fields().value[0];
     let events = all.iter().flat_map(|(change, _)| &change.events);
-    let found =
-        Vec::from_iter(events.map(|it| (it.previous.as_ref().map(first), first(&it.record))));
+    let found: Vec<_> = events
+        .map(|it| (it.previous.as_ref().map(first), first(&it.record)))
+        .collect();
     let expected = (0..24_u8).map(|n| {
         (
             if n == 22 {
@@ -364,7 +364,7 @@ async fn a_long_history_has_every_change_with_the_previous_value() -> Result<()>
             n,
         )
     });
-    ensure!(found == Vec::from_iter(expected), "{found:?}");
+    ensure!(found == expected.collect::<Vec<_>>(), "{found:?}");
     Ok(())
 }
 
@@ -396,16 +396,22 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 
 #[tokio::test]
 async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() -> Result<()> {
-    let (_permit, mut random) = (permit().await, fastrand::Rng::with_seed(1));
+    let _permit = permit().await;
+    let mut random = fastrand::Rng::with_seed(1);
     let it = Archived::start("7days").await?;
-    let (archive, ended) = (it.open()?, it.client.grant(900).await?);
+    let archive = it.open()?;
+    let ended = it.client.grant(900).await?;
     let early = write(&it.client, 1_000, &mut random).await?;
     // Once this lease is archived, the archiver has listed the leases at the revision `early`.
     it.client.grant(901).await?;
     let early_leases = leases(&it.client).await?;
     let is_archived = async |revision, leases: &BTreeSet<_>, has_users| {
         let (plan, image) = archive.restore(Target::Latest, None, &|_, _| ()).await?;
-        let found = BTreeSet::from_iter(image.leases.iter().map(|(id, ttl)| (id.get(), *ttl)));
+        let found: BTreeSet<_> = image
+            .leases
+            .iter()
+            .map(|(id, ttl)| (id.get(), *ttl))
+            .collect();
         ensure!(
             (plan.revision, &found, image.users.inventory.enabled) == (revision, leases, has_users),
             "{plan:?}"
@@ -428,7 +434,8 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     })
     .await?;
 
-    let (url, key) = (it.url(), it.path("key"));
+    let url = it.url();
+    let key = it.path("key");
     for release in Release::tested()? {
         let restored = Restored::start(release, (&url, &key), &[]).await?;
         restored.equals(&root, last).await?;
@@ -468,7 +475,8 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
 
 #[tokio::test]
 async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
-    let (_permit, mut random) = (permit().await, fastrand::Rng::with_seed(2));
+    let _permit = permit().await;
+    let mut random = fastrand::Rng::with_seed(2);
     let (mut it, mut other) = tokio::try_join!(Archived::start("7days"), Archived::start("7days"))?;
     let mut expected = BTreeMap::from([(2, contents(&it.client, 2).await?)]);
     for id in 1_000..1_002 {
@@ -483,13 +491,12 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
     }
     it.gateway.process().kill();
     other.gateway.process().kill();
-    let (all, foreign) = (files(&it.path("archive"))?, files(&other.path("archive"))?);
+    let all = files(&it.path("archive"))?;
+    let foreign = files(&other.path("archive"))?;
     let mut failures = 0;
     for (index, file) in all.iter().enumerate() {
-        let (name, good) = (
-            file.strip_prefix(it.path("archive"))?.display().to_string(),
-            fs::read(file)?,
-        );
+        let name = file.strip_prefix(it.path("archive"))?.display().to_string();
+        let good = fs::read(file)?;
         let flipped = |at: usize| Some([&good[..at], &[!good[at]], &good[at + 1..]].concat());
         let damaged = [
             None,
@@ -558,10 +565,12 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
 
 #[tokio::test]
 async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result<()> {
-    let (_permit, mut random) = (permit().await, fastrand::Rng::with_seed(3));
+    let _permit = permit().await;
+    let mut random = fastrand::Rng::with_seed(3);
     let mut it = Archived::start("10s").await?;
     let now = || anyhow::Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
-    let (mut id, archive) = (1_000, it.open()?);
+    let mut id = 1_000;
+    let archive = it.open()?;
     let is_merged = |file: &PathBuf| {
         let name = file
             .file_name()
@@ -595,7 +604,11 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
     );
     // The objects in which the first leases were listed have expired.
     let (_, image) = archive.restore(Target::Latest, None, &|_, _| ()).await?;
-    let found = BTreeSet::from_iter(image.leases.iter().map(|(id, ttl)| (id.get(), *ttl)));
+    let found: BTreeSet<_> = image
+        .leases
+        .iter()
+        .map(|(id, ttl)| (id.get(), *ttl))
+        .collect();
     ensure!(
         (1_000..1_002).all(|id| found.contains(&(id, id))),
         "{found:?}"
@@ -603,17 +616,14 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
 
     // Following the changes from the oldest state gives each state of the home.
     // The kill may have interrupted the deletion of an older window.
-    let (range, reach) = (
-        KeyRange::prefix(b"k/"),
-        archive.reach().await?.pop().context("no window")?,
-    );
+    let range = KeyRange::prefix(b"k/");
+    let reach = archive.reach().await?.pop().context("no window")?;
     ensure!(reach.last.get() == last && reach.first.get() < last);
     let oldest = keys_at(&archive, &range, reach.first).await?;
-    let mut state = BTreeMap::from_iter(
-        oldest
-            .into_iter()
-            .map(|record| (record.key().to_vec(), record)),
-    );
+    let mut state: BTreeMap<_, _> = oldest
+        .into_iter()
+        .map(|record| (record.key().to_vec(), record))
+        .collect();
     let mut after = reach.first;
     while after < reach.last {
         let until = reach.last.min(Revision::new(after.get() + 40));
@@ -634,7 +644,7 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
         after = until;
         let mut expected = contents(&it.client, after.get()).await?;
         expected.retain(|key, _| range.contains(key));
-        ensure!(fields(&Vec::from_iter(state.values().cloned())) == expected);
+        ensure!(fields(&state.values().cloned().collect::<Vec<_>>()) == expected);
         ensure!(fields(&keys_at(&archive, &range, after).await?) == expected);
     }
 

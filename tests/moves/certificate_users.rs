@@ -28,9 +28,11 @@ const WRITABLE_LEASE: i64 = 2;
 
 #[tokio::test]
 async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
-    let (_permit, dir) = (all_permits().await, tempfile::tempdir()?);
+    let _permit = all_permits().await;
+    let dir = tempfile::tempdir()?;
     let ca = Authority::new(dir.path(), "ca")?;
-    let (trusted, own) = (ca.file(), ca.issue("no-name")?);
+    let trusted = ca.file();
+    let own = ca.issue("no-name")?;
     let mut identities = Vec::new();
     for name in ["app", "stranger", "root"] {
         identities.push(ca.issue_user(name)?);
@@ -87,10 +89,8 @@ async fn certificate_users_get_the_verdicts_of_etcd() -> Result<()> {
     prepare(&sites.site("us").connect()?).await?;
     let mut clients = Vec::new();
     for (region, name) in [("eu", "trusted"), ("ap", "limited"), ("eu", "unlisted")] {
-        let (node, [address]) = (
-            sites.new_gateway(region, Some(name), &[]).await?,
-            ports::free()?,
-        );
+        let node = sites.new_gateway(region, Some(name), &[]).await?;
+        let [address] = ports::free()?;
         node.set(&tables)?;
         node.set(&format!("gateway.etcd.listen = '{address}'"))?;
         sites.add(node).await?;
@@ -173,12 +173,11 @@ async fn password_users_and_anonymous_clients_get_the_verdicts_of_etcd_from_mana
 
 async fn compare(what: &str, clients: &[Client], expected: &[String]) -> Result<()> {
     let found = verdicts(clients).await.context(what.to_owned())?;
-    let different = Vec::from_iter(
-        found
-            .iter()
-            .zip(expected)
-            .filter(|(ours, etcd)| ours != etcd),
-    );
+    let different: Vec<_> = found
+        .iter()
+        .zip(expected)
+        .filter(|(ours, etcd)| ours != etcd)
+        .collect();
     ensure!(
         different.is_empty(),
         "{what}, with etcd's verdict second: {different:#?}"
@@ -189,7 +188,8 @@ async fn compare(what: &str, clients: &[Client], expected: &[String]) -> Result<
 async fn prepare(root: &Client) -> Result<()> {
     users::add_reader(root, "app", &[]).await?;
     for (perm_type, prefix) in [(0, "ro/"), (1, "wo/"), (2, "app/")] {
-        let (key, range_end) = (prefix.into(), request::prefix_end(prefix.as_bytes()));
+        let key = prefix.into();
+        let range_end = request::prefix_end(prefix.as_bytes());
         let perm = Some(Permission {
             perm_type,
             key,
@@ -406,7 +406,8 @@ async fn verdicts(clients: &[Client]) -> Result<Vec<String>> {
             first(client, "/etcdserverpb.Maintenance/Snapshot", ()).await?,
         );
     }
-    let (app, root) = (&clients[0], &clients[2]);
+    let app = &clients[0];
+    let root = &clients[2];
     let mut watch = WatchStream::open(app);
     watch.create(watching::of_key("app/k"));
     ensure!(!watch.next().await?.canceled, "the watch was refused");

@@ -195,7 +195,8 @@ async fn written_there(
         ..WatchCreateRequest::default()
     };
     let (mut watching, _) = WatchStream::start(home, everything).await?;
-    let (mut there, mut at) = (BTreeSet::new(), from);
+    let mut there = BTreeSet::new();
+    let mut at = from;
     while at < until {
         for kv in watching
             .batch()

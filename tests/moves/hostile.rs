@@ -140,7 +140,8 @@ fn restart(sites: &mut Installation, region: &str) -> Result<()> {
 async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<()> {
     let _permit = permit().await;
     let mut sites = start().await?;
-    let (us, eu) = (etcd(&sites, "us")?, etcd(&sites, "eu")?);
+    let us = etcd(&sites, "us")?;
+    let eu = etcd(&sites, "eu")?;
     let handed = json!({"handed_over": {"to": "eu", "id": "x"}});
     let values = [
         Bytes::new(),

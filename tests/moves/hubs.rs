@@ -33,7 +33,9 @@ fn hubs<'a>(sites: &'a Installation, region: &'a str) -> impl Iterator<Item = &'
 
 /// Makes [`Installation::site`] return the other hub of `region`.
 fn swap_hubs(sites: &mut Installation, region: &str) {
-    let own = Vec::from_iter((0..sites.hubs.len()).filter(|n| sites.hubs[*n].region == region));
+    let own: Vec<_> = (0..sites.hubs.len())
+        .filter(|n| sites.hubs[*n].region == region)
+        .collect();
     sites.hubs.swap(own[0], own[1]);
 }
 
@@ -50,7 +52,8 @@ async fn select_elected(sites: &mut Installation, region: &str) -> Result<()> {
             );
             elections.push(status["site"]["election"].clone());
         }
-        let (own, other) = (&elections[0], &elections[1]);
+        let own = &elections[0];
+        let other = &elections[1];
         ensure!(
             own["role"] != other["role"] && own["elected"] == other["elected"],
             "{elections:?}"
@@ -76,7 +79,8 @@ async fn start_writers(sites: &mut Installation, name: &str) -> Result<Vec<Write
     let writers: Vec<_> = urls
         .map(|(n, url)| Writer::start(&format!("{name}-{n}"), &url))
         .collect();
-    let (start, from) = (Instant::now(), sites.revision("us").await?);
+    let start = Instant::now();
+    let from = sites.revision("us").await?;
     sites
         .wait_for_revision(&["us"], from + 20 * writers.len() as i64)
         .await?;
@@ -114,7 +118,8 @@ async fn writes_continue_when_the_elected_hub_restarts_crashes_or_freezes() -> R
         .with(Group::site("eu", 1));
     let mut sites = Installation::start(&plan.set(TOLERANT)).await?;
     let from = sites.write_marker("us").await?;
-    let (watchers, mut reports) = (start_watchers(&sites, from), Vec::new());
+    let watchers = start_watchers(&sites, from);
+    let mut reports = Vec::new();
     let rounds: usize = env_number("MERIDIAN_ROUNDS").unwrap_or(1);
     for name in (0..2 * rounds).map(|round| format!("restart-{round}")) {
         let writers = start_writers(&mut sites, &name).await?;
@@ -243,7 +248,8 @@ async fn wait_for_status(hub: &NodeProcess, text: &str) -> Result<()> {
 async fn the_election_survives_hostile_clients_and_a_full_etcd() -> Result<()> {
     let _permit = permit().await;
     let mut sites = Installation::start(&Plan::two_sites()?).await?;
-    let (direct, gateway) = (sites.site("us").site_etcd()?, sites.gateways[1].connect()?);
+    let direct = sites.site("us").site_etcd()?;
+    let gateway = sites.gateways[1].connect()?;
     let id = *election_leases(&direct)
         .await?
         .first()

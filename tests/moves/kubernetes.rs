@@ -98,7 +98,8 @@ impl Api {
     }
 
     async fn list(&self, kind: &str) -> Result<Vec<Value>> {
-        let (mut items, mut next) = (Vec::new(), Some(String::new()));
+        let mut items = Vec::new();
+        let mut next = Some(String::new());
         while let Some(token) = next {
             let mut page = self
                 .get(&format!("{OBJECTS}/{kind}?limit=400&continue={token}"))
@@ -142,11 +143,10 @@ struct Invariants {
 
 impl ControlPlane {
     async fn start(sites: &Installation) -> Result<Self> {
-        let (dir, authority) = (
-            sites.dir().to_owned(),
-            Authority::new(sites.dir(), "kubernetes-ca")?,
-        );
-        let (ca, identity) = (authority.file(), authority.issue_named("admin", 1)?);
+        let dir = sites.dir().to_owned();
+        let authority = Authority::new(sites.dir(), "kubernetes-ca")?;
+        let ca = authority.file();
+        let identity = authority.issue_named("admin", 1)?;
         let login = tls::Identity {
             cert: identity.cert.clone(),
             key: identity.key.clone(),
@@ -192,7 +192,8 @@ impl ControlPlane {
             this.apis.push(api);
         }
         for (region, program) in LEADERS.iter().enumerate() {
-            let (file, server) = (format!("{dir}/{program}.yaml"), this.apis[region].address);
+            let file = format!("{dir}/{program}.yaml");
+            let server = this.apis[region].address;
             let config = json!({
                 "apiVersion": "v1", "kind": "Config", "current-context": "test",
                 "clusters": [{"name": "test", "cluster": {"server": format!("https://{server}"), "certificate-authority": ca.to_string()}}],
@@ -238,7 +239,8 @@ impl ControlPlane {
 
     /// Waits until the controller manager has created this many pods, and the scheduler has assigned them.
     async fn schedule(&self, pods: usize) -> Result<()> {
-        let (api, path) = (&self.apis[0], format!("{REPLICA_SETS}/test"));
+        let api = &self.apis[0];
+        let path = format!("{REPLICA_SETS}/test");
         let scale = || {
             api.call(
                 Method::PATCH,
@@ -268,7 +270,8 @@ impl ControlPlane {
                 process.log_tail()
             );
         }
-        let (mut leaders, mut cache_initializations) = (Vec::new(), Vec::new());
+        let mut leaders = Vec::new();
+        let mut cache_initializations = Vec::new();
         for name in LEADERS {
             let lease = &self.apis[0].get(&format!("{LEASES}/{name}")).await?["spec"];
             leaders.push((
@@ -326,9 +329,11 @@ struct Write {
 
 /// Creates ConfigMaps and Events forever.
 async fn write_constantly(api: Api, region: usize, writes: &Mutex<Vec<Write>>) {
-    let (mut open, path) = (None, format!("{OBJECTS}/configmaps"));
+    let mut open = None;
+    let path = format!("{OBJECTS}/configmaps");
     for number in 0.. {
-        let (name, started) = (format!("change-{region}-{number}"), Instant::now());
+        let name = format!("change-{region}-{number}");
+        let started = Instant::now();
         let body = json!({"metadata": {"name": name}}).to_string();
         let is_acknowledged = api.send(&mut open, Method::POST, &path, body).await.is_ok();
         writes.lock().expect("no writer panics").push(Write {
@@ -355,12 +360,14 @@ async fn run(sites: &mut Installation) -> Result<()> {
     let events: usize = env_number("MERIDIAN_EVENTS").context("MERIDIAN_EVENTS is not set")?;
     let kills: usize = env_number("MERIDIAN_KILLS").context("MERIDIAN_KILLS is not set")?;
     let mut plane = ControlPlane::start(sites).await?;
-    let (apis, started) = (plane.apis.clone(), Instant::now());
+    let apis = plane.apis.clone();
+    let started = Instant::now();
     let loaders = (0..LOADERS * 2).map(async |loader| {
         let mut open = None;
         for number in (loader..events).step_by(LOADERS * 2) {
             // The load can saturate a small machine, so that a request fails with an unknown outcome.
-            let (name, started) = (format!("event-{number}"), Instant::now());
+            let name = format!("event-{number}");
+            let started = Instant::now();
             while let Err(error) = apis[loader % 2].create_event(&mut open, &name).await
                 && !error.to_string().contains("AlreadyExists")
             {
@@ -381,14 +388,16 @@ async fn run(sites: &mut Installation) -> Result<()> {
     }
 
     let writes = writes.into_inner()?;
-    let acknowledged = Vec::from_iter(writes.iter().filter(|write| write.is_acknowledged));
+    let acknowledged: Vec<_> = writes
+        .iter()
+        .filter(|write| write.is_acknowledged)
+        .collect();
     for api in &apis {
         let stored = api.list("configmaps").await?;
-        let names = BTreeSet::from_iter(
-            stored
-                .iter()
-                .filter_map(|map| map["metadata"]["name"].as_str()),
-        );
+        let names: BTreeSet<_> = stored
+            .iter()
+            .filter_map(|map| map["metadata"]["name"].as_str())
+            .collect();
         for Write { name, .. } in &acknowledged {
             ensure!(names.contains(&**name), "the ConfigMap {name} is lost");
         }
@@ -420,7 +429,8 @@ async fn kill_homes(
 ) -> Result<()> {
     // Some informers start well after their component.
     sleep(OBSERVATION).await;
-    let (expected, lists) = (plane.invariants().await?, plane.informer_lists()?);
+    let expected = plane.invariants().await?;
+    let lists = plane.informer_lists()?;
     ensure!(
         lists.iter().all(|of_region| !of_region.is_empty()),
         "the audit log shows no informer"

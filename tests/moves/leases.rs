@@ -43,8 +43,11 @@ async fn hold(sites: &Installation) -> Result<()> {
         let client = client.clone();
         async move { anyhow::Ok(client.lease_grant(request::lease(ttl)).await?.id) }
     };
-    let (holder, waiter, election) = (lease(600).await?, lease(600).await?, lease(600).await?);
-    let (kept, left) = (lease(TTL).await?, lease(TTL).await?);
+    let holder = lease(600).await?;
+    let waiter = lease(600).await?;
+    let election = lease(600).await?;
+    let kept = lease(TTL).await?;
+    let left = lease(TTL).await?;
     let lock = |lease| LockRequest {
         name: "mutex".into(),
         lease,
@@ -78,7 +81,8 @@ async fn hold(sites: &Installation) -> Result<()> {
     // Leases without keys do not appear in the log. Keep granting them during the move.
     let moved = Arc::new(AtomicBool::new(false));
     let granting = tokio::spawn({
-        let (client, moved) = (client.clone(), moved.clone());
+        let client = client.clone();
+        let moved = moved.clone();
         async move {
             let mut fresh = Vec::new();
             while !moved.load(Ordering::Relaxed) {

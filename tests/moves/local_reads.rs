@@ -108,7 +108,8 @@ async fn local_reads_miss_no_write_and_no_revocation() -> Result<()> {
         .with_users()
         .with_wan(Conditions::half_of(Duration::from_millis(60)));
     without_faults(plan, async |sites| {
-        let (hub, node) = (sites.site("eu"), &sites.gateways[2]);
+        let hub = sites.site("eu");
+        let node = &sites.gateways[2];
         let run = async |args: &[&str]| hub.attempt(&[&["config"], args].concat()).await;
         let refused = run(&["set", "local_reads.prefixes=flags/", "local_reads.wait=2s"]).await?;
         ensure!(

@@ -133,7 +133,9 @@ async fn machine_with_an_empty_disk_joins_again_and_restarts_no_other_member() -
                 // A seat at the arbiter may move meanwhile.
                 let is_start =
                     |line: &&str| line.contains("etcd started") && !line.contains("arbiter");
-                Vec::from_iter(machines.map(|one| one.log().lines().filter(is_start).count()))
+                machines
+                    .map(|one| one.log().lines().filter(is_start).count())
+                    .collect::<Vec<_>>()
             };
             let before = others(sites);
             sites.machine_mut(id).wipe().await?;
@@ -142,7 +144,8 @@ async fn machine_with_an_empty_disk_joins_again_and_restarts_no_other_member() -
             ensure!(others(sites) == before, "a member has restarted for {id}");
         }
         for id in [HOME[0], STANDBY] {
-            let (new, old) = (sites.machine(id), sites.machine(HOME[1]));
+            let new = sites.machine(id);
+            let old = sites.machine(HOME[1]);
             crate::assert_equal(&new.site_etcd()?, &old.site_etcd()?, revision).await?;
         }
         Ok(())
@@ -246,9 +249,10 @@ async fn only_machine_of_the_home_waits_for_its_successor_and_steps_down_before_
 
 /// Makes `path` an etcd that runs, or one that only reports its version.
 fn install_etcd(path: &Path, is_broken: bool) -> Result<()> {
-    let fails = match is_broken {
-        true => "case \"$*\" in *--data-dir*) exit 1; esac",
-        false => "",
+    let fails = if is_broken {
+        "case \"$*\" in *--data-dir*) exit 1; esac"
+    } else {
+        ""
     };
     let etcd = &Release::newest()?.etcd;
     let next = path.with_extension("next");

@@ -117,10 +117,8 @@ pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<
 }
 
 pub(crate) async fn assert_equal(one: &Client, other: &Client, revision: i64) -> Result<()> {
-    let (one, other) = (
-        contents(one, revision).await?,
-        contents(other, revision).await?,
-    );
+    let one = contents(one, revision).await?;
+    let other = contents(other, revision).await?;
     for (key, fields) in &one {
         let name = String::from_utf8_lossy(key);
         ensure!(

@@ -246,7 +246,7 @@ async fn last_site_that_waits_for_a_standby_writes_after_the_advised_commands() 
         Ok(())
     })
     .await?;
-    eu.run(&Vec::from_iter(ADVICE.split(' '))).await?;
+    eu.run(&ADVICE.split(' ').collect::<Vec<_>>()).await?;
     eu.write("alone", "1").await?;
     eu.run(&["remove", "us/us-1"]).await.map(drop)
 }

@@ -120,14 +120,15 @@ fn path(span: &Value, all: &[Value]) -> String {
         assert!(!chain.contains(&parent), "spans form a cycle: {chain:?}");
         chain.insert(0, parent);
     }
-    let names = Vec::from_iter(chain.iter().map(|span| span["name"].to_string()));
+    let names: Vec<_> = chain.iter().map(|span| span["name"].to_string()).collect();
     format!("{} > {}", chain[0]["parentSpanId"], names.join(" > ")).replace('"', "")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
     let _permit = crate::permit().await;
-    let (listener, spans) = (TcpListener::bind("127.0.0.1:0").await?, Arc::default());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let spans = Arc::default();
     let settings = format!(
         "[tracing]\nendpoint = 'http://{}'\nsamples_per_million = 1000000",
         listener.local_addr()?
@@ -151,8 +152,8 @@ async fn traces_connect_client_gateway_delegate_and_hub() -> Result<()> {
         }
         let spans = spans.lock().expect("no panic").clone();
         ensure!(!serde_json::to_string(&spans)?.contains("secret"));
-        let paths =
-            std::collections::BTreeSet::from_iter(spans.iter().map(|span| path(span, &spans)));
+        let paths: std::collections::BTreeSet<_> =
+            spans.iter().map(|span| path(span, &spans)).collect();
         for expected in [
             "0000000000000002 > etcdserverpb.KV/Put > call hub > serve call > call etcd",
             "0000000000000002 > etcdserverpb.KV/Put > wait for replica",

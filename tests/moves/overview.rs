@@ -33,10 +33,10 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     let gateway = sites.gateways.remove(1);
     let gateway = &gateway.process;
     let html = String::from_utf8(get(gateway.admin, "/").await?.body.into())?;
-    let files = Vec::from_iter(
-        html.split('"')
-            .filter(|part| part.starts_with("page/") || part.starts_with("docs/")),
-    );
+    let files: Vec<_> = html
+        .split('"')
+        .filter(|part| part.starts_with("page/") || part.starts_with("docs/"))
+        .collect();
     ensure!(files.contains(&"page/page.js"), "{html}");
     for file in files {
         ensure!(

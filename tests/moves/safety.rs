@@ -53,8 +53,10 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
 -> Result<()> {
     let _permit = permit().await;
     let mut sites = Installation::start(&Plan::two_sites()?).await?;
-    let (us, eu) = (sites.site("us"), sites.site("eu"));
-    let (gateway, direct) = (sites.gateways[1].connect()?, us.site_etcd()?);
+    let us = sites.site("us");
+    let eu = sites.site("eu");
+    let gateway = sites.gateways[1].connect()?;
+    let direct = us.site_etcd()?;
 
     // No kind of write through a gateway counts as direct, nor does the end of a lease.
     sites.write_marker("eu").await?;
@@ -180,7 +182,8 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
 async fn a_switchover_is_refused_for_an_alarm_but_not_for_a_waiting_lock() -> Result<()> {
     let _permit = permit().await;
     let sites = Installation::start(&Plan::two_sites()?).await?;
-    let (us, eu) = (sites.site("us"), sites.site("eu"));
+    let us = sites.site("us");
+    let eu = sites.site("eu");
     let gateway = sites.gateways[2].connect()?;
 
     nospace(eu, AlarmAction::Activate).await?;

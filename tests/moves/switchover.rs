@@ -60,7 +60,8 @@ async fn switch_repeatedly(sites: &Installation, mut rng: fastrand::Rng) -> Resu
         all.push(writer.end().await?);
     }
     for (report, region) in all.iter().zip(REGIONS) {
-        let (count, longest) = (report.acknowledged.len(), report.longest);
+        let count = report.acknowledged.len();
+        let longest = report.longest;
         println!("{region}: {count} writes, the longest took {longest:?}");
         report.assert_all_acknowledged().with_context(|| region)?;
     }

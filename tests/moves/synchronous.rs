@@ -40,12 +40,11 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
     let urls: Vec<_> = hubs
         .chain(sites.gateways.iter().map(|node| node.endpoint()))
         .collect();
-    let (key, home) = (format!("{PREFIX}key"), Client::connect(&urls[0])?);
+    let key = format!("{PREFIX}key");
+    let home = Client::connect(&urls[0])?;
     sites.write_marker("us").await?;
-    let (lease, stored) = (
-        home.grant(600).await?,
-        home.write(key.clone(), "stored").await?,
-    );
+    let lease = home.grant(600).await?;
+    let stored = home.write(key.clone(), "stored").await?;
     let watchers: Vec<_> = urls
         .iter()
         .map(|url| Watcher::start(url, url, PREFIX, stored))
@@ -56,7 +55,8 @@ async fn no_gateway_shows_a_revision_before_a_standby_has_stored_it() -> Result<
 
     // The standby's hub receives the deletion, but cannot store it.
     sites.cluster("eu").pause(0)?;
-    let (weak, deleted) = (home.with(DURABILITY, "home")?, key.clone());
+    let weak = home.with(DURABILITY, "home")?;
+    let deleted = key.clone();
     let deletion = tokio::spawn(async move { weak.remove(deleted).await });
     sites.wait_for_revision(&["us"], stored + 1).await?;
     let checks = urls.iter().map(|url| {

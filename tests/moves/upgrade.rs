@@ -25,16 +25,17 @@ async fn upgrade_loses_no_write() -> Result<()> {
     let from = sites.write_marker("us").await?;
     let watchers = start_watchers(sites, from);
     let regions = sites.gateways.iter().zip(&sites.hubs);
-    let writers = Vec::from_iter(regions.map(|(node, site)| {
-        Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()])
-    }));
+    let writers: Vec<_> = regions
+        .map(|(node, site)| Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()]))
+        .collect();
 
     upgrade_one_by_one_and_roll_back(sites, [&new, &old]).await?;
 
     let mut reports = Vec::new();
     for (writer, region) in writers.into_iter().zip(REGIONS) {
         let report = writer.end().await?;
-        let (count, longest) = (report.acknowledged.len(), report.longest);
+        let count = report.acknowledged.len();
+        let longest = report.longest;
         println!("{region}: {count} writes, the longest took {longest:?}");
         sites.explain(report.assert_all_acknowledged())?;
         reports.push(report);

@@ -97,7 +97,8 @@ async fn verdict_names_the_homes_jwts_until_the_standby_accepts_them() -> Result
 }
 
 async fn check_users(sites: &mut Installation, Roles { home, in_sync, .. }: Roles) -> Result<()> {
-    let (third, admin) = (3 - home - in_sync, sites.gateways[home].connect()?);
+    let third = 3 - home - in_sync;
+    let admin = sites.gateways[home].connect()?;
     for user in ["ann", "bob", "eve", "fired", "reset"] {
         users::add_reader(&admin, user, &["a", "b"]).await?;
     }
@@ -139,7 +140,8 @@ async fn check_users(sites: &mut Installation, Roles { home, in_sync, .. }: Role
     sites.settle().await?;
 
     // These clients never log in again, and continue at a gateway that has not seen their login.
-    let (mut holders, gateway) = (Vec::new(), sites.gateways[third].connect_anonymously()?);
+    let mut holders = Vec::new();
+    let gateway = sites.gateways[third].connect_anonymously()?;
     for user in ["ann", "bob", "fired", "reset"] {
         let token = users::token(&sites.gateways[home].connect_anonymously()?, user).await?;
         holders.push(gateway.with("token", &token)?);
@@ -218,10 +220,8 @@ async fn wait_for_equal_users(
 ) -> Result<()> {
     for (region, name) in REGIONS.iter().enumerate() {
         poll(&format!("{name} has the home's users"), || async {
-            let (home, standby) = (
-                sites.hubs[home].site_etcd()?,
-                sites.hubs[region].site_etcd()?,
-            );
+            let home = sites.hubs[home].site_etcd()?;
+            let standby = sites.hubs[region].site_etcd()?;
             ensure!(users::accepts(&standby, user, password).await?);
             expect::same(
                 "users",
@@ -267,7 +267,8 @@ async fn check_watches(sites: &Installation) -> Result<()> {
             sites.write_marker(region).await?;
         }
     }
-    let (mut last, mut written) = (0, 0);
+    let mut last = 0;
+    let mut written = 0;
     for writer in writers {
         let report = writer.end().await?;
         report.assert_all_acknowledged()?;
@@ -314,7 +315,8 @@ async fn go_client_keeps_its_watches() -> Result<()> {
 }
 
 async fn check_go_client(sites: &Installation) -> Result<()> {
-    let (node, from) = (&sites.gateways[1], sites.write_marker("us").await?);
+    let node = &sites.gateways[1];
+    let from = sites.write_marker("us").await?;
     let mut go = Go::start(sites, node)?;
     go.send(&format!("watch go/1 --rev={from}\n")).await?;
     node.connect()?.put(request::put("go/1", "before")).await?;

@@ -64,7 +64,9 @@ async fn check_one_copy(regions: &Installation) -> Result<()> {
 /// Writes `revisions` during one period. Returns the traffic to each region and the elapsed time.
 async fn measure(regions: &Installation, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
     let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_traffic(r)).into();
-    let (started, home, mut last) = (Instant::now(), regions.home()?, 0);
+    let started = Instant::now();
+    let home = regions.home()?;
+    let mut last = 0;
     let mut clock = tokio::time::interval(PERIOD / u32::try_from(revisions.max(1))?);
     for n in 0..revisions {
         clock.tick().await;

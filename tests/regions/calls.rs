@@ -89,10 +89,8 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     kill_hub(&mut regions, member).await?;
     let started = Instant::now();
     let refused = client.put(request::put("never", "x")).await;
-    let (took, status) = (
-        started.elapsed(),
-        refused.err().context("it was acknowledged")?,
-    );
+    let took = started.elapsed();
+    let status = refused.err().context("it was acknowledged")?;
     println!("refused after {took:?}: {status:?}");
     ensure!(status.code() == Code::Unavailable, "{status:?}");
     // A call waits 5 s for a link.
@@ -125,7 +123,8 @@ async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
     let with_timeout = client.with("grpc-timeout", "700m")?;
     let started = Instant::now();
     let status = with_timeout.put(request::put("late", "x")).await.err();
-    let (took, status) = (started.elapsed(), status.context("it was acknowledged")?);
+    let took = started.elapsed();
+    let status = status.context("it was acknowledged")?;
     println!("refused after {took:?}: {status:?}");
     // The client's own timer may fire first.
     let client_timed_out =
@@ -157,7 +156,8 @@ async fn a_cancelled_call_is_cancelled_at_the_home() -> Result<()> {
         lease,
     };
     let held = client.lock(lock(leases[0])).await?;
-    let (caller, second) = (client.clone(), lock(leases[1]));
+    let caller = client.clone();
+    let second = lock(leases[1]);
     let waits = tokio::spawn(async move { caller.lock(second).await });
     eventually(TIMEOUT, "the second lock waits", || async {
         ensure!(waiting(&home).await? == 2, "not yet");

@@ -22,7 +22,8 @@ const VALUE_BYTES: usize = 40_000;
 const SLOW: u64 = 3_000_000;
 
 async fn fill(regions: &Installation, prefix: &str, keys: usize) -> Result<i64> {
-    let (home, mut revision) = (regions.home()?, 0);
+    let home = regions.home()?;
+    let mut revision = 0;
     for n in 0..keys {
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)

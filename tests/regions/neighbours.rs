@@ -70,7 +70,9 @@ async fn watch_resumes_in_a_cut_from_a_neighbours_history() -> Result<()> {
     };
     let (mut watch, _) = WatchStream::start(&regions.gateways[0].connect()?, request).await?;
     let events = watch.events(2).await?.into_iter();
-    let previous = Vec::from_iter(events.filter_map(|event| Some(event.prev_kv?.value)));
+    let previous: Vec<_> = events
+        .filter_map(|event| Some(event.prev_kv?.value))
+        .collect();
     ensure!(previous == ["1", "2"], "{previous:?}");
     Ok(())
 }

@@ -28,7 +28,8 @@ async fn check(what: &str, wan: Conditions) -> Result<()> {
     let (watchers, from) = watch_all(&regions).await?;
     let load = Writers::start(&regions.clusters[0].endpoints(), WRITES_PER_SECOND, 3)?;
     let mut load = Some(load);
-    let (started, mut times) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut times = Vec::new();
     while load.is_some() || times.len() < SAMPLES_MIN {
         // The worst paths cannot sustain the load, so it must end.
         if let Some(load) = load.take_if(|_| started.elapsed() >= LOAD_DURATION) {

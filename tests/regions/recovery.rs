@@ -111,7 +111,8 @@ fn report_slow(times: &[(&str, Duration)]) {
 
 /// Injects and repairs each fault in turn.
 async fn run_faults(faults: &[(&'static str, Fault, Fault)]) -> Result<()> {
-    let (mut fixture, mut times) = (Fixture::start().await?, Vec::new());
+    let mut fixture = Fixture::start().await?;
+    let mut times = Vec::new();
     for (what, fault, repair) in faults {
         times.push((*what, fixture.after(what, *fault).await?));
         fixture.after("  repaired", *repair).await?;

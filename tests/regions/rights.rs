@@ -119,7 +119,8 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         .await?;
     let last = revision(home.put(put("us/last", "3")).await?.header.as_ref())?;
 
-    let (eu, us) = (Bytes::from("eu/"), Bytes::from("us/"));
+    let eu = Bytes::from("eu/");
+    let us = Bytes::from("us/");
     for node in [delegate, member] {
         regions.wait_for_replica(node, last, STALL_TIMEOUT).await?;
         let status = regions.gateways[node].process.status().await?;

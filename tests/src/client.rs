@@ -71,7 +71,8 @@ impl Client {
     pub fn connect_tls(url: &str, ca: &Path, identity: Option<&Identity>) -> Result<Self> {
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(fs::read(ca)?));
         if let Some(Identity { cert, key }) = identity {
-            let (cert, key) = (fs::read(cert)?, fs::read(key)?);
+            let cert = fs::read(cert)?;
+            let key = fs::read(key)?;
             tls = tls.identity(tonic::transport::Identity::from_pem(cert, key));
         }
         let endpoint = Endpoint::from_shared(url.to_owned()).context("invalid endpoint URL")?;

@@ -137,7 +137,9 @@ async fn perform(
 /// Fails if no order of the operations explains their outcomes. Nobody else may have compacted.
 pub fn check(history: &[Operation]) -> Result<()> {
     let compactions = history.iter().filter(|it| it.action == Action::Compact);
-    let possible = Vec::from_iter(compactions.filter(|it| it.outcome != Outcome::Compacted));
+    let possible: Vec<_> = compactions
+        .filter(|it| it.outcome != Outcome::Compacted)
+        .collect();
     for (index, operation) in history.iter().enumerate() {
         match operation.outcome {
             Outcome::Done(_) => {

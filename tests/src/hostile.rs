@@ -180,7 +180,7 @@ pub fn attacks() -> Vec<Attack> {
         json!({"KV": {"Verb": "set", "Key": "x".repeat(500)}});
         64
     ]);
-    let directives = String::from_iter((0..7_000).map(|n| format!("a{n}=b,")));
+    let directives: String = (0..7_000).map(|n| format!("a{n}=b,")).collect();
     let join = json!({"signature": vec![0; 60_000]}).to_string() + "\n";
     let rows = [
         (
@@ -439,7 +439,7 @@ impl Target {
                 let rule = |n| format!("key_prefix \"hostile/{n}\" {{ policy = \"read\" }}\n");
                 put(
                     "acl/policy",
-                    json!({"Name": "hostile", "Rules": String::from_iter((0..1000).map(rule))}),
+                    json!({"Name": "hostile", "Rules": (0..1000).map(rule).collect::<String>()}),
                 )
                 .await?;
                 put(
@@ -471,8 +471,11 @@ impl Target {
             }
             Protocol::ZooKeeper => {
                 let paths = (0..keys / 4).map(|n| format!("/hostile/{n}"));
-                let creates =
-                    Vec::from_iter(["/hostile".to_owned()].into_iter().chain(paths).map(create));
+                let creates: Vec<_> = ["/hostile".to_owned()]
+                    .into_iter()
+                    .chain(paths)
+                    .map(create)
+                    .collect();
                 self.open_session().await?.pipeline(&creates).await?;
             }
         }
@@ -505,11 +508,9 @@ impl Target {
 
     /// Asks for the A records of `name` over UDP. Returns whether the response is complete.
     pub async fn resolve(&self, name: &str) -> Result<bool> {
-        let (socket, mut query, mut header) = (
-            UdpSocket::bind("0.0.0.0:0").await?,
-            DnsMessage::query(),
-            [0; 12],
-        );
+        let socket = UdpSocket::bind("0.0.0.0:0").await?;
+        let mut query = DnsMessage::query();
+        let mut header = [0; 12];
         query.add_query(Query::query(name.parse()?, RecordType::A));
         socket
             .send_to(&query.to_vec()?, self.dns.context("no DNS port")?)
@@ -545,13 +546,12 @@ impl Attack {
         target: Target,
         credentials: Option<(PathBuf, Identity)>,
     ) -> Result<Attacker> {
-        let ((_stop, stopped), served) = (oneshot::channel(), Arc::<AtomicU64>::default());
-        let (runtime, counter) = (
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?,
-            served.clone(),
-        );
+        let (_stop, stopped) = oneshot::channel();
+        let served = Arc::<AtomicU64>::default();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let counter = served.clone();
         std::thread::spawn(move || {
             let _ = crate::linux::set_thread_niceness(10);
             let attack = async {
@@ -622,7 +622,8 @@ impl Attack {
             Action::Watches => {
                 let mut stream = client.stream_bytes(Method::Watch.path());
                 for n in 0..60_000 {
-                    let (key, range_end) = (SMALL, format!("hostile/t{number}-{n}").into());
+                    let key = SMALL;
+                    let range_end = format!("hostile/t{number}-{n}").into();
                     let filters = vec![pb::watch_create_request::FilterType::Noput.into()];
                     let create = pb::WatchCreateRequest {
                         key,

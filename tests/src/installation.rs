@@ -243,7 +243,7 @@ impl Installation {
     /// Returns the machines in the order in which they joined.
     pub fn machines(&self) -> Vec<&Machine> {
         let lists = [&self.hubs, &self.witnesses, &self.gateways];
-        let mut all = Vec::from_iter(lists.into_iter().flatten());
+        let mut all: Vec<_> = lists.into_iter().flatten().collect();
         all.sort_by_key(|machine| machine.number);
         all
     }
@@ -333,13 +333,20 @@ impl Installation {
     }
 
     pub async fn kill_all(&mut self) -> Result<()> {
-        let ids = Vec::from_iter(self.machines().iter().map(|machine| machine.id.clone()));
+        let ids: Vec<_> = self
+            .machines()
+            .iter()
+            .map(|machine| machine.id.clone())
+            .collect();
         self.kill(&ids).await
     }
 
     pub fn log_tails(&self) -> String {
         let machines = self.machines().into_iter();
-        Vec::from_iter(machines.map(|machine| machine.process.log_tail())).join("\n")
+        machines
+            .map(|machine| machine.process.log_tail())
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     /// Adds the end of each log to an error, and keeps the logs.
@@ -375,13 +382,17 @@ impl Installation {
                 u8::try_from(self.count + 1)?,
             ),
         };
-        let (id, dir) = (format!("{region}/{name}"), self.dir().join(&name));
+        let id = format!("{region}/{name}");
+        let dir = self.dir().join(&name);
         let site = self.site_index(region).filter(|_| role == Role::Site);
         let cluster = site.and_then(|site| self.clusters.get(site));
         let endpoints = match site.and_then(|site| self.plan.endpoints.get(site)) {
-            Some(members) => Some(Vec::from_iter(
-                members.iter().map(|member| format!("http://{member}")),
-            )),
+            Some(members) => Some(
+                members
+                    .iter()
+                    .map(|member| format!("http://{member}"))
+                    .collect::<Vec<_>>(),
+            ),
             None => cluster.map(|cluster| cluster.endpoints()),
         };
         let mut machine = Machine {
@@ -413,9 +424,9 @@ impl Installation {
             .iter()
             .copied()
             .chain(options.iter().map(String::as_str));
-        machine.run(&Vec::from_iter(arguments)).await?;
+        machine.run(&arguments.collect::<Vec<_>>()).await?;
         if let Some(cluster) = cluster.filter(|_| self.plan.peer_ports) {
-            let peers = Vec::from_iter((0..cluster.size()).map(|n| cluster.peer_url(n)));
+            let peers: Vec<_> = (0..cluster.size()).map(|n| cluster.peer_url(n)).collect();
             machine.set(&format!("home.peers.endpoints = {peers:?}"))?;
         }
         for settings in &self.plan.settings {

@@ -42,10 +42,11 @@ pub struct LeasedKeys {
 impl LeasedKeys {
     /// Writes through the first of `clients`. All of them renew every session, so that these outlive the loss of one.
     pub async fn start(clients: &[Client], events: usize, sessions: usize) -> Result<Self> {
-        let (writer, state) = (&clients[0], Arc::<Mutex<Sessions>>::default());
+        let writer = &clients[0];
+        let state = Arc::<Mutex<Sessions>>::default();
         let write_events = |first: usize| async move {
             let lease = writer.grant(EVENT_TTL_S).await?;
-            let numbers = Vec::from_iter(first..events.min(first + EVENTS_PER_LEASE));
+            let numbers: Vec<_> = (first..events.min(first + EVENTS_PER_LEASE)).collect();
             for numbers in numbers.chunks(EVENTS_PER_TXN) {
                 let puts = numbers.iter().map(|n| put(format!("events/{n}"), lease));
                 let puts = puts.map(request::op_put_request).collect();
@@ -100,7 +101,8 @@ impl LeasedKeys {
                 ..request::list(&format!("{PREFIX}{prefix}").into())
             })
         };
-        let (events, sessions) = (changed("events/").await?, changed("sessions/").await?);
+        let events = changed("events/").await?;
+        let sessions = changed("sessions/").await?;
         let first = events.kvs.iter().chain(&sessions.kvs).next();
         ensure!(
             first.is_none(),
@@ -128,11 +130,9 @@ fn put(key: String, lease: i64) -> PutRequest {
 /// Renews the leases as etcd's clients do.
 async fn renew(client: Client, sessions: Arc<Mutex<Sessions>>) {
     let round = async || {
-        let ids = Vec::from_iter(lock(&sessions).renewed.keys().copied());
-        let (sent, mut stream) = (
-            Instant::now(),
-            client.stream("/etcdserverpb.Lease/LeaseKeepAlive"),
-        );
+        let ids: Vec<_> = lock(&sessions).renewed.keys().copied().collect();
+        let sent = Instant::now();
+        let mut stream = client.stream("/etcdserverpb.Lease/LeaseKeepAlive");
         for &id in &ids {
             stream.send(LeaseKeepAliveRequest { id });
         }

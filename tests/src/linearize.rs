@@ -55,7 +55,7 @@ pub fn violations(histories: &Histories, file: &Path) -> Result<Vec<String>> {
     let encoded = histories
         .iter()
         .map(|(n, history)| (n.to_string(), encode(history)));
-    fs::write(file, serde_json::Value::from_iter(encoded).to_string())?;
+    fs::write(file, encoded.collect::<serde_json::Value>().to_string())?;
     let report = stdout_of(porcupine().arg(file)).context(
         "cannot run the linearizability checker. Install Go, and run `cargo xtask setup`",
     )?;

@@ -50,7 +50,8 @@ impl VethPair {
     }
 
     fn connect(&self) -> Result<()> {
-        let (near, far) = (&self.near, &self.far);
+        let near = &self.near;
+        let far = &self.far;
         ip(&["netns", "add", &far.name])?;
         // Create the pair inside a namespace, so that it never appears in the host's network.
         let pair = [

@@ -86,9 +86,10 @@ impl NodeProcess {
         if self.process.is_none() {
             let mut command = self.command();
             command.arg("run").envs(self.env.clone());
-            match self.options.is_empty() {
-                true => command.arg("--config").arg(&self.file),
-                false => command.args(&self.options),
+            if self.options.is_empty() {
+                command.arg("--config").arg(&self.file)
+            } else {
+                command.args(&self.options)
             };
             self.process = Some(Process::spawn(&self.name, &mut command, &self.log)?);
             self.pid.store(self.id()?, Ordering::Release);

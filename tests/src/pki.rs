@@ -115,8 +115,12 @@ impl Authority {
 
     /// Issues a certificate for these addresses and DNS names.
     pub fn issue_for(&self, name: &str, hosts: &[&str]) -> Result<Identity> {
-        let mut params =
-            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| host.to_string())))?;
+        let mut params = CertificateParams::new(
+            hosts
+                .iter()
+                .map(|host| host.to_string())
+                .collect::<Vec<_>>(),
+        )?;
         // etcd would treat a common name as a user name.
         params.distinguished_name = DistinguishedName::new();
         self.sign(name, params)

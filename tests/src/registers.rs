@@ -286,7 +286,7 @@ async fn open_znodes(address: SocketAddr, registers: &Registers) -> Result<ZooKe
         let mut session = hostile::open_session(address).await?;
         let paths = (0..registers.keys).map(|n| znode(&format!("{}{n}", registers.prefix)));
         for response in session
-            .pipeline(&Vec::from_iter(paths.map(hostile::create)))
+            .pipeline(&paths.map(hostile::create).collect::<Vec<_>>())
             .await?
         {
             ensure!([0, Error::NodeExists as i32].contains(&response.header.error));
@@ -321,7 +321,10 @@ async fn perform_zookeeper(
     };
     let responses = session.pipeline(&requests).await;
     let responses = responses.map_err(|error| Status::unavailable(error.to_string()))?;
-    let errors = Vec::from_iter(responses.iter().map(|response| response.header.error));
+    let errors: Vec<_> = responses
+        .iter()
+        .map(|response| response.header.error)
+        .collect();
     let unexpected = || Status::data_loss(format!("unexpected response: {responses:?}"));
     match (intent, &errors[..]) {
         (_, [0, 0]) => {
@@ -399,7 +402,8 @@ pub async fn check_monotonic_reads(registers: Arc<Registers>, gateway: usize) ->
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ (100 + u64::try_from(gateway)?));
     let mut pace = tokio::time::interval(OPERATION_INTERVAL);
     let mut client = Client::connect(&registers.urls[gateway])?;
-    let (mut last_revision, mut answered) = (0, 0_u64);
+    let mut last_revision = 0;
+    let mut answered = 0_u64;
     while !registers.is_stopped() {
         pace.tick().await;
         let request = RangeRequest {
@@ -449,10 +453,8 @@ pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
     dir.disable_cleanup(!violations.is_empty());
     ensure!(violations.is_empty(), "not linearizable: {violations:#?}");
     let operations = history.values().flatten();
-    let (all, unknown) = (
-        operations.clone().count(),
-        operations.filter(|op| op.returned.is_none()).count(),
-    );
+    let all = operations.clone().count();
+    let unknown = operations.filter(|op| op.returned.is_none()).count();
     println!("{all} operations, {unknown} of unknown outcome");
     ensure!(
         all > at_least,

@@ -59,7 +59,8 @@ pub async fn add_reader(admin: &Client, name: &str, keys: &[&'static str]) -> Re
 }
 
 pub async fn grant_role(admin: &Client, user: &str, role: &str) -> Result<()> {
-    let (user, role) = (user.to_owned(), role.to_owned());
+    let user = user.to_owned();
+    let role = role.to_owned();
     admin
         .user_grant_role(pb::AuthUserGrantRoleRequest { user, role })
         .await?;
@@ -106,7 +107,8 @@ pub async fn delete(admin: &Client, user: &str) -> Result<()> {
 
 /// Whether etcd accepts this password.
 pub async fn accepts(client: &Client, user: &str, password: &str) -> Result<bool> {
-    let (name, password) = (user.to_owned(), password.to_owned());
+    let name = user.to_owned();
+    let password = password.to_owned();
     match client
         .authenticate(pb::AuthenticateRequest { name, password })
         .await
@@ -138,7 +140,8 @@ pub async fn describe(admin: &Client) -> Result<Vec<String>> {
 
 /// Logs in and returns the token.
 pub async fn token(client: &Client, user: &str) -> Result<String> {
-    let (name, password) = (user.to_owned(), PASSWORD.to_owned());
+    let name = user.to_owned();
+    let password = PASSWORD.to_owned();
     let request = pb::AuthenticateRequest { name, password };
     Ok(client.authenticate(request).await?.token)
 }

@@ -38,8 +38,11 @@ pub async fn write_during<T>(
     let mut event = std::pin::pin!(event);
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut attempts, mut writes) = (FuturesUnordered::new(), Writes::default());
-    let (mut ended, mut last_success, mut is_sending) = (None, Instant::now(), true);
+    let mut attempts = FuturesUnordered::new();
+    let mut writes = Writes::default();
+    let mut ended = None;
+    let mut last_success = Instant::now();
+    let mut is_sending = true;
     loop {
         tokio::select! {
             result = &mut event, if ended.is_none() => ended = Some((result?, Instant::now())),

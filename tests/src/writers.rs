@@ -43,10 +43,8 @@ pub struct Writers {
 
 impl Writers {
     pub fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let (stopped, acknowledged) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
+        let stopped = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(AtomicU64::new(0));
         let clients = urls.iter().map(|url| Client::connect(url));
         let writer = Writer {
             clients: clients.collect::<Result<_>>()?,

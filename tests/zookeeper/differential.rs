@@ -46,18 +46,20 @@ async fn replies_and_events_match_zookeeper() -> Result<()> {
 
     let seeds = env::var("MERIDIAN_ZOOKEEPER_SEEDS").unwrap_or_else(|_| "0..32".to_owned());
     let (first, end) = seeds.split_once("..").context("expected FIRST..END")?;
-    for seeds in Vec::from_iter(first.parse::<u64>()?..end.parse()?).chunks(16) {
+    for seeds in (first.parse::<u64>()?..end.parse()?)
+        .collect::<Vec<_>>()
+        .chunks(16)
+    {
         let sequences = seeds.iter().map(|&seed| async move {
             compare_sequence(seed, [zookeeper.address; 2], [a, b])
                 .await
                 .with_context(|| format!("seed {seed}"))
         });
-        let failures = Vec::from_iter(
-            join_all(sequences)
-                .await
-                .into_iter()
-                .filter_map(Result::err),
-        );
+        let failures: Vec<_> = join_all(sequences)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+            .collect();
         failures.iter().for_each(|failure| println!("{failure:#}"));
         ensure!(failures.is_empty(), "{} sequences differ", failures.len());
     }
@@ -145,7 +147,8 @@ impl Side {
             // `exchange` uses no xid, so both sides keep the same ones.
             && self.clients[index].exchange(&frame((0, get(path))), 1).await?[0].header.error == Error::NoAuth as i32
         {
-            let (path, watch) = (path.clone(), *watch);
+            let path = path.clone();
+            let watch = *watch;
             return Ok(Some(Step::Send(vec![ClientRequest::GetData {
                 path,
                 watch,
@@ -156,7 +159,8 @@ impl Side {
 
     /// Returns a description of all replies and events.
     async fn perform(&mut self, index: usize, step: &Step) -> Result<Vec<String>> {
-        let (client, mut seen) = (&mut self.clients[index], Vec::new());
+        let client = &mut self.clients[index];
+        let mut seen = Vec::new();
         match step {
             Step::Send(requests) => {
                 let mut zxid = client.session.last_zxid;
@@ -379,7 +383,8 @@ impl Generator {
 
     /// Returns a write that is valid both alone and in a multi.
     fn write(&mut self) -> ClientRequest {
-        let (mut path, version) = (self.path(), self.pick(&[-1, -1, -1, 0, 1, 2]));
+        let mut path = self.path();
+        let version = self.pick(&[-1, -1, -1, 0, 1, 2]);
         let data = self
             .pick(&[None, Some(""), Some("x"), Some("longer")])
             .map(Bytes::from);
@@ -414,7 +419,8 @@ impl Generator {
     }
 
     fn request(&mut self) -> ClientRequest {
-        let (path, is_persistent) = (self.path(), self.client == PERSISTENT_WATCHER);
+        let path = self.path();
+        let is_persistent = self.client == PERSISTENT_WATCHER;
         let watch = !is_persistent && self.rng.bool();
         let kind = if is_persistent {
             3

@@ -59,7 +59,8 @@ impl ZooKeeper {
 
     /// Starts a server with additional arguments for Java.
     pub(crate) async fn start_with(flags: &[String]) -> Result<Self> {
-        let (dir, [address]) = (TempDir::new()?, ports::free()?);
+        let dir = TempDir::new()?;
+        let [address] = ports::free()?;
         let config = dir.path().join("zoo.cfg");
         let settings = format!(
             "dataDir={}\nclientPortAddress={}\nclientPort={}\ntickTime=2000\nmaxClientCnxns=0\nforceSync=no\npreAllocSize=1024\n\
@@ -145,7 +146,8 @@ pub(crate) async fn open(
 
 /// Sends bytes on a new connection and returns what arrives until the server closes it.
 pub(crate) async fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
-    let (mut stream, mut reply) = (TcpStream::connect(address).await?, Vec::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut reply = Vec::new();
     stream.write_all(bytes).await?;
     // A reset ends the reply as well.
     let _ = within(

@@ -18,7 +18,8 @@ use crate::fixture::*;
 
 #[tokio::test]
 async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
-    let (etcd, [http]) = (start_etcd().await?, ports::free()?);
+    let etcd = start_etcd().await?;
+    let [http] = ports::free()?;
     let settings = format!(
         "http = \"{http}\"\n[gateway.limits]\nwatches = {{ per_client = 10, total = 100 }}"
     );
@@ -74,9 +75,11 @@ async fn requests_beyond_a_limit_fail_and_write_nothing() -> Result<()> {
         Error::Marshalling as i32
     );
     let watches = client
-        .pipeline(&Vec::from_iter(
-            (0..10).map(|number| watch(&format!("/n{number:010}"))),
-        ))
+        .pipeline(
+            &(0..10)
+                .map(|number| watch(&format!("/n{number:010}")))
+                .collect::<Vec<_>>(),
+        )
         .await?;
     assert_eq!(
         (watches[8].header.error, watches[9].header.error),
@@ -102,10 +105,8 @@ async fn largest_multis_values_and_paths_are_stored() -> Result<()> {
     let (_gateway, address) =
         start_gateway(etcd.endpoint(0), "max_request_bytes = 4194304").await?;
     let mut client = connect(address).await?;
-    let (path, data) = (
-        format!("/{}", "u".repeat(100_000)),
-        Some(Bytes::from(vec![7; 4_000_000])),
-    );
+    let path = format!("/{}", "u".repeat(100_000));
+    let data = Some(Bytes::from(vec![7; 4_000_000]));
     let large = ClientRequest::Create {
         node: NewNode {
             data: data.clone(),
@@ -156,12 +157,11 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
     );
     let (_gateway, address) = start_gateway(etcd.endpoint(0), &settings).await?;
     let connect_as = async |user| {
-        let (files, mut roots) = (ca.issue_user(user)?, rustls::RootCertStore::empty());
+        let files = ca.issue_user(user)?;
+        let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca.file())?)?;
-        let (chain, key) = (
-            vec![CertificateDer::from_pem_file(files.cert)?],
-            PrivateKeyDer::from_pem_file(files.key)?,
-        );
+        let chain = vec![CertificateDer::from_pem_file(files.cert)?];
+        let key = PrivateKeyDer::from_pem_file(files.key)?;
         let config = rustls::ClientConfig::builder()
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)?;
@@ -189,7 +189,8 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
 
     let (_target, target) =
         start_gateway(etcd.endpoint(0), &format!("prefix = \"copy/\"\n{settings}")).await?;
-    let (ann, login) = (ca.issue_user("ann")?, etcd.dir().join("login"));
+    let ann = ca.issue_user("ann")?;
+    let login = etcd.dir().join("login");
     std::fs::write(&login, SUPERUSER)?;
     let line = format!(
         "import zookeeper --from {address} --to {target} --from-ca {0} --to-ca {0} --cert {1} --key {2} --to-auth-file {3}",
@@ -198,7 +199,7 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
         ann.key.display(),
         login.display()
     );
-    let (exit_code, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;
+    let (exit_code, output) = run_cli(&line.split(' ').collect::<Vec<_>>(), &[])?;
     assert!(
         exit_code == Some(0) && output.contains("Compared 2 nodes"),
         "{output}"

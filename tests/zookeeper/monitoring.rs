@@ -25,7 +25,8 @@ fn mask_numbers(text: &str) -> String {
 /// The expected text and fields are those of ZooKeeper 3.8.0.
 #[tokio::test]
 async fn commands_have_zookeepers_formats() -> Result<()> {
-    let (etcd, [http]) = (start_etcd().await?, ports::free()?);
+    let etcd = start_etcd().await?;
+    let [http] = ports::free()?;
     let (_gateway, address) = start_gateway(
         etcd.endpoint(0),
         &format!("http = \"{http}\"\ncommands = [\"*\"]"),
@@ -101,17 +102,16 @@ async fn full_home_appears_in_the_status_and_reads_continue() -> Result<()> {
     let reports = async |expected: (bool, &str)| {
         let check = || async {
             for gateway in [address, idle] {
-                let (ruok, isro) = (
-                    send_raw(gateway, b"ruok").await?,
-                    send_raw(gateway, b"isro").await?,
-                );
+                let ruok = send_raw(gateway, b"ruok").await?;
+                let isro = send_raw(gateway, b"isro").await?;
                 ensure!((ruok == b"imok", str::from_utf8(&isro)?) == expected);
             }
             Ok(())
         };
         eventually(TIMEOUT, "ruok and isro follow the alarm", check).await
     };
-    let (mut reader, mut writer) = (connect(address).await?, connect(address).await?);
+    let mut reader = connect(address).await?;
+    let mut writer = connect(address).await?;
     let large = ClientRequest::SetData {
         path: "/".to_owned(),
         data: Some(vec![1; 600_000].into()),

@@ -19,7 +19,8 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
     }
     let (zookeeper, etcd) = tokio::try_join!(ZooKeeper::start(), start_etcd())?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
-    let (mut source, mut target) = (connect(zookeeper.address).await?, connect(address).await?);
+    let mut source = connect(zookeeper.address).await?;
+    let mut target = connect(address).await?;
     let acl = vec![Acl {
         permissions: Acl::ALL,
         identity: digest_identity(b"ann:1"),
@@ -55,7 +56,7 @@ async fn import_keeps_stats_acls_and_sequence_numbers() -> Result<()> {
             zookeeper.address
         );
         let line = line.replace("FILE", &file.to_string_lossy());
-        let (code, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
+        let (code, output) = run_cli(&line.split_whitespace().collect::<Vec<_>>(), &[])?;
         ensure!(
             code == Some(exit_code) && output.contains(text),
             "{line}: exit code {code:?}: {output}"
@@ -123,7 +124,8 @@ async fn zkcli_and_kazoo_work_unchanged() -> Result<()> {
     }
     let etcd = start_etcd().await?;
     let (_gateway, address) = start_gateway(etcd.endpoint(0), "").await?;
-    let (address, script) = (address.to_string(), etcd.dir().join("script"));
+    let address = address.to_string();
+    let script = etcd.dir().join("script");
     fs::write(
         &script,
         "addWatch /\ncreate /count 0\ncreate -e -s /e\nls /\nget -s /count\nquit\n",

@@ -63,7 +63,7 @@ fn import(dir: &Path, from: SocketAddr, to: SocketAddr, option: &str, expected: 
     let line =
         format!("import zookeeper --from {from} --to {to} --to-auth-file DIR/super {option}");
     let line = line.replace("DIR", &dir.to_string_lossy());
-    let (code, output) = run_cli(&Vec::from_iter(line.split_whitespace()), &[])?;
+    let (code, output) = run_cli(&line.split_whitespace().collect::<Vec<_>>(), &[])?;
     ensure!(code == Some(expected), "{line}: {output}");
     Ok(())
 }
@@ -74,7 +74,8 @@ async fn digest_md5_identifies_clients_and_imports() -> Result<()> {
         return Ok(());
     }
     let etcd = start_etcd().await?;
-    let (dir, users) = (etcd.dir(), etcd.dir().join("users"));
+    let dir = etcd.dir();
+    let users = etcd.dir().join("users");
     fs::write(&users, "ann:pa:ß\nbob:2\nroot:3\n")?;
     fs::write(dir.join("ann"), "ann:pa:ß")?;
     let settings = format!(
@@ -143,7 +144,8 @@ async fn kerberos_identifies_clients_and_imports() -> Result<()> {
     if !has_zookeeper()? || require("Kerberos", tools)?.is_none() {
         return Ok(());
     }
-    let (etcd, [kdc]) = (start_etcd().await?, ports::free()?);
+    let etcd = start_etcd().await?;
+    let [kdc] = ports::free()?;
     let dir = etcd.dir();
     let settings = format!(
         "[libdefaults]\ndefault_realm = TEST\nudp_preference_limit = 1\n[realms]\nTEST = {{\nkdc = {kdc}\nkdc_listen = {kdc}\n\

@@ -117,7 +117,8 @@ async fn ended_session_without_ephemeral_nodes_resumes_on_no_gateway() -> Result
         start_gateway(etcd.endpoint(0), ""),
         start_gateway(etcd.endpoint(0), "")
     )?;
-    let (mut closed, mut idle) = (connect(a).await?, connect(a).await?);
+    let mut closed = connect(a).await?;
+    let mut idle = connect(a).await?;
     let expired = open(a, &new_session(1000), false).await?;
     run(&mut closed, &[ClientRequest::CloseSession]).await?;
     assert_eq!(open(b, &closed.session, false).await?.session.timeout_ms, 0);
@@ -220,7 +221,8 @@ async fn cut_off_gateway_keeps_only_read_only_clients_and_silences_a_lock_holder
         start_gateway(etcd.endpoint(0), ""),
         start_gateway(wan.endpoint(), "")
     )?;
-    let (mut waiter, mut strict) = (connect(near).await?, connect(far).await?);
+    let mut waiter = connect(near).await?;
+    let mut strict = connect(far).await?;
     let mut reader = open(far, &new_session(40_000), true).await?;
     let mut holder = open(far, &new_session(3000), true).await?;
     run(&mut holder, &[create("/lock", EPHEMERAL)]).await?;
@@ -231,7 +233,8 @@ async fn cut_off_gateway_keeps_only_read_only_clients_and_silences_a_lock_holder
     wan.set(Conditions::default().with_gate(Gate::Cut));
     let cut = Instant::now();
     let last_reply = async {
-        let (mut last_reply, mut pings) = (Instant::now(), tokio::time::interval(POLL_INTERVAL));
+        let mut last_reply = Instant::now();
+        let mut pings = tokio::time::interval(POLL_INTERVAL);
         let deadline = last_reply + TIMEOUT;
         while last_reply < deadline && holder.call(ClientRequest::Ping).await.is_ok() {
             last_reply = Instant::now();

@@ -16,10 +16,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let find = |name| {
         process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"))
     };
-    let (mut npm, mut node) = (
-        workspace.program(find("npm")?),
-        workspace.program(find("node")?),
-    );
+    let mut npm = workspace.program(find("npm")?);
+    let mut node = workspace.program(find("node")?);
     find("etcd")?;
     if std::env::var_os("CHROMIUM").is_none() {
         node.env("CHROMIUM", find("chromium")?);

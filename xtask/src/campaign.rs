@@ -320,10 +320,8 @@ impl Options {
                 println!("{round} rounds passed, starting at seed {}", self.seed);
                 break;
             }
-            let (seed, minutes) = (
-                self.seed.wrapping_add(round),
-                minutes_left.min(round_minutes),
-            );
+            let seed = self.seed.wrapping_add(round);
+            let minutes = minutes_left.min(round_minutes);
             let settings = format!("SEED={seed} MINUTES={minutes} {variant}");
             println!("{minutes_left} minutes left: {settings}");
             let timeout = Duration::from_mins(minutes + GRACE_MINUTES);

@@ -429,7 +429,8 @@ fn create_atomically(
     create: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<()> {
     let scratch = TempDir::with_prefix_in(".building-", tools)?;
-    let (new, destination) = (scratch.path().join("new"), tools.join(name));
+    let new = scratch.path().join("new");
+    let destination = tools.join(name);
     create(&new)?;
     if destination.exists() {
         fs::rename(&destination, scratch.path().join("old"))?;

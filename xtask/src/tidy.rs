@@ -56,7 +56,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
 /// Returns the text of every Rust file by its relative path. The workspace need not be a git clone.
 fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
-    let (root, mut sources) = (workspace.root(), BTreeMap::new());
+    let root = workspace.root();
+    let mut sources = BTreeMap::new();
     let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {

@@ -58,9 +58,10 @@ pub async fn get(admin: &AdminClient, path: &str) -> Result<String> {
     response
         .unwrap_or_else(|_| Err(TimedOut.into()))
         .map_err(|error| {
-            let hint = match error.is::<Denied>() || error.is::<NotFound>() {
-                true => "",
-                false => "; check that the node is running, that this is its admin.listen, and that it runs the same release",
+            let hint = if error.is::<Denied>() || error.is::<NotFound>() {
+                ""
+            } else {
+                "; check that the node is running, that this is its admin.listen, and that it runs the same release"
             };
             error.context(format!("cannot query {admin}{hint}"))
         })
@@ -370,9 +371,10 @@ impl AdminClient {
         let stream = connect::tcp(&addresses[..])
             .await
             .context("cannot connect")?;
-        let stream = match use_tls {
-            true => self.handshake(host, stream).await.context(Denied)?,
-            false => Box::new(stream),
+        let stream = if use_tls {
+            self.handshake(host, stream).await.context(Denied)?
+        } else {
+            Box::new(stream)
         };
         Ok(Channel {
             stream,

@@ -83,7 +83,8 @@ impl History {
         if self.0.len() as u64 >= PERIOD_SECONDS / SAMPLE_SECONDS {
             self.0.pop_front();
         }
-        let (writes, reads) = (rate(old.writes, new.writes), rate(old.reads, new.reads));
+        let writes = rate(old.writes, new.writes);
+        let reads = rate(old.reads, new.reads);
         let wan = rate(old.wan_bytes, new.wan_bytes);
         self.0
             .push_back((now_unix, [new.lag_ms, new.staleness_ms, writes, reads, wan]));
@@ -119,7 +120,8 @@ impl History {
         }
         intervals.into_iter().map(|(time, rows)| {
             let merge = |column: usize| {
-                let (values, unit) = (rows.iter().filter_map(|row| row[column]), COLUMNS[column].2);
+                let values = rows.iter().filter_map(|row| row[column]);
+                let unit = COLUMNS[column].2;
                 let count = if unit == Unit::Milliseconds {
                     1
                 } else {
@@ -158,7 +160,7 @@ pub(crate) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
     let step = step(age);
     // The newest interval is left out until all nodes have a sample in it.
     let period = (now_unix - age) / step * step..now_unix.saturating_sub(SAMPLE_SECONDS);
-    let times = Vec::from_iter(period.step_by(step as usize));
+    let times: Vec<_> = period.step_by(step as usize).collect();
     let mut columns = COLUMNS.map(|_| BTreeMap::<&str, Vec<Option<f64>>>::new());
     for (region, history) in nodes {
         for (time, values) in history.by_interval(step, now_unix) {
@@ -181,10 +183,13 @@ pub(crate) fn charts(nodes: Vec<(&str, &History)>, now_unix: u64) -> Charts {
             title: title.to_owned(),
             detail: detail.to_owned(),
             unit,
-            series: Vec::from_iter(regions.into_iter().map(|(region, values)| Series {
-                region: region.to_owned(),
-                values,
-            })),
+            series: regions
+                .into_iter()
+                .map(|(region, values)| Series {
+                    region: region.to_owned(),
+                    values,
+                })
+                .collect::<Vec<_>>(),
         });
     Charts {
         times,

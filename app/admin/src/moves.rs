@@ -76,7 +76,8 @@ impl FromStr for Query {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split('&').filter(|part| !part.is_empty());
         let command = parts.next().unwrap_or_default();
-        let (mut switchover, mut failover) = (Switchover::default(), Failover::default());
+        let mut switchover = Switchover::default();
+        let mut failover = Failover::default();
         for part in parts {
             match part.split_once('=') {
                 Some(("to", region)) => {
@@ -286,7 +287,8 @@ pub fn serve(
             driver(hub)?.start_move(request, args.dry_run)
         }
         Query::Failover(args) => {
-            let (here, to) = (&hub.config().region, args.to);
+            let here = &hub.config().region;
+            let to = args.to;
             if to != *here {
                 return Err(format!(
                     "this hub is in {here}. Run the command on a machine of {to}"
@@ -354,7 +356,8 @@ async fn send_lost_tail(
     mut tails: Vec<LostTail>,
     output: mpsc::Sender<String>,
 ) {
-    let (mut revisions, mut keys) = (0, 0);
+    let mut revisions = 0;
+    let mut keys = 0;
     let list = async {
         if let Some(site) = site {
             tails.push(site.lost_tail().await?);

@@ -16,7 +16,10 @@ pub fn printable_line(text: &str) -> String {
 
 /// Like [`printable_line`], but keeps line breaks.
 pub fn printable_lines(text: &str) -> String {
-    Vec::from_iter(text.split('\n').map(printable_line)).join("\n")
+    text.split('\n')
+        .map(printable_line)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Parses JSON and makes every string in it safe to display.
@@ -36,5 +39,5 @@ pub fn parse_printable<T: DeserializeOwned>(json: &str) -> serde_json::Result<T>
 
 /// Shortens text and makes it safe to display.
 pub fn printable_truncated(text: &str) -> String {
-    printable_line(&String::from_iter(text.chars().take(TEXT_CHARS_MAX)))
+    printable_line(&text.chars().take(TEXT_CHARS_MAX).collect::<String>())
 }

@@ -237,7 +237,8 @@ async fn serve_connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (state, streaming) = (&*state, &streaming);
+    let state = &*state;
+    let streaming = &streaming;
     let tls = peer.and(state.access.tls.as_deref());
     let serving = tls::serve(tls, stream, |stream, common_name| async move {
         let name = &common_name;
@@ -273,10 +274,8 @@ async fn wait_for_timeout(streaming: &Streaming) {
 
 /// Every request needs an operator's credential, except reads of public routes and reads from this machine.
 fn needs_operator(request: &Parts, is_local: bool) -> bool {
-    let (is_read, path) = (
-        matches!(request.method, Method::GET | Method::HEAD),
-        request.uri.path(),
-    );
+    let is_read = matches!(request.method, Method::GET | Method::HEAD);
+    let path = request.uri.path();
     let is_public =
         PUBLIC_ROUTES.contains(&path) || page::FILES.iter().any(|(file, _)| *file == path);
     !(is_read && (is_local || is_public))
@@ -297,10 +296,8 @@ async fn respond(
         state.local_token.as_ref(),
     );
     let audit = |event, user: &str, target: &str, outcome| {
-        let (author, action) = (
-            Author::new(user, peer, "", "admin"),
-            format!("{} {target}", request.method),
-        );
+        let author = Author::new(user, peer, "", "admin");
+        let action = format!("{} {target}", request.method);
         Entry::new(event, &author, (&action, outcome), None::<&str>).record();
     };
     if needs_operator(&request, is_local) && operator.is_none() {

@@ -84,9 +84,10 @@ pub(crate) fn show(text: &str) {
 /// Prints progress or advice. With JSON output it goes to stderr, so that stdout has only results.
 pub(crate) fn show_note(text: &str) {
     let text = &printable_lines(text);
-    match is_json() {
-        true => drop(writeln!(std::io::stderr(), "{text}")),
-        false => show_formatted(text),
+    if is_json() {
+        drop(writeln!(std::io::stderr(), "{text}"))
+    } else {
+        show_formatted(text)
     }
 }
 

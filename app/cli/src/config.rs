@@ -302,9 +302,9 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
                 .filter(move |one| wanted(&one.progress))
         };
         let list = |wanted| {
-            String::from_iter(
-                with(wanted).map(|one| format!("\n  {}: {}", one.id, describe(&one.progress))),
-            )
+            with(wanted)
+                .map(|one| format!("\n  {}: {}", one.id, describe(&one.progress)))
+                .collect::<String>()
         };
         let failed = list(|progress| matches!(progress, RolloutProgress::Failed(_)));
         ensure!(
@@ -463,12 +463,11 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
                 .to_owned(),
         );
     }
-    let behind = Vec::from_iter(
-        summary
-            .machines
-            .iter()
-            .filter(|one| one.progress != RolloutProgress::Applied),
-    );
+    let behind: Vec<_> = summary
+        .machines
+        .iter()
+        .filter(|one| one.progress != RolloutProgress::Applied)
+        .collect();
     lines.push(match summary.machines.len() {
         0 => "\nNo hub responds. This is the copy on this machine.".to_owned(),
         all => format!("\nApplied on {} of {all} machines.", all - behind.len()),

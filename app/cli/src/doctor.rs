@@ -68,9 +68,9 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     findings.sort();
     findings.dedup();
     let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&findings, level));
-    let listed = Vec::from_iter(findings.iter().map(|one| {
+    let listed: Vec<_> = findings.iter().map(|one| {
         json!({"check": one.check, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "fix": advice(one)})
-    }));
+    }).collect();
     report(
         &format!(
             "{}\nerrors: {errors}, warnings: {warnings}",
@@ -106,8 +106,9 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
 
 async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
     let name = format!("{}/{}", spec.conf.node.region, spec.conf.node.name);
-    let (mut findings, mut observation, mut is_stopped) =
-        (Vec::new(), Observation::default(), false);
+    let mut findings = Vec::new();
+    let mut observation = Observation::default();
+    let mut is_stopped = false;
     observation.restart(unix_secs());
     let inconclusive = |error| {
         Check::Health.warning(

@@ -169,7 +169,8 @@ impl Target {
 
     /// Sends a request and prints its lines. Returns the last one, and the number of changes.
     async fn send(&self, request: &HistoryRequest) -> Result<(Line, usize)> {
-        let (mut last, mut changes) = (None, 0);
+        let mut last = None;
+        let mut changes = 0;
         let mut each = |text: &str| {
             let line = parse_line(text)?;
             match &line {
@@ -266,7 +267,8 @@ pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
         return Ok(Exit::Success);
     }
     if !options.yes {
-        let (mut answer, mut stderr) = (String::new(), std::io::stderr());
+        let mut answer = String::new();
+        let mut stderr = std::io::stderr();
         write!(stderr, "Make these changes? [y/N] ")?;
         std::io::stdin().read_line(&mut answer)?;
         ensure!(
@@ -275,7 +277,8 @@ pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
         );
     }
 
-    let (all, before) = (format!("--to-revision {}", plan.at), request.clone());
+    let all = format!("--to-revision {}", plan.at);
+    let before = request.clone();
     let command = |point: &str| command_line(&options, &before, point);
     show_note(&format!(
         "If this is interrupted, continue with: {}",
@@ -351,16 +354,17 @@ fn command_line(
     ];
     format!(
         "meridian undo {}",
-        Vec::from_iter(flags.into_iter().flatten()).join(" ")
+        flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
     )
 }
 
 /// Quotes escaped text for bash or zsh, whose `$'…'` reverses the escapes.
 fn quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/_-.,:@".contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("$'{}'", text.replace('\'', "\\x27")),
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("$'{}'", text.replace('\'', "\\x27"))
     }
 }
 
@@ -390,7 +394,7 @@ fn describe(change: &KeyChange) -> String {
         let parts = parts
             .filter(|(_, field)| !field.is_empty())
             .map(|(word, field)| format!("{word} {field}"));
-        text += &format!("\n  {}", Vec::from_iter(parts).join(" "));
+        text += &format!("\n  {}", parts.collect::<Vec<_>>().join(" "));
     }
     let [old, new] = [before, after].map(|value| value.as_ref().map(lines).unwrap_or_default());
     let diff = TextDiff::configure()

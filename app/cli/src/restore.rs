@@ -139,7 +139,8 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
     }
 
     let (plan, mut image) = options.selection.read(&archive).await?;
-    let (revision, new_revision) = (plan.revision, plan.new_revision);
+    let revision = plan.revision;
+    let new_revision = plan.new_revision;
     let own = conf.map(archive_owner).transpose()?.flatten();
     if own
         .zip(plan.owner)
@@ -164,10 +165,9 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         "etcd 3.4 has not reported its users, so the new cluster would have authentication off. Add --yes to accept that"
     );
     let is_dry = options.dry_run || (options.all_sites && !options.yes && !confirm()?);
-    let (mut commands, mut text) = (
-        Vec::new(),
-        format!("Restored revision {revision}. The cluster continues at revision {new_revision}."),
-    );
+    let mut commands = Vec::new();
+    let mut text =
+        format!("Restored revision {revision}. The cluster continues at revision {new_revision}.");
     match (destination, site, &options.snapshot) {
         _ if is_dry && !options.dry_run => {
             text = format!(
@@ -309,9 +309,10 @@ impl LocalSite {
             let _ = fs::remove_file(&self.file);
             block_in_place(|| image.write(&self.file))?;
             let response = request_at(&self.admin, &format!("{RECOVER_PATH}?restore"), print).await;
-            match self.file.exists() {
-                true => response,
-                false => response.context("the restore is not complete. If the node has accepted it, it continues, and `meridian status` shows that"),
+            if self.file.exists() {
+                response
+            } else {
+                response.context("the restore is not complete. If the node has accepted it, it continues, and `meridian status` shows that")
             }
         };
         let result = restore.await;

@@ -78,12 +78,11 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(path) = meridian_conf::installation_of(&file).filter(|_| !dry_run) else {
         return with_config(&file, async |spec, tasks| {
             logging::install(spec.conf.log.format, &spec.conf.log.level)?;
-            match dry_run {
-                true => show_startup_plan(spec, tasks).await,
-                false => {
-                    reload_on_hangup(&file, tasks)?;
-                    run(&file, spec, None).await?.finish()
-                }
+            if dry_run {
+                show_startup_plan(spec, tasks).await
+            } else {
+                reload_on_hangup(&file, tasks)?;
+                run(&file, spec, None).await?.finish()
             }
         });
     };

@@ -75,9 +75,12 @@ async fn watch(options: &Options) -> Result<Exit> {
         .then(|| Screen::open(output.clone()))
         .transpose()?;
     loop {
-        let lines = load(options).await.unwrap_or_else(|error| match is_json() {
-            true => vec![json!({ "unreachable": format!("{error:#}") }).to_string()],
-            false => headline(Level::Critical, &format!("{error:#}. Retrying.")),
+        let lines = load(options).await.unwrap_or_else(|error| {
+            if is_json() {
+                vec![json!({ "unreachable": format!("{error:#}") }).to_string()]
+            } else {
+                headline(Level::Critical, &format!("{error:#}. Retrying."))
+            }
         });
         let written = match &screen {
             Some(screen) => screen.draw(lines),
@@ -111,9 +114,10 @@ async fn load(options: &Options) -> Result<Vec<String>> {
     if let Some((record, _)) = local_record(admin) {
         document.insert("machines".to_owned(), json!(record.machines));
     }
-    Ok(vec![match options.watch {
-        true => serde_json::to_string(&document)?,
-        false => serde_json::to_string_pretty(&document)?,
+    Ok(vec![if options.watch {
+        serde_json::to_string(&document)?
+    } else {
+        serde_json::to_string_pretty(&document)?
     }])
 }
 
@@ -190,11 +194,10 @@ impl Screen {
                     .to_string(),
             );
         }
-        let lines = Vec::from_iter(
-            lines
-                .iter()
-                .map(|line| truncate_str(line, width.saturating_sub(1), "…")),
-        );
+        let lines: Vec<_> = lines
+            .iter()
+            .map(|line| truncate_str(line, width.saturating_sub(1), "…"))
+            .collect();
         self.0
             .write_str(&format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\n")))
     }

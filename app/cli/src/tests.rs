@@ -22,11 +22,15 @@ fn assert_current(file: &str, title: &str, body: &str) {
 fn reference(command: &clap::Command) -> String {
     let name = command.get_bin_name().unwrap_or("meridian");
     let help = command.clone().render_help().to_string();
-    let help = Vec::from_iter(help.lines().map(str::trim_end)).join("\n");
+    let help = help
+        .lines()
+        .map(str::trim_end)
+        .collect::<Vec<_>>()
+        .join("\n");
     let children = command.get_subcommands().map(reference);
     format!(
         "\n## {name}\n\n```text\n{help}\n```\n{}",
-        String::from_iter(children)
+        children.collect::<String>()
     )
 }
 

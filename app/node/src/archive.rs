@@ -73,7 +73,8 @@ pub(crate) fn start(
     let Some(archive) = &spec.conf.archive else {
         return Ok(None);
     };
-    let (stamps, engine) = (ReplicaPast(engine.clone()), engine.clone());
+    let stamps = ReplicaPast(engine.clone());
+    let engine = engine.clone();
     let site = upstream.site().cloned();
     let source = Source {
         hub_users: Box::new(move || {

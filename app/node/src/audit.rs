@@ -80,10 +80,13 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
     audit::enable();
     // An alert on the counter's increase needs a sample from before the first loss.
     audit::note_dropped(0);
-    let (node, stop) = (crate::config::node_name(conf).to_string(), tasks.token());
+    let node = crate::config::node_name(conf).to_string();
+    let stop = tasks.token();
     tasks.spawn("audit", async move {
         // The dropped records that the file does not mention yet, and when the log may warn of them.
-        let (mut unreported, mut next_warning, mut is_last) = (0, Instant::now(), false);
+        let mut unreported = 0;
+        let mut next_warning = Instant::now();
+        let mut is_last = false;
         while !is_last {
             is_last = stop
                 .run_until_cancelled(tick(WRITE_INTERVAL))
@@ -95,7 +98,9 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
             if entries.is_empty() && !is_due {
                 continue;
             }
-            let (count, settings, node) = (entries.len() as u64, settings.clone(), node.clone());
+            let count = entries.len() as u64;
+            let settings = settings.clone();
+            let node = node.clone();
             let written =
                 spawn_blocking(move || append(&settings, &node, &entries, unreported)).await;
             let error = written

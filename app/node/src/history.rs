@@ -23,8 +23,9 @@ pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>)
         .as_ref()
         .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
     let mut journal: Journal = stored.unwrap_or_default();
-    let (mut previous, mut last_epoch, mut counted_epoch) =
-        ((Instant::now(), Sample::default()), None, Epoch::ZERO);
+    let mut previous = (Instant::now(), Sample::default());
+    let mut last_epoch = None;
+    let mut counted_epoch = Epoch::ZERO;
     loop {
         let status = node.status();
         let current = (Instant::now(), status.sample(node.upstream.wan_bytes()));
@@ -54,7 +55,8 @@ pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>)
             tracing::warn!(%error, "cannot store the history of moves");
         }
         // Sleep until the next interval starts, so that delays do not add up and skip an interval.
-        let (now, interval) = (unix_time().as_millis() as u64, SAMPLE_SECONDS * 1000);
+        let now = unix_time().as_millis() as u64;
+        let interval = SAMPLE_SECONDS * 1000;
         tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
     }
 }

@@ -60,9 +60,10 @@ impl HomeClient {
             .context("cannot open the link")?;
         // In synchronous mode the home's hub holds back responses until a standby has stored their revisions.
         // Bypass that, because this command may be rebuilding that standby.
-        let home = match peer.is_hub() {
-            true => Arc::new(UngatedHome(peer.home(tasks))),
-            false => peer.home(tasks),
+        let home = if peer.is_hub() {
+            Arc::new(UngatedHome(peer.home(tasks)))
+        } else {
+            peer.home(tasks)
         };
         let home = Cluster::new(home, config::home_login(conf)?);
         Ok(Self {

@@ -109,11 +109,10 @@ fn expiring_clients(spec: &NodeSpec) -> BTreeMap<String, i64> {
     let path = spec.layout.site().and(spec.conf.node.installation.as_ref());
     let record = path.and_then(|path| Directory::new(path).ok()?.record().ok());
     let now = unix_ms();
-    let mut all = Vec::from_iter(
-        record
-            .iter()
-            .flat_map(|(record, _)| record.clients.expiring(now)),
-    );
+    let mut all: Vec<_> = record
+        .iter()
+        .flat_map(|(record, _)| record.clients.expiring(now))
+        .collect();
     all.sort_by_key(|(_, expiry)| expiry.abs_diff(now));
     all.into_iter().take(CLIENTS_MAX).collect()
 }
@@ -236,10 +235,8 @@ pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
         ));
     }
     let stats = statvfs(existing)?;
-    let (free, total) = (
-        stats.f_bavail.saturating_mul(stats.f_frsize),
-        stats.f_blocks.saturating_mul(stats.f_frsize),
-    );
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    let total = stats.f_blocks.saturating_mul(stats.f_frsize);
     let level = Level::Critical
         .when(free < DISK_BYTES_MIN)
         .max(Level::Warning.when(free < DISK_BYTES_LOW.min(total / 10)));
@@ -259,10 +256,8 @@ pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
 pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
     let check = |(key, value): (String, String)| {
         let address: SocketAddr = value.parse().ok()?;
-        let (tcp, udp) = (
-            || TcpListener::bind(address).map(drop),
-            || UdpSocket::bind(address).map(drop),
-        );
+        let tcp = || TcpListener::bind(address).map(drop);
+        let udp = || UdpSocket::bind(address).map(drop);
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" => udp(),
             "gateway.consul.dns" => tcp().and(udp()),

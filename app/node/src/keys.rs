@@ -67,7 +67,9 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
     });
     let tasks = tasks.child_with_threads("keys", 1)?;
     Ok(Arc::new(move |request, operator| {
-        let ((output, lines), keys, stop) = (mpsc::channel(64), keys.clone(), tasks.token());
+        let (output, lines) = mpsc::channel(64);
+        let keys = keys.clone();
+        let stop = tasks.token();
         tasks.spawn("request", async move {
             stop.run_until_cancelled(keys.serve(request, operator, output))
                 .await;
@@ -172,15 +174,15 @@ impl Keys {
             None => return Err(Error::Denied(NEEDS_LOGIN.to_owned())),
         };
         if request.login.is_some() {
-            cluster
-                .login_metadata()
-                .await
-                .map_err(|error| match error.is_auth_required() {
-                    true => Error::Denied(
+            cluster.login_metadata().await.map_err(|error| {
+                if error.is_auth_required() {
+                    Error::Denied(
                         "authentication failed: etcd rejects this user or password".to_owned(),
-                    ),
-                    false => error.into(),
-                })?;
+                    )
+                } else {
+                    error.into()
+                }
+            })?;
         }
         let selection = Selection {
             name: unescape(&request.key),
@@ -199,10 +201,8 @@ impl Keys {
             ));
         }
 
-        let (consul, zookeeper) = (
-            self.node.frontend::<Consul>(),
-            self.node.frontend::<ZooKeeper>(),
-        );
+        let consul = self.node.frontend::<Consul>();
+        let zookeeper = self.node.frontend::<ZooKeeper>();
         let missing = |name| {
             Error::Other(format!(
                 "this node does not serve {name} clients; use the admin port of a gateway that does"
@@ -259,10 +259,8 @@ impl Keys {
             _ => None,
         };
         let now = self.catch_up().await?;
-        let (replica, key) = (
-            Arc::new(ReplicaPast(engine.clone())),
-            ranges[0].span().start.max(&[0][..]).to_vec(),
-        );
+        let replica = Arc::new(ReplicaPast(engine.clone()));
+        let key = ranges[0].span().start.max(&[0][..]).to_vec();
         let live: [Arc<dyn Past>; 2] = [
             replica.clone(),
             Arc::new(EtcdPast {
@@ -271,7 +269,8 @@ impl Keys {
                 now,
             }),
         ];
-        let (mut sources, mut stamps) = (Vec::from(live), vec![replica as Arc<dyn Stamps>]);
+        let mut sources = Vec::from(live);
+        let mut stamps = vec![replica as Arc<dyn Stamps>];
         if let Some(archiver) = &self.node.archiver {
             sources.push(archiver.archive());
             stamps.push(archiver.archive());
@@ -292,9 +291,11 @@ impl Keys {
 
     /// Waits until the replica has every acknowledged write, and returns its revision.
     async fn catch_up(&self) -> Result<Revision, Error> {
-        let (engine, deadline) = (&self.node.engine, Instant::now() + CATCH_UP_TIMEOUT);
+        let engine = &self.node.engine;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            let (reader, level) = (Reader::Authorized, Level::Linearizable);
+            let reader = Reader::Authorized;
+            let level = Level::Linearizable;
             let admission = engine.admit_for(reader, level, Revision::ZERO, Some(deadline));
             let problem = match admission.await {
                 Ok(Admission::Local(view)) => return Ok(view.header.revision),

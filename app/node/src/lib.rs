@@ -87,7 +87,8 @@ pub struct Ports {
 impl Ports {
     /// Binds all listeners, and reports every failure.
     pub fn open(spec: &NodeSpec) -> Result<Self> {
-        let (mut frontends, mut problems) = (Vec::new(), Vec::new());
+        let mut frontends = Vec::new();
+        let mut problems = Vec::new();
         for protocol in PROTOCOLS {
             match (protocol.open)(spec) {
                 Ok(opened) => frontends.extend(opened.map(|opened| (protocol.name, opened))),
@@ -242,11 +243,9 @@ impl Node {
         metrics::describe_metrics();
         traces::start(spec, root)?;
         audit::start(&spec.conf, root)?;
-        let (engine_tasks, mirror_tasks, client_urls) = (
-            root.child("gateway"),
-            root.child("mirror"),
-            ports.client_urls(),
-        );
+        let engine_tasks = root.child("gateway");
+        let mirror_tasks = root.child("mirror");
+        let client_urls = ports.client_urls();
         let opened = ports.frontends.iter().map(|(_, opened)| opened);
         let config = EngineConfig {
             credentials: opened.clone().rev().find_map(|opened| opened.login.clone()),
@@ -334,7 +333,7 @@ impl Node {
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             region = spec.conf.node.region,
-            clients = Vec::from_iter(ports).join(", "),
+            clients = ports.collect::<Vec<_>>().join(", "),
             admin_socket = admin.socket().and_then(|path| path.to_str()),
             admin = admin.address().map(tracing::field::display),
             "node started"

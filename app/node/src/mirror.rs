@@ -54,13 +54,15 @@ impl MirrorPlan {
 
     /// Starts the mirror; it runs as long as `tasks`.
     pub(crate) fn start(self, tasks: &TaskGroup) -> RunningMirror {
-        let (home, standby) = (self.source.home.clone(), self.standby.cluster.clone());
+        let home = self.source.home.clone();
+        let standby = self.standby.cluster.clone();
         let mirror = Arc::new(Mirror::start(self.config, self.source, self.standby, tasks));
         if self.copies_users {
             mirror.copy_users(home, standby);
         }
-        let (verification, tracker, tasks) =
-            (self.verification, mirror.tracker().clone(), tasks.clone());
+        let verification = self.verification;
+        let tracker = mirror.tracker().clone();
+        let tasks = tasks.clone();
         let verify =
             Arc::new(move |query: &str| Ok(verification.start(query.parse()?, &tracker, &tasks)));
         RunningMirror { mirror, verify }

@@ -206,9 +206,10 @@ impl Commands {
         };
         started.unwrap_or_else(|reason| {
             let (output, lines) = mpsc::channel(1);
-            let _ = output.try_send(match request.starts_with(VERIFY) {
-                true => lines::Line::Failed { reason }.to_json(),
-                false => refusal(reason),
+            let _ = output.try_send(if request.starts_with(VERIFY) {
+                lines::Line::Failed { reason }.to_json()
+            } else {
+                refusal(reason)
             });
             lines
         })

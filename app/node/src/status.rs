@@ -146,11 +146,9 @@ impl Components {
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
-        let (engine, site, not_ready) = (
-            self.engine.status(),
-            self.upstream.site().map(|site| site.status()),
-            self.not_ready(),
-        );
+        let engine = self.engine.status();
+        let site = self.upstream.site().map(|site| site.status());
+        let not_ready = self.not_ready();
         let (mirror, takeover) = match (&self.mirror, &site) {
             (Some(own), _) => {
                 let status = own.mirror.status();
@@ -186,7 +184,13 @@ impl Components {
             mirror,
             takeover,
             archive: self.archiver.as_ref().map(|archiver| archiver.status()),
-            quotas: Vec::from_iter(self.engine.quotas().status().into_iter().take(QUOTAS_MAX)),
+            quotas: self
+                .engine
+                .quotas()
+                .status()
+                .into_iter()
+                .take(QUOTAS_MAX)
+                .collect::<Vec<_>>(),
             rejected_logins: crate::config::rejected_logins(),
             repairs: self
                 .driver
@@ -223,7 +227,8 @@ impl Components {
 
     /// Gets the status of all nodes through the home's hub. Also queries each site's hubs directly.
     async fn observe(&self, observation: &mut Observation) {
-        let (links, started) = (self.upstream.links.as_ref(), unix_ms());
+        let links = self.upstream.links.as_ref();
+        let started = unix_ms();
         let addresses = self
             .upstream
             .topology()
@@ -236,7 +241,7 @@ impl Components {
         let (direct, relayed) = tokio::join!(join_all(direct), relayed);
         let (hubs, addresses): (Vec<NodeDocument>, Vec<String>) =
             direct.into_iter().flatten().unzip();
-        let names = Vec::from_iter(hubs.iter().map(|hub| hub.node.to_string()));
+        let names: Vec<_> = hubs.iter().map(|hub| hub.node.to_string()).collect();
         let own = NodeDocument {
             node: self.name.clone(),
             is_hub: self.upstream.site().is_some(),
@@ -270,13 +275,16 @@ impl Components {
         keys: KeysAction,
     ) -> Routes {
         let [ready, serving, scraped, own, observer] = std::array::from_fn(|_| self.clone());
-        let (publisher, runtime) = (Publisher::default(), Handle::current());
+        let publisher = Publisher::default();
+        let runtime = Handle::current();
         let last = Arc::new(tokio::sync::Mutex::new((
             Observation::default(),
             None::<(Instant, Documents)>,
         )));
         let collect = move || {
-            let (last, observer, runtime) = (last.clone(), observer.clone(), runtime.clone());
+            let last = last.clone();
+            let observer = observer.clone();
+            let runtime = runtime.clone();
             async move {
                 let mut last = last.lock_owned().await;
                 if let Some((_, documents)) = last

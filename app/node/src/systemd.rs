@@ -20,7 +20,9 @@ pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infalli
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return std::future::pending().await;
     }
-    let (start, mut sent, mut has_warned) = (Instant::now(), String::new(), false);
+    let start = Instant::now();
+    let mut sent = String::new();
+    let mut has_warned = false;
     loop {
         let message = readiness_message(not_ready().as_deref(), start.elapsed());
         if message != sent {
@@ -49,7 +51,7 @@ fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {
     };
     // The reason can contain text from a peer, and a line break would start another command.
     let reason = reason.chars().filter(|c| !c.is_control());
-    let reason = String::from_iter(reason.take(STATUS_CHARS_MAX));
+    let reason: String = reason.take(STATUS_CHARS_MAX).collect();
     let started = if uptime < START_TIMEOUT {
         ""
     } else {

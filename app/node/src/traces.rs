@@ -80,7 +80,8 @@ pub(super) fn load_tls(tracing: &Tracing) -> Result<Option<ReloadableClient>, Tl
 
 impl Exporter {
     async fn run(self, mut queue: mpsc::Receiver<Box<SpanData>>) {
-        let (mut batch, mut was_failing) = (Vec::new(), false);
+        let mut batch = Vec::new();
+        let mut was_failing = false;
         while let count @ 1.. = queue.recv_many(&mut batch, QUEUED_SPANS_MAX).await {
             let mut spans = Vec::new();
             for span in batch.drain(..) {
@@ -141,7 +142,7 @@ fn encode(span: &SpanData) -> Value {
         "kind": span.kind as u8,
         "startTimeUnixNano": start.as_nanos().to_string(),
         "endTimeUnixNano": (start + span.duration).as_nanos().to_string(),
-        "attributes": Vec::from_iter(span.attributes.iter().map(|(key, value)| attribute(key, value))),
+        "attributes": span.attributes.iter().map(|(key, value)| attribute(key, value)).collect::<Vec<_>>(),
         "status": span.error.as_ref().map_or(json!({}), |code| json!({"code": STATUS_ERROR, "message": code})),
     })
 }

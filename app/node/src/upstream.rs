@@ -146,14 +146,14 @@ impl Links {
             gateway_urls,
             mirror,
         });
-        let (mut from_links, mut from_log, mut replaced) = (
-            self.host().topologies(),
-            engine.topology(),
-            engine.home_replaced(),
-        );
+        let mut from_links = self.host().topologies();
+        let mut from_log = engine.topology();
+        let mut replaced = engine.home_replaced();
         from_links.mark_changed();
         from_log.mark_changed();
-        let (links, engine, stop) = (self.clone(), Arc::clone(engine), tasks.token());
+        let links = self.clone();
+        let engine = Arc::clone(engine);
+        let stop = tasks.token();
         tasks.spawn("topology", async move {
             loop {
                 tokio::select! {

@@ -108,7 +108,8 @@ impl Verification {
         tasks: &TaskGroup,
     ) -> Lines {
         let (sender, lines) = mpsc::channel(LINES_MAX);
-        let (verification, status) = (self.clone(), status.clone());
+        let verification = self.clone();
+        let status = status.clone();
         let token = tasks.token();
         tasks.spawn("verification", async move {
             tokio::select! {
@@ -132,7 +133,8 @@ impl Verification {
         };
         let reporter = ProgressReporter::new(sender);
         let watcher = |progress| reporter.progress(progress);
-        let (home, standby) = (&self.home, &self.standby.cluster);
+        let home = &self.home;
+        let standby = &self.standby.cluster;
         if !request.continuous {
             let result = verify::run(home, standby, &options, &watcher).await;
             record_result(status, &result);
@@ -180,7 +182,8 @@ impl<'a> ProgressReporter<'a> {
     }
 
     fn is_due(&self) -> bool {
-        let (now, mut last) = (Instant::now(), self.last.lock());
+        let now = Instant::now();
+        let mut last = self.last.lock();
         let is_due = last.is_none_or(|last| now.duration_since(last) >= PROGRESS_INTERVAL);
         if is_due {
             *last = Some(now);
@@ -192,7 +195,8 @@ impl<'a> ProgressReporter<'a> {
 fn record_result(status: &StatusTracker, result: &Result<VerifyReport, VerifyError>) {
     match result {
         Ok(report) => {
-            let (differences, verdict) = (report.counts.keys, report.verdict());
+            let differences = report.counts.keys;
+            let verdict = report.verdict();
             status.record_verification(report.revision(), differences, verdict, report.result());
         }
         Err(error) => status.record_failed_verification(&error.to_string()),
@@ -214,7 +218,8 @@ mod tests {
     fn inconclusive_run_replaces_an_equal_result() {
         let status = StatusTracker::new("m", Mode::Parity);
         status.record_verification(Revision::new(7), 0, VerifyVerdict::Equal, "equal");
-        let (standby, home) = (Revision::new(9), Revision::new(8));
+        let standby = Revision::new(9);
+        let home = Revision::new(8);
         record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
         let last = status.status().last_verify.unwrap();
         assert_eq!((last.revision, last.verdict), (0, VerifyVerdict::Unproven));
@@ -229,7 +234,8 @@ mod tests {
         let status = StatusTracker::new("m", Mode::Parity);
         let differs = VerifyVerdict::Different;
         status.record_verification(Revision::new(7), 12, differs, "12 keys differ");
-        let (standby, home) = (Revision::new(9), Revision::new(8));
+        let standby = Revision::new(9);
+        let home = Revision::new(8);
         record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
         let last = status.status().last_verify.unwrap();
         assert_eq!((last.revision, last.differences), (7, 12));

@@ -56,12 +56,12 @@ pub(super) async fn enable_local_reads(
 
 impl Benchmark<'_> {
     pub(super) async fn round_trips(&self) -> Result<()> {
-        let (deployment, rtt) = (self.deployment("wait").await?, milliseconds(self.rtt));
-        let (sites, standby) = (&deployment.sites, in_sync(&deployment.sites).await?);
-        let (home, near) = (
-            sites.site("us").connect()?,
-            sites.gateways[standby].connect()?,
-        );
+        let deployment = self.deployment("wait").await?;
+        let rtt = milliseconds(self.rtt);
+        let sites = &deployment.sites;
+        let standby = in_sync(&deployment.sites).await?;
+        let home = sites.site("us").connect()?;
+        let near = sites.gateways[standby].connect()?;
         let other = sites.gateways[3 - standby].connect()?;
         let watcher = Watcher::start(
             "watch",
@@ -79,10 +79,8 @@ impl Benchmark<'_> {
             let lease = home.grant(60).await?;
             time(client.revoke(lease)).await
         };
-        let (once, half) = (
-            Goal::AtMost(rtt + LOCAL_MS),
-            Goal::AtMost(rtt / 2.0 + LOCAL_MS),
-        );
+        let once = Goal::AtMost(rtt + LOCAL_MS);
+        let half = Goal::AtMost(rtt / 2.0 + LOCAL_MS);
         for (name, ms, goal) in [
             (
                 "put, region of the standby in sync",
@@ -123,7 +121,8 @@ impl Benchmark<'_> {
         };
         let deployment = far.asynchronous_sites().await?;
         let sites = &deployment.sites;
-        let (home, reader) = (sites.site("us").connect()?, sites.gateways[1].connect()?);
+        let home = sites.site("us").connect()?;
+        let reader = sites.gateways[1].connect()?;
         let write = async || time(home.write(KEY, "x")).await;
         let before = median_of(write).await?;
         enable_local_reads(sites, 1, KEY).await?;

@@ -283,7 +283,9 @@ impl Drop for Candidate {
         if self.is_kept {
             return;
         }
-        let (node, key, created) = (Arc::clone(&self.node), self.key.clone(), self.created);
+        let node = Arc::clone(&self.node);
+        let key = self.key.clone();
+        let created = self.created;
         self.node.tasks.spawn("withdraw", async move {
             // If this fails, the key expires with its lease.
             let _ = delete_if_created_at(&node, &key, created).await;

@@ -131,7 +131,8 @@ pub(super) fn snapshot(committed: &CommittedState) -> Result<LogSnapshot, LogErr
     });
     let scan = scan.map_err(|error| LogError::Unavailable(error.to_string()))?;
     let pages = stream::unfold(Some(scan), |scan| async move {
-        let (mut scan, mut records) = (scan?, Vec::new());
+        let mut scan = scan?;
+        let mut records = Vec::new();
         let step = scan.step(&mut |record| records.push(record.clone()));
         tokio::task::yield_now().await;
         Some((records, (step == Step::More).then_some(scan)))

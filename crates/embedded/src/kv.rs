@@ -166,9 +166,10 @@ pub(super) fn range_stream(node: &Arc<Node>, message: Bytes) -> Result<Replies, 
     let at = scan.revision();
     drop(scan);
     // Clients watch from the header's revision, so it must not include writes made during the stream.
-    let header = match request.revision > 0 {
-        true => node.header(),
-        false => node.header_at(at),
+    let header = if request.revision > 0 {
+        node.header()
+    } else {
+        node.header_at(at)
     };
     request.revision = at.get();
     let chunks = Chunks {

@@ -172,9 +172,10 @@ pub fn txn_response(
     result: TxnResult,
     header: Option<pb::ResponseHeader>,
 ) -> pb::TxnResponse {
-    let ops = match result.succeeded {
-        true => &request.success,
-        false => &request.failure,
+    let ops = if result.succeeded {
+        &request.success
+    } else {
+        &request.failure
     };
     let response = |(op, result)| pb::ResponseOp {
         response: Some(op_response(op, result)),
@@ -239,9 +240,10 @@ pub fn key_value(record: &Record, keys_only: bool) -> mvccpb::KeyValue {
 pub fn event(event: &Event, prev_kv: bool) -> mvccpb::Event {
     let previous = event.previous.as_ref().filter(|_| prev_kv);
     mvccpb::Event {
-        r#type: match event.record.is_tombstone() {
-            true => EventType::Delete.into(),
-            false => EventType::Put.into(),
+        r#type: if event.record.is_tombstone() {
+            EventType::Delete.into()
+        } else {
+            EventType::Put.into()
         },
         kv: Some(key_value(&event.record, false)),
         prev_kv: previous.map(|record| key_value(record, false)),

@@ -186,7 +186,8 @@ fn normalize_base64(text: &mut String, dialect: Dialect) -> Result<(), JsonError
         GeneralPurpose::new(alphabet, config.with_decode_allow_trailing_bits(true))
     }
     // protojson detects the alphabet and the padding before it removes line breaks.
-    let (url_safe, padded) = (text.contains(['-', '_']), text.len().is_multiple_of(4));
+    let url_safe = text.contains(['-', '_']);
+    let padded = text.len().is_multiple_of(4);
     let decoder = match (dialect, url_safe, padded) {
         (Dialect::Strict, ..) | (_, false, true) => const { decoder(&alphabet::STANDARD, true) },
         (_, false, false) => const { decoder(&alphabet::STANDARD, false) },

@@ -69,11 +69,12 @@ pub(crate) fn is_made_as_certificate(call: &Call) -> bool {
 
 /// Returns the error that a call without a token would have got without the certificate. etcd's clients log in after it.
 pub(crate) fn without_certificate(error: CallError) -> CallError {
-    match error.is(EtcdError::PERMISSION_DENIED) {
-        true => CallError {
+    if error.is(EtcdError::PERMISSION_DENIED) {
+        CallError {
             outcome: error.outcome,
             ..EtcdError::USER_EMPTY.into()
-        },
-        false => error,
+        }
+    } else {
+        error
     }
 }

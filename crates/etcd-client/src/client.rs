@@ -285,18 +285,15 @@ pub(super) async fn snapshot(
         .await
         .expect("a scan of all keys has a page")?;
     // The first page's range is the whole keyspace.
-    let (revision, keys_total) = (
-        first.header.revision,
-        u64::try_from(first.count).unwrap_or(0),
-    );
-    let (client, (sender, pages)) = (client.clone(), mpsc::channel(1));
+    let revision = first.header.revision;
+    let keys_total = u64::try_from(first.count).unwrap_or(0);
+    let client = client.clone();
+    let (sender, pages) = mpsc::channel(1);
     tasks.spawn("home-snapshot", async move {
         let mut next = Some(Ok(first));
         while let Some(page) = next {
-            let (failed, records) = (
-                page.is_err(),
-                page.map(|page| page.records).map_err(LogError::from),
-            );
+            let failed = page.is_err();
+            let records = page.map(|page| page.records).map_err(LogError::from);
             if !records.as_ref().is_ok_and(Vec::is_empty)
                 && (sender.send(records).await.is_err() || failed)
             {

@@ -84,9 +84,10 @@ impl Connector {
         self.pool.notify_connected();
         let mut missed = 0;
         while missed < HEALTH_CHECK_FAILURES_MAX {
-            let interval = match self.index == 0 && self.pool.prefers_for_streams(&self.endpoint) {
-                true => STREAM_CHECK_INTERVAL,
-                false => HEALTH_CHECK_INTERVAL,
+            let interval = if self.index == 0 && self.pool.prefers_for_streams(&self.endpoint) {
+                STREAM_CHECK_INTERVAL
+            } else {
+                HEALTH_CHECK_INTERVAL
             };
             let earliest = Instant::now() + URGENT_CHECK_INTERVAL;
             let requested = async {
@@ -112,7 +113,9 @@ impl Connector {
     /// Requests the member's status. An error that etcd itself returns passes the check.
     async fn check_health(&self, client: &Client) -> Result<(), String> {
         let call = Call::new(Method::MaintenanceStatus, Bytes::new());
-        let (pool, endpoint, sent) = (&self.pool, &self.endpoint, Instant::now());
+        let pool = &self.pool;
+        let endpoint = &self.endpoint;
+        let sent = Instant::now();
         endpoint.begin_silence(sent);
         let mut response = std::pin::pin!(timeout(HEALTH_CHECK_TIMEOUT, grpc::unary(client, call)));
         let response = tokio::select! {

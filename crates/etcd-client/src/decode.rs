@@ -78,7 +78,9 @@ pub(super) fn watch_batch(message: &[u8]) -> Result<WatchBatch, Malformed> {
 
 /// Reads an `Event`: type 1 (0 put, 1 delete), kv 2, prev_kv 3.
 fn read_event(event: &[u8]) -> Result<Event, Malformed> {
-    let (mut is_delete, mut record, mut previous) = (false, None, None);
+    let mut is_delete = false;
+    let mut record = None;
+    let mut previous = None;
     let mut fields = Fields(event);
     while let Some((number, value)) = fields.try_next()? {
         match (number, value) {

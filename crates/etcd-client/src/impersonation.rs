@@ -104,7 +104,8 @@ impl Impersonator {
     }
 
     pub(crate) async fn stream(self, mut call: StreamCall) -> Result<Replies, CallError> {
-        let (method, client) = (call.method, self.client.clone());
+        let method = call.method;
+        let client = self.client.clone();
         let mut request = Bytes::new();
         if matches!(method, Method::KvRangeStream | Method::ElectionObserve) {
             request = call.requests.next().await.unwrap_or_default();
@@ -119,7 +120,8 @@ impl Impersonator {
             self.add_login(&mut call.metadata).await?;
             call.requests = match method {
                 Method::Watch | Method::LeaseKeepAlive => {
-                    let (failure, refused) = (Arc::clone(&failure), Arc::clone(&refused));
+                    let failure = Arc::clone(&failure);
+                    let refused = Arc::clone(&refused);
                     let user = self.clone();
                     let checks = call.requests.map(move |r| user.clone().require(method, r));
                     // A refusal half-closes the stream, so the earlier renewals still get their responses.
@@ -237,10 +239,14 @@ impl<'a> User<'a> {
         let granted = roles.clone().filter_map(|role| inventory.roles.get(role));
         let except = |only| {
             let permissions = granted.clone().flatten().filter(|p| p.access != only);
-            merge(Vec::from_iter(permissions.map(|p| ReadRange {
-                key: p.key.clone(),
-                range_end: p.range_end.clone(),
-            })))
+            merge(
+                permissions
+                    .map(|p| ReadRange {
+                        key: p.key.clone(),
+                        range_end: p.range_end.clone(),
+                    })
+                    .collect::<Vec<_>>(),
+            )
         };
         Self {
             name,

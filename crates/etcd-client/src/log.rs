@@ -154,23 +154,19 @@ type BufferedWatch = mpsc::Receiver<(Result<Vec<Commit>, WatchError>, OwnedSemap
 /// Reads `watch` into a buffer. Closes the watch when the buffer is full or the receiver is dropped.
 fn spawn_buffer(mut watch: HomeWatch, tasks: &TaskGroup) -> BufferedWatch {
     let (sender, receiver) = mpsc::channel(BUFFER_BATCHES);
-    let (stop, budget) = (
-        tasks.token(),
-        Arc::new(Semaphore::new(BUFFER_BYTES as usize)),
-    );
+    let stop = tasks.token();
+    let budget = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
     let read = async move {
         loop {
             let batch = tokio::select! {
                 batch = watch.next_commits() => batch,
                 () = sender.closed() => return,
             };
-            let (bytes, failed) = (
-                batch
-                    .as_deref()
-                    .map_or(0, encoded_bytes)
-                    .min(BUFFER_BYTES as usize),
-                batch.is_err(),
-            );
+            let bytes = batch
+                .as_deref()
+                .map_or(0, encoded_bytes)
+                .min(BUFFER_BYTES as usize);
+            let failed = batch.is_err();
             let Ok(permit) = budget.clone().try_acquire_many_owned(bytes as u32) else {
                 return;
             };
@@ -289,7 +285,8 @@ async fn read_segment(
         from,
     )
     .await?;
-    let (mut commits, mut bytes) = (Vec::<Commit>::new(), 0);
+    let mut commits = Vec::<Commit>::new();
+    let mut bytes = 0;
     while commits.last().is_none_or(|last| last.revision.next() < end) {
         if bytes > bytes_max {
             return Err(CallError::new(
@@ -364,7 +361,8 @@ mod tests {
 
     /// Returns how many segments are read in parallel after many segments of this size.
     fn concurrency(bytes: usize) -> usize {
-        let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
+        let mut budget = MemoryBudget::default();
+        let mut in_flight = VecDeque::new();
         for _ in 0..100 {
             fill(&mut budget, &mut in_flight);
             budget.release(in_flight.pop_front().unwrap(), bytes);
@@ -383,7 +381,8 @@ mod tests {
 
     #[test]
     fn concurrency_drops_as_segments_grow() {
-        let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
+        let mut budget = MemoryBudget::default();
+        let mut in_flight = VecDeque::new();
         fill(&mut budget, &mut in_flight);
         while in_flight.front() != Some(&SEGMENT_BYTES_MIN) {
             budget.release(in_flight.pop_front().unwrap(), 0);
@@ -399,7 +398,8 @@ mod tests {
 
     #[test]
     fn concurrency_recovers_gradually() {
-        let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
+        let mut budget = MemoryBudget::default();
+        let mut in_flight = VecDeque::new();
         fill(&mut budget, &mut in_flight);
         assert!(budget.grow(in_flight[0]));
         in_flight.clear();

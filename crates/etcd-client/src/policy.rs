@@ -174,10 +174,12 @@ impl CachedPolicy {
                 let granted = permissions
                     .iter()
                     .filter(|permission| permission.access != only);
-                Vec::from_iter(granted.map(|permission| ReadRange {
-                    key: permission.key.clone(),
-                    range_end: permission.range_end.clone(),
-                }))
+                granted
+                    .map(|permission| ReadRange {
+                        key: permission.key.clone(),
+                        range_end: permission.range_end.clone(),
+                    })
+                    .collect::<Vec<_>>()
             };
             policy.roles.push(PolicyRole {
                 name: name.clone(),
@@ -236,7 +238,8 @@ impl TokenTtlProbe {
             return is_simple.then_some(IDLE_MIN);
         };
         let idle = test.last_used.elapsed().min(IDLE_MAX);
-        let (home, token) = (cluster.home().as_ref(), test.token.as_slice());
+        let home = cluster.home().as_ref();
+        let token = test.token.as_slice();
         if let Err(error) = (TokenCheck { home, token }).read_index(&[]).await {
             if error.code == Code::Unauthenticated {
                 self.seconds = test.survived_seconds;

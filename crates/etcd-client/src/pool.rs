@@ -396,9 +396,10 @@ impl Endpoint {
             version: state.version.as_ref().map(|(text, _)| text.clone()),
             revision: state.revision,
             healthy: usable && state.alarms.is_none(),
-            last_error: match usable {
-                true => state.alarms.clone(),
-                false => state.last_error.clone(),
+            last_error: if usable {
+                state.alarms.clone()
+            } else {
+                state.last_error.clone()
             },
             warning: state.warning.clone(),
         }

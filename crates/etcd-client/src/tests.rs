@@ -128,7 +128,8 @@ async fn a_write_in_flight_when_the_connection_dies_is_never_sent_again() {
     let dying = Member::start(Behavior::DropConnection).await;
     let healthy = Member::start(Behavior::Answer).await;
     let home = TestHome::of([dying.url(), healthy.url()]).await;
-    let (mut lost, mut answered) = (0, 0);
+    let mut lost = 0;
+    let mut answered = 0;
     while lost == 0 {
         match home.call(Method::KvPut).await {
             Ok(_) => answered += 1,

@@ -186,7 +186,8 @@ impl HomeWatch {
         convert: fn(Event) -> T,
     ) -> Result<Vec<(Revision, Vec<T>)>, WatchError> {
         if self.must_switch {
-            let (from, fragment) = (self.sequencer.expected, self.fragments.is_none());
+            let from = self.sequencer.expected;
+            let fragment = self.fragments.is_none();
             *self = Self::open_with(&self.client, &self.kind, from, fragment).await?;
         }
         let is_behind = self.sequencer.expected <= self.head;
@@ -231,7 +232,8 @@ impl HomeWatch {
 
     /// Waits for the confirmation, for new events or for progress.
     async fn next_progress(&mut self, range: &KeyRange) -> Result<RangeProgress, WatchError> {
-        let (is_confirmation, before) = (self.first.is_some(), self.sequencer.expected);
+        let is_confirmation = self.first.is_some();
+        let before = self.sequencer.expected;
         loop {
             let groups = self.next(|event| event).await?;
             if is_confirmation || self.sequencer.expected > before {

@@ -113,9 +113,10 @@ impl Call {
                 Outcome::Rejected,
             ));
         }
-        match self.send_by.is_some_and(|end| end <= Instant::now()) {
-            true => Err(CallError::no_connection()),
-            false => Ok(()),
+        if self.send_by.is_some_and(|end| end <= Instant::now()) {
+            Err(CallError::no_connection())
+        } else {
+            Ok(())
         }
     }
 

@@ -45,9 +45,10 @@ impl Inspection {
     pub fn of(call: &Call) -> Result<Self, MalformedField> {
         let message = &*call.message;
         let mut found = Self {
-            class: match call.method.latency() == Latency::Blocking {
-                true => CallClass::Waits,
-                false => CallClass::of_method(call.method),
+            class: if call.method.latency() == Latency::Blocking {
+                CallClass::Waits
+            } else {
+                CallClass::of_method(call.method)
             },
             changes_election: false,
             nested_ops: 0,
@@ -130,13 +131,16 @@ impl CallClass {
 
 /// Returns whether every operation of both branches is a read.
 fn scan_txn(txn: &[u8], depth: u32, found: &mut Inspection) -> Result<bool, MalformedField> {
-    let (mut fields, mut is_read_only) = (Fields(txn), true);
+    let mut fields = Fields(txn);
+    let mut is_read_only = true;
     while let Some(field) = fields.try_next()? {
         let (TXN_SUCCESS | TXN_FAILURE, Value::Bytes(operation)) = field else {
             continue;
         };
         found.nested_ops += usize::from(depth < DEPTH_MAX);
-        let (mut requests, mut reads, mut writes) = (Fields(operation), false, false);
+        let mut requests = Fields(operation);
+        let mut reads = false;
+        let mut writes = false;
         while let Some(request) = requests.try_next()? {
             match request {
                 (OP_RANGE, _) => reads = true,
@@ -160,7 +164,8 @@ fn scan_txn(txn: &[u8], depth: u32, found: &mut Inspection) -> Result<bool, Malf
 
 /// Whether the field `number` of `message` is the id of a lease that is reserved for hub elections.
 fn is_election(message: &[u8], number: u32) -> Result<bool, MalformedField> {
-    let (mut fields, mut found) = (Fields(message), false);
+    let mut fields = Fields(message);
+    let mut found = false;
     while let Some((field, value)) = fields.try_next()? {
         let lease = value.varint().filter(|_| field == number);
         found |= lease.is_some_and(|id| LeaseId::new(id.cast_signed()).is_hub_election());

@@ -415,15 +415,13 @@ impl Load {
     /// Returns the origin and cost with which a login waits. The share of its address and class is divided between
     /// user names and then passwords, or for repeated logins between connections.
     fn rank_login(&self, call: &Call, is_first: bool) -> (Origin, u64) {
-        let (
-            Origin {
-                node,
-                address,
-                connection,
-                ..
-            },
-            name,
-        ) = (call.origin, bytes(&call.message, 1));
+        let Origin {
+            node,
+            address,
+            connection,
+            ..
+        } = call.origin;
+        let name = bytes(&call.message, 1);
         let credentials = self.hasher.hash_one((name, bytes(&call.message, 2))) as u32;
         let attempt = u64::from(connection) << 32 | u64::from(credentials);
         let keep_first = |first: u64| (first >> 32 != u64::from(connection)).then_some(attempt);
@@ -479,7 +477,9 @@ impl Admitted<'_> {
         call: &Call,
         response: impl Future<Output = Result<Reply, CallError>>,
     ) -> Result<Reply, CallError> {
-        let (load, now, expected) = (self.load, Instant::now(), duration(self.cost));
+        let load = self.load;
+        let now = Instant::now();
+        let expected = duration(self.cost);
         limits::note_etcd_work(expected);
         self.sent = Some(now);
         if self.runs_alone() {
@@ -702,7 +702,7 @@ mod tests {
                     format!("guess{}", n % passwords),
                 )
             };
-            let mut attack = FuturesUnordered::from_iter((0..500).map(guess)).count();
+            let mut attack = (0..500).map(guess).collect::<FuturesUnordered<_>>().count();
             let _ = tokio::time::timeout(Duration::from_secs(1), &mut attack).await;
             let started = Instant::now();
             let client = login(load, (address, 1002), name, "secret".into())
@@ -733,7 +733,10 @@ mod tests {
                 let name = format!("user{}", n % names);
                 login(load, (1, 1 + n % connections), &name, password.into()).await
             };
-            let mut attack = FuturesUnordered::from_iter((0..3000).map(hostile)).count();
+            let mut attack = (0..3000)
+                .map(hostile)
+                .collect::<FuturesUnordered<_>>()
+                .count();
             let _ = tokio::time::timeout(Duration::from_secs(1), &mut attack).await;
             let (result, _) = tokio::join!(tokio::time::timeout(25 * BCRYPT, client()), attack);
             assert!(matches!(result, Ok(Ok(_))), "{case:?}");
@@ -762,12 +765,14 @@ mod tests {
         ] {
             for timeout in [None, Some(Duration::from_secs(180))] {
                 let load = &load();
-                let calls = FuturesUnordered::from_iter((1..=clients).map(|connection| {
-                    let mut call = Call::encode(method, &());
-                    call.origin.connection = connection;
-                    call.deadline = timeout.map(|timeout| Instant::now() + timeout);
-                    send(load, call, latency)
-                }));
+                let calls: FuturesUnordered<_> = (1..=clients)
+                    .map(|connection| {
+                        let mut call = Call::encode(method, &());
+                        call.origin.connection = connection;
+                        call.deadline = timeout.map(|timeout| Instant::now() + timeout);
+                        send(load, call, latency)
+                    })
+                    .collect();
                 let results: Vec<_> = calls.collect().await;
                 let error = results.into_iter().find_map(Result::err);
                 assert!(error.is_none(), "{method:?}, {timeout:?}: {error:?}");
@@ -793,7 +798,7 @@ mod tests {
                     }
                 }
             };
-            let clients = FuturesUnordered::from_iter((0..CLIENTS).map(log_in));
+            let clients: FuturesUnordered<_> = (0..CLIENTS).map(log_in).collect();
             let admitted = clients
                 .take_until(sleep(bcrypt * CLIENTS + TIMEOUT))
                 .count();
@@ -805,7 +810,8 @@ mod tests {
     async fn an_outage_of_etcd_is_not_reported_as_too_many_requests() {
         let call = &Call::encode(Method::AuthAuthenticate, &());
         for (outage, expected) in [(12, None), (600, Some(tonic::Code::Unavailable))] {
-            let (load, started) = (&load(), Instant::now());
+            let load = &load();
+            let started = Instant::now();
             let etcd = async || {
                 if started.elapsed().as_secs() < outage {
                     sleep(Duration::from_secs(3)).await;
@@ -875,7 +881,10 @@ mod tests {
                 let response = admitted.send(&call, etcd.unary(call.clone()));
                 timeout(cancelled_after, response).await.unwrap_err();
             };
-            let mut flood = FuturesUnordered::from_iter((0..5000).map(write)).count();
+            let mut flood = (0..5000)
+                .map(write)
+                .collect::<FuturesUnordered<_>>()
+                .count();
             while timeout(LINGER_MIN, &mut flood).await.is_err() {
                 assert!(etcd.backlog().as_millis() <= 512, "{:?}", call.method);
             }
@@ -902,7 +911,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_that_already_wait_learn_that_a_lease_is_large() {
-        let (load, in_flight) = (&load(), &AtomicU64::new(0));
+        let load = &load();
+        let in_flight = &AtomicU64::new(0);
         let call = &Call::encode(
             Method::LeaseTimeToLive,
             &pb::LeaseTimeToLiveRequest { id: 1, keys: true },
@@ -926,7 +936,9 @@ mod tests {
             admitted.send(call, response).await.unwrap();
             others
         };
-        let others: Vec<_> = FuturesUnordered::from_iter((0..100).map(list))
+        let others: Vec<_> = (0..100)
+            .map(list)
+            .collect::<FuturesUnordered<_>>()
             .collect()
             .await;
         let uninformed = (WINDOW_COST / LEASE_LIST_COST) as usize;

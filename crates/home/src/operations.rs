@@ -70,7 +70,8 @@ impl OperationKind {
 /// # Errors
 /// There are more than etcd accepts. Other invalid requests are left for etcd to reject.
 pub fn list(call: &Call) -> Result<Vec<Operation>, CallError> {
-    let (mut all, message) = (Vec::new(), &*call.message);
+    let mut all = Vec::new();
+    let message = &*call.message;
     // Locks and elections sort the keys under `NAME/`, and may add one that ends with a lease id.
     let under = |name: &[u8], last: &str| [name, b"/", last.as_bytes()].concat();
     match call.method {
@@ -111,9 +112,10 @@ pub fn list(call: &Call) -> Result<Vec<Operation>, CallError> {
         }
         _ => {}
     }
-    match all.len() > OPERATIONS_MAX {
-        true => Err(EtcdError::TOO_MANY_OPS.into()),
-        false => Ok(all),
+    if all.len() > OPERATIONS_MAX {
+        Err(EtcdError::TOO_MANY_OPS.into())
+    } else {
+        Ok(all)
     }
 }
 
@@ -232,7 +234,10 @@ pub(crate) async fn cost(
     });
     operations.sort_by(|a, b| a.range.span().start.cmp(b.range.span().start));
     // Overlapping operations form a group. Reading its keys once is taken to cost as much as its largest operation.
-    let (mut total, mut earlier_groups, mut largest, mut reads) = (0, 0, 0, 0);
+    let mut total = 0;
+    let mut earlier_groups = 0;
+    let mut largest = 0;
+    let mut reads = 0;
     let mut furthest: Option<&KeyRange> = None;
     for operation in &operations {
         let span = operation.range.span();
@@ -359,7 +364,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_transaction_may_read_every_key_but_not_the_same_ones_again_and_again() {
-        let (large, revision) = (vec![0; MIB as usize], Revision::new(9));
+        let large = vec![0; MIB as usize];
+        let revision = Revision::new(9);
         let keys = (0..100)
             .map(|n| (format!("big/{n:02}"), &large[..]))
             .chain((0..100_000).map(|n| (format!("small/{n}"), &[][..])));
@@ -408,7 +414,9 @@ mod tests {
         };
         let cases = [
             (
-                Vec::from_iter((0..100).map(|n| get(&format!("big/{n:02}")))),
+                (0..100)
+                    .map(|n| get(&format!("big/{n:02}")))
+                    .collect::<Vec<_>>(),
                 Some(100),
             ),
             (vec![Request::RequestRange(page.clone())], Some(2)),
@@ -423,9 +431,9 @@ mod tests {
             (vec![get("small/1"); 128], Some(7)),
             (vec![get("big/01"); 100], None),
             (
-                Vec::from_iter(
-                    (0..100).map(|n| Request::RequestRange(range("big/01", &format!("big/01{n}")))),
-                ),
+                (0..100)
+                    .map(|n| Request::RequestRange(range("big/01", &format!("big/01{n}"))))
+                    .collect::<Vec<_>>(),
                 None,
             ),
             (

@@ -141,13 +141,11 @@ mod tests {
             limit: limit as i64,
             ..PageCursor::new(span, 1 << 20, limit as i64)
         };
-        let (mut cost, mut returned) = (
-            Cost {
-                pages: 0,
-                counted: 0,
-            },
-            Vec::new(),
-        );
+        let mut cost = Cost {
+            pages: 0,
+            counted: 0,
+        };
+        let mut returned = Vec::new();
         while let Some((range, limit)) = cursor.next_page() {
             assert!(!range.span().is_empty());
             let rest = keys.range::<[u8], _>((Included(range.span().start), Unbounded));

@@ -175,7 +175,8 @@ impl Home for ScopedHome {
     }
 
     async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
-        let (method, scope) = (call.method, self.scope.clone());
+        let method = call.method;
+        let scope = self.scope.clone();
         // A unary method sent as a stream would bypass the response filter above.
         if !matches!(
             method,

@@ -281,7 +281,9 @@ mod tests {
     proptest! {
         #[test]
         fn leases_match_the_model(steps in prop::collection::vec(step(), 1..150)) {
-            let (mut leases, mut model, mut now) = (Leases::new(), Model::default(), 0);
+            let mut leases = Leases::new();
+            let mut model = Model::default();
+            let mut now = 0;
             for step in &steps {
                 apply(&mut leases, &mut model, step, &mut now);
                 prop_assert!(leases.ids().map(LeaseId::get).eq(model.leases.keys().copied()));

@@ -253,7 +253,8 @@ fn range_in(
     records.retain(|record| max_create == 0 || record.fields().create_revision.get() <= max_create);
     records.retain(|record| min_create == 0 || record.fields().create_revision.get() >= min_create);
     records.sort_by(|a, b| {
-        let (a, b) = (a.fields(), b.fields());
+        let a = a.fields();
+        let b = b.fields();
         let order = match query.sort_target {
             SortTarget::Key => a.key.cmp(b.key),
             SortTarget::Version => a.version.cmp(&b.version),

@@ -77,7 +77,7 @@ impl<'a> RangeQuery<'a> {
             SortTarget::Mod => records.sort_by_cached_key(Record::mod_revision),
             SortTarget::Value => {
                 // This decodes each record once, and not for each comparison.
-                let mut order = Vec::from_iter(records.iter().map(|r| (r.fields().value, r)));
+                let mut order: Vec<_> = records.iter().map(|r| (r.fields().value, r)).collect();
                 order.sort_by_key(|(value, _)| *value);
                 records = order.into_iter().map(|(_, r)| r.clone()).collect();
             }

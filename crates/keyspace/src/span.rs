@@ -279,7 +279,8 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_overlap_if_they_share_a_key(a in bytes(), b in bytes(), c in bytes(), d in bytes()) {
-            let (one, two) = (KeySpan::from_wire(&a, &b), KeySpan::from_wire(&c, &d));
+            let one = KeySpan::from_wire(&a, &b);
+            let two = KeySpan::from_wire(&c, &d);
             let starts = [&a, &c];
             let both = starts.iter().any(|key| one.contains(key) && two.contains(key));
             // If two ranges overlap, one contains the start of the other.

@@ -210,7 +210,8 @@ impl Keyspace {
 
     /// Rolls back about `budget` events after revision `to`. Returns whether more remain.
     pub(crate) fn rewind(&mut self, to: Revision, mut budget: usize) -> Result<bool, RewindError> {
-        let (current, floor) = (self.revision, self.floor());
+        let current = self.revision;
+        let floor = self.floor();
         match self.pins.get_mut().keys().next_back() {
             _ if to > current => return Err(RewindError::Future { current }),
             _ if to < floor => return Err(RewindError::Evicted { floor }),
@@ -254,7 +255,8 @@ impl Keyspace {
         condition: impl Fn(&Record) -> bool,
     ) -> Option<bool> {
         let mut scan = self.scan(RangeQuery::of(*span)).ok()?;
-        let (mut any, mut holds) = (false, true);
+        let mut any = false;
+        let mut holds = true;
         loop {
             let mut budget = Budget {
                 visits: 512,
@@ -326,7 +328,9 @@ impl Keyspace {
 
     /// Starts a scan. Checks its revision in the same order as etcd.
     pub(crate) fn scan<'q>(&self, query: RangeQuery<'q>) -> Result<RangeScan<'q>, ReadError> {
-        let (current, compacted, floor) = (self.revision, self.compacted, self.floor());
+        let current = self.revision;
+        let compacted = self.compacted;
+        let floor = self.floor();
         match query.revision.unwrap_or(current) {
             at if at > current => Err(ReadError::Future { current }),
             at if at < compacted => Err(ReadError::Compacted { compacted }),

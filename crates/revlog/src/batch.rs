@@ -168,7 +168,8 @@ impl BatchHeader {
         let codec = Codec::from_wire(flags & FLAG_CODEC).ok_or(Malformed("unknown codec"))?;
         let mut reader = Reader::new(body);
         let epoch = Epoch::new(reader.varint()?);
-        let (first, span) = (reader.varint()?, reader.varint()?);
+        let first = reader.varint()?;
+        let span = reader.varint()?;
         let events = u32::try_from(reader.varint()?).map_err(|_| Malformed("too many events"))?;
         let membership = if flags & FLAG_START != 0 {
             GroupMembership::Start(GroupId::new(u64::from_le_bytes(reader.array()?)))

@@ -96,7 +96,8 @@ impl ChunkDecoder {
     /// Decodes a complete frame. The decoder remains usable after an error.
     pub fn decode(&mut self, frame: &[u8]) -> Result<Vec<Record>, DecodeError> {
         let mut body = frame::parse(Kind::CHUNK, frame)?.without_flags()?;
-        let (count, raw_len) = (body.varint()?, body.varint()?);
+        let count = body.varint()?;
+        let raw_len = body.varint()?;
         if raw_len > CHUNK_BYTES_MAX as u64 {
             return Err(Malformed("payload too large"));
         }
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn decoder_recovers_after_a_corrupt_chunk() {
-        let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
+        let mut encoder = ChunkEncoder::new();
+        let mut decoder = ChunkDecoder::new();
         let records = [put(b"k", b"v", rev(3))];
         let good = encoder.encode(&records);
         let mut cut = Vec::new();
@@ -187,8 +189,10 @@ mod tests {
     proptest! {
         #[test]
         fn records_round_trip_through_a_fragmented_stream(log in any_commits(30), cut in 1..50_usize) {
-            let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
-            let (mut reader, mut back) = (ChunkReader::default(), Vec::new());
+            let mut encoder = ChunkEncoder::new();
+            let mut decoder = ChunkDecoder::new();
+            let mut reader = ChunkReader::default();
+            let mut back = Vec::new();
             let stream: Vec<u8> = log.iter().flat_map(|c| encoder.encode(&c.records)).collect();
             for part in stream.chunks(cut) {
                 reader.push(Bytes::copy_from_slice(part));

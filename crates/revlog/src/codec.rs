@@ -330,7 +330,8 @@ mod tests {
 
     #[test]
     fn out_of_sequence_batch_leaves_the_decoder_unchanged() {
-        let (batches, other) = (group(1, 1..=4, 1), group(2, 1..=4, 1));
+        let batches = group(1, 1..=4, 1);
+        let other = group(2, 1..=4, 1);
         let mut decoder = Decoder::new();
         assert_eq!(
             decoder.decode(&batches[1]),
@@ -420,8 +421,10 @@ mod tests {
                 group_raw_bytes,
                 ..config(codec)
             };
-            let (mut encoder, mut decoder) = (Encoder::new(config, GroupId::new(9)), Decoder::new());
-            let (mut rest, mut back) = (&log[..], Vec::new());
+            let mut encoder = Encoder::new(config, GroupId::new(9));
+            let mut decoder = Decoder::new();
+            let mut rest = &log[..];
+            let mut back = Vec::new();
             for cut in cuts {
                 if rest.is_empty() {
                     break;

@@ -127,7 +127,8 @@ impl Epochs {
     pub fn divergence(&self, position: Position, current: Epoch) -> Option<Revision> {
         // If the reader's epoch is later than `current`, the result is `None`: that reader has already checked
         // its position against `current`.
-        let (mut ours, mut theirs) = (current, position.epoch.min(current));
+        let mut ours = current;
+        let mut theirs = position.epoch.min(current);
         let mut lowest: Option<Revision> = None;
         while ours != theirs {
             let Ok(index) = self.find(ours.max(theirs)) else {

@@ -201,7 +201,9 @@ mod tests {
             let mut encoder = encoder(codec, 3);
             let batches: Vec<Batch> = log.chunks(2).map(|c| encoder.encode(c)).collect();
             let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
-            let (mut reader, mut read, mut rest) = (BatchReader::default(), Vec::new(), &stream[..]);
+            let mut reader = BatchReader::default();
+            let mut read = Vec::new();
+            let mut rest = &stream[..];
             for cut in cuts.iter().cycle() {
                 let (now, later) = rest.split_at((*cut).min(rest.len()));
                 reader.push(Bytes::copy_from_slice(now));

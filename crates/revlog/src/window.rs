@@ -194,7 +194,8 @@ impl Window {
     pub fn push(&mut self, batch: Batch) -> Result<PushOutcome, PushError> {
         let at = self.position.ok_or(PushError::Unpositioned)?;
         let at = self.admit_epoch(at, &batch)?;
-        let (expected, first) = (at.revision.next(), batch.first());
+        let expected = at.revision.next();
+        let first = batch.first();
         if first > expected {
             return Err(PushError::Gap { expected, first });
         }
@@ -207,7 +208,8 @@ impl Window {
     /// Checks that the batch's epoch does not diverge from the window's. Returns `at` with the later of the
     /// two epochs.
     fn admit_epoch(&self, at: Position, batch: &Batch) -> Result<Position, PushError> {
-        let (found, now) = (batch.epoch(), at.epoch);
+        let found = batch.epoch();
+        let now = at.epoch;
         let of_batch = Position {
             epoch: found,
             revision: batch.last(),
@@ -292,9 +294,10 @@ impl Window {
             return Ok(cursor);
         }
         let Some(newest) = self.groups.back() else {
-            return match from == expected {
-                true => Ok(self.origin),
-                false => Err(SeekError::Before { first: expected }),
+            return if from == expected {
+                Ok(self.origin)
+            } else {
+                Err(SeekError::Before { first: expected })
             };
         };
         let holds = |group: &&Group| group.first() <= from && from <= group.last();

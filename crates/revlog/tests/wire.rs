@@ -44,7 +44,8 @@ fn uncompressed_batch_is_byte_for_byte_the_same() {
 #[test]
 fn stored_compressed_batches_decode() {
     for (codec, name) in [(Codec::Zstd, "zstd"), (Codec::Continuous, "continuous")] {
-        let (mut encoder, mut decoder) = (encoder(codec), Decoder::new());
+        let mut encoder = encoder(codec);
+        let mut decoder = Decoder::new();
         for (number, commits) in commits().chunks(2).enumerate() {
             let current = encoder.encode(commits);
             let name = format!("batch-{name}-{number}-v1.bin");

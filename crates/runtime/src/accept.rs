@@ -157,7 +157,9 @@ impl Server {
         H: Fn(Connection) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let (server, limiter, handler) = (self.clone(), Arc::clone(limiter), Arc::new(handler));
+        let server = self.clone();
+        let limiter = Arc::clone(limiter);
+        let handler = Arc::new(handler);
         self.listeners.spawn_until_stopped("accept", async move {
             loop {
                 let (stream, peer) = next_connection(|| listener.accept(), || {}).await;
@@ -169,7 +171,9 @@ impl Server {
                 let (Some(charge), Ok(())) = (charge, stream.set_nodelay(true)) else {
                     continue;
                 };
-                let (tls, handler, draining) = (tls.clone(), Arc::clone(&handler), server.draining());
+                let tls = tls.clone();
+                let handler = Arc::clone(&handler);
+                let draining = server.draining();
                 server.connections.spawn("connection", async move {
                     let account = Arc::clone(charge.account());
                     let serving = Box::pin(tls::serve(tls.as_deref(), stream, move |stream, common_name| {

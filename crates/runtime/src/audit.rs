@@ -145,12 +145,16 @@ impl Entry {
         (action, outcome): (&str, &str),
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Self {
-        let cut = |text: &[u8]| match text.len() > KEY_BYTES_MAX {
-            true => escape(&text[..KEY_BYTES_MAX]) + "…",
-            false => escape(text),
+        let cut = |text: &[u8]| {
+            if text.len() > KEY_BYTES_MAX {
+                escape(&text[..KEY_BYTES_MAX]) + "…"
+            } else {
+                escape(text)
+            }
         };
         let mut keys = keys.into_iter();
-        let (mut listed, mut bytes) = (Vec::new(), 0);
+        let mut listed = Vec::new();
+        let mut bytes = 0;
         let count = if event == Event::Denied { 1 } else { KEYS_MAX };
         while listed.len() < count
             && bytes < LISTED_BYTES_MAX
@@ -252,12 +256,11 @@ impl Queue {
                 self.denials_until_ms.min(limit)
             };
         }
-        match fits {
-            true => {
-                self.bytes = bytes;
-                self.entries.push(entry);
-            }
-            false => self.dropped += 1,
+        if fits {
+            self.bytes = bytes;
+            self.entries.push(entry);
+        } else {
+            self.dropped += 1;
         }
         fits
     }

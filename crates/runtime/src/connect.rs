@@ -18,7 +18,7 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 ///
 /// The caller must set a deadline. Cancel-safe.
 pub async fn tcp(target: impl ToSocketAddrs) -> io::Result<TcpStream> {
-    let addresses = Vec::from_iter(lookup_host(target).await?);
+    let addresses: Vec<_> = lookup_host(target).await?.collect();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let stream = first(addresses, TcpStream::connect, |error| last = error).await;
     stream.ok_or(last)

@@ -6,17 +6,21 @@ use std::fmt::Write;
 /// backslash is doubled. [`unescape`] reverses this.
 pub fn escape(name: &[u8]) -> String {
     let parts = name.split(|byte| *byte == b'\\').map(escape_line);
-    Vec::from_iter(parts).join("\\\\")
+    parts.collect::<Vec<_>>().join("\\\\")
 }
 
 /// Like [`escape`], but keeps backslashes and line breaks. The result is for reading only.
 pub fn escape_lines(text: &[u8]) -> String {
-    Vec::from_iter(text.split(|byte| *byte == b'\n').map(escape_line)).join("\n")
+    text.split(|byte| *byte == b'\n')
+        .map(escape_line)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Reverses [`escape`]. A backslash that starts no escape sequence stands for itself.
 pub fn unescape(text: &str) -> Vec<u8> {
-    let (mut name, mut rest) = (Vec::new(), text.as_bytes());
+    let mut name = Vec::new();
+    let mut rest = text.as_bytes();
     let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
     loop {
         let (byte, length) = match *rest {
@@ -42,9 +46,10 @@ fn escape_line(bytes: &[u8]) -> String {
     };
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            match is_invisible(c) {
-                true => push_hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes()),
-                false => text.push(c),
+            if is_invisible(c) {
+                push_hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes())
+            } else {
+                text.push(c)
             }
         }
         push_hex(&mut text, chunk.invalid());

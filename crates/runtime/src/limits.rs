@@ -353,9 +353,10 @@ impl Client {
         quarters: Option<usize>,
     ) -> Result<(), LimitExceeded> {
         let limit = self.limiter.config.limits[resource as usize];
-        let reserved = match own <= limit.per_client.div_ceil(LIGHT_FRACTION) {
-            true => 0,
-            false => limit.total / RESERVED_FRACTION,
+        let reserved = if own <= limit.per_client.div_ceil(LIGHT_FRACTION) {
+            0
+        } else {
+            limit.total / RESERVED_FRACTION
         };
         let is_exempt = || {
             resource != Resource::Connections
@@ -529,7 +530,8 @@ impl Charge {
     }
 
     fn check(&self, more: usize, quarters: usize) -> Result<(), LimitExceeded> {
-        let (client, index) = (&self.account.client, self.resource as usize);
+        let client = &self.account.client;
+        let index = self.resource as usize;
         let [connection, own, total] = [&self.account.used, &client.used, &client.limiter.used]
             .map(|used| used[index].load(Relaxed).saturating_add(more));
         match self.oversize_slot {
@@ -546,7 +548,8 @@ impl Charge {
         if difference == 0 {
             return;
         }
-        let (client, index) = (&self.account.client, self.resource as usize);
+        let client = &self.account.client;
+        let index = self.resource as usize;
         client.limiter.used[index].fetch_add(difference, Relaxed);
         if self.oversize_slot.is_none() {
             client.used[index].fetch_add(difference, Relaxed);
@@ -652,7 +655,7 @@ mod tests {
             };
             let heavy = charge(per_client).unwrap();
             assert!(heavy.account.charge(Resource::Streams, 1).is_err() && charge(17).is_err());
-            let light = Vec::from_iter(std::iter::from_fn(|| charge(16).ok()));
+            let light: Vec<_> = std::iter::from_fn(|| charge(16).ok()).collect();
             assert_eq!(light.len(), light_connections);
         }
     }

@@ -64,7 +64,11 @@ pub fn assert_repeats(run: impl Fn() -> String) {
     let mut lines = first.lines().zip(second.lines());
     if let Some(at) = lines.position(|(one, other)| one != other) {
         let shown = |log: &str| {
-            Vec::from_iter(log.lines().take(at + 1).skip(at.saturating_sub(8))).join("\n")
+            log.lines()
+                .take(at + 1)
+                .skip(at.saturating_sub(8))
+                .collect::<Vec<_>>()
+                .join("\n")
         };
         panic!("the runs differ:\n{}\n\n{}", shown(&first), shown(&second));
     }
@@ -128,7 +132,7 @@ impl Process {
     }
 
     fn wake_all(&self) {
-        let mut tasks = Vec::from_iter(self.state.lock().tasks.values().cloned());
+        let mut tasks: Vec<_> = self.state.lock().tasks.values().cloned().collect();
         fastrand::shuffle(&mut tasks);
         tasks.into_iter().for_each(Waker::wake);
     }
@@ -136,7 +140,9 @@ impl Process {
 
 /// Makes `task` a part of the current process, if there is one.
 pub fn inherit<F: Future<Output = ()>>(task: F) -> impl Future<Output = ()> + use<F> {
-    let (process, mut task, mut id) = (Process::current(), Box::pin(task), None);
+    let process = Process::current();
+    let mut task = Box::pin(task);
+    let mut id = None;
     poll_fn(move |context| {
         let Some(process) = &process else {
             return task.as_mut().poll(context);
@@ -148,7 +154,8 @@ pub fn inherit<F: Future<Output = ()>>(task: F) -> impl Future<Output = ()> + us
             state.tasks.insert(state.last_id, context.waker().clone());
             state.last_id
         });
-        let (is_killed, is_frozen) = (state.is_killed, state.is_frozen);
+        let is_killed = state.is_killed;
+        let is_frozen = state.is_frozen;
         drop(state);
         let result = match (is_killed, is_frozen) {
             (true, _) => Poll::Ready(()),

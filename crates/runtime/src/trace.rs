@@ -288,7 +288,10 @@ fn parse(headers: &HeaderMap) -> Option<(SpanContext, bool)> {
             .filter(|field| field.len() == digits && field.bytes().all(is_hex))?;
         u128::from_str_radix(field, 16).ok()
     };
-    let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+    let version = hex(2)?;
+    let trace = hex(32)?;
+    let span = hex(16)? as u64;
+    let flags = hex(2)?;
     // Later versions may append fields.
     let is_valid =
         trace != 0 && span != 0 && version != 0xff && (version > 0 || fields.next().is_none());

@@ -175,7 +175,8 @@ pub(crate) struct LinkHome {
 
 impl LinkHome {
     pub(crate) fn new(links: Arc<dyn LinkProvider>, tasks: &TaskGroup) -> Arc<Self> {
-        let (client, tasks) = (Client(links), tasks.child("calls"));
+        let client = Client(links);
+        let tasks = tasks.child("calls");
         let prober = client.clone();
         let probe = move || {
             let client = prober.clone();
@@ -258,9 +259,10 @@ impl Home for LinkHome {
     }
 
     fn failover_timeout(&self) -> Duration {
-        match self.client.0.is_cut_off() {
-            true => Duration::ZERO,
-            false => Duration::from_millis(self.failover_timeout_ms.load(Ordering::Relaxed).into()),
+        if self.client.0.is_cut_off() {
+            Duration::ZERO
+        } else {
+            Duration::from_millis(self.failover_timeout_ms.load(Ordering::Relaxed).into())
         }
     }
 
@@ -277,7 +279,8 @@ impl Home for LinkHome {
                 .message(&head)
                 .frame(call.message.clone())
         };
-        let (kind, is_repeatable) = (StreamKind::UnaryCall, call.method.is_repeatable());
+        let kind = StreamKind::UnaryCall;
+        let is_repeatable = call.method.is_repeatable();
         match self
             .client
             .request(
@@ -427,7 +430,8 @@ impl Client {
             StreamKind::UnaryCall => CallError::deadline_exceeded(Outcome::Unknown),
             _ => CallError::etcd(EtcdError::TIMEOUT, Outcome::Unknown),
         };
-        let (mut attempts, started) = (0, Instant::now());
+        let mut attempts = 0;
+        let started = Instant::now();
         loop {
             let (link, mut send, recv) = self.open(kind, deadline).await?;
             attempts += 1;
@@ -444,9 +448,10 @@ impl Client {
                 // The hub did not send the call to etcd, so the next hub may get it. A hub that stops has sent
                 // a notice, which can arrive after this response.
                 Ok(Err(error)) if error.outcome == Outcome::NotSent => {
-                    let limit = match error.is_no_connection() {
-                        true => LINK_TIMEOUT.saturating_sub(started.elapsed()),
-                        false => Duration::ZERO,
+                    let limit = if error.is_no_connection() {
+                        LINK_TIMEOUT.saturating_sub(started.elapsed())
+                    } else {
+                        Duration::ZERO
                     };
                     let replaced =
                         wait_before_sending(limit, deadline, self.0.wait_until_replaced(&link))

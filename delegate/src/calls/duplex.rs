@@ -232,9 +232,10 @@ impl FlowControl {
     }
 
     fn on_received(&self, len: usize) -> Result<(), CreditExceeded> {
-        match self.unread.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
-            true => Err(CreditExceeded),
-            false => Ok(()),
+        if self.unread.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
+            Err(CreditExceeded)
+        } else {
+            Ok(())
         }
     }
 
@@ -266,7 +267,8 @@ mod tests {
 
     #[test]
     fn read_bytes_return_as_credit() {
-        let (sender, receiver) = (FlowControl::new(), FlowControl::new());
+        let sender = FlowControl::new();
+        let receiver = FlowControl::new();
         let mut random = fastrand::Rng::with_seed(5);
         let mut in_flight = std::collections::VecDeque::new();
         let mut delivered = 0_u64;

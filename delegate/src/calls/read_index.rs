@@ -56,9 +56,12 @@ impl ReadIndexBatcher {
             let home = home.clone();
             async move { home.read_index(kind).await }.boxed()
         };
-        let limit = move || match is_gated() {
-            true => SLOW_IN_FLIGHT_MAX,
-            false => HUB_IN_FLIGHT_MAX,
+        let limit = move || {
+            if is_gated() {
+                SLOW_IN_FLIGHT_MAX
+            } else {
+                HUB_IN_FLIGHT_MAX
+            }
         };
         Self::new(Box::new(probe), Duration::ZERO, Box::new(limit), tasks)
     }
@@ -167,7 +170,8 @@ mod tests {
         let started = Instant::now();
         let requests = (0..500).map(|number| async move {
             sleep(Duration::from_millis(2 * number)).await;
-            let (arrived, sent_before) = (Instant::now(), SENT.load(Ordering::SeqCst));
+            let arrived = Instant::now();
+            let sent_before = SENT.load(Ordering::SeqCst);
             assert!(batcher.read_index().await.unwrap().revision.get() > sent_before);
             // One interval plus the probe itself.
             assert!(arrived.elapsed() <= Duration::from_millis(355));

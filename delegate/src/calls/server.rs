@@ -59,7 +59,8 @@ impl PeerRights<'_> {
         message: Bytes,
     ) -> Result<(Call, ConvertError), CallError> {
         const NO_RIGHT: &str = "add this gateway and that user to hub.certificate_users with `meridian config set`, or use a password";
-        let (user, mut call) = (head.certificate_user.take(), head.into_call(message)?);
+        let user = head.certificate_user.take();
+        let mut call = head.into_call(message)?;
         call.is_ungated &= self.is_hub;
         // Only a hub forwards the calls of other regions.
         if let Some(author) = call.author.as_mut().filter(|_| !self.is_hub) {

@@ -150,8 +150,8 @@ impl Pump {
             return Ok(position.revision.next());
         }
         let header = read_index(&*self.home).await?;
-        let (revision, without_record) =
-            (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
+        let revision = header.revision;
+        let without_record = (ClusterId(header.cluster_id), Epoch::ZERO);
         let (cluster_id, epoch) = self.relay.hub_identity().unwrap_or(without_record);
         self.relay
             .reset_to(cluster_id, Position { epoch, revision });
@@ -170,7 +170,8 @@ impl Pump {
                 self.encoder.restart();
             }
             let batch = self.encoder.encode(next);
-            let (revision, bytes) = (batch.first(), batch.raw_len());
+            let revision = batch.first();
+            let bytes = batch.raw_len();
             if bytes > READABLE_BYTES_MAX {
                 return Err(Interruption::Reset(format!(
                     "revision {revision} is too large for the log ({bytes} bytes); nodes need a snapshot"
@@ -227,16 +228,15 @@ mod tests {
     impl Fixture {
         /// Starts a pump at revision 10. Each fault affects one opening of the log.
         fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
-            let (home, server) = (
-                FakeCluster::new(7, 10),
-                LogServer::new(
-                    64 << 20,
-                    LogAccess::Hub(tokio::sync::watch::channel(Default::default()).1),
-                    None,
-                ),
+            let home = FakeCluster::new(7, 10);
+            let server = LogServer::new(
+                64 << 20,
+                LogAccess::Hub(tokio::sync::watch::channel(Default::default()).1),
+                None,
             );
             home.faults(faults);
-            let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
+            let replaced = Arc::new(Notify::new());
+            let tasks = TaskGroup::root("test");
             tasks.spawn_permanent(
                 "pump",
                 Pump::new(home.clone(), home.clone(), &server).run(replaced.clone()),
@@ -257,7 +257,8 @@ mod tests {
 
         fn revisions(&self, from: i64) -> Vec<i64> {
             let mut cursor = self.relay.seek(rev(from), None).unwrap();
-            let (mut batches, mut decoder) = (Vec::<Batch>::new(), Decoder::new());
+            let mut batches = Vec::<Batch>::new();
+            let mut decoder = Decoder::new();
             self.relay
                 .read(&mut cursor, usize::MAX, &mut batches)
                 .unwrap();

@@ -66,7 +66,7 @@ impl Reach {
             .filter(|(_, is_hub)| **is_hub)
             .map(|(node, _)| &node.region);
         Self {
-            sites: std::collections::BTreeSet::from_iter(sites).len(),
+            sites: sites.collect::<std::collections::BTreeSet<_>>().len(),
             remote: remote.len(),
             local: local.len(),
         }
@@ -257,7 +257,8 @@ impl Registry {
 
     /// The nodes of the peer's region that follow it in the order of names, and have at least its rights.
     pub(super) fn neighbours_of(&self, link: &Link) -> Vec<NeighbourAddress> {
-        let (node, scope) = (link.peer(), &link.peer_identity().scope);
+        let node = link.peer();
+        let scope = &link.peer_identity().scope;
         let first = NodeName {
             region: node.region.clone(),
             name: String::new(),
@@ -283,7 +284,8 @@ impl Registry {
 
     /// Notes that this hub has declined a hello.
     pub(super) fn turn_away(&mut self, link: &Link, hello: &Hello) {
-        let (now, is_hub) = (Instant::now(), link.peer_is_hub());
+        let now = Instant::now();
+        let is_hub = link.peer_is_hub();
         if hello.has_hub {
             self.turned_away.remove(link.peer());
         } else if let Some(node) = self.turned_away.get_mut(link.peer()) {
@@ -419,11 +421,10 @@ mod tests {
     #[test]
     fn sites_count_before_other_regions_and_those_before_the_own() {
         let reach = |nodes: &[(&str, &str, bool)]| {
-            let nodes = Vec::from_iter(
-                nodes
-                    .iter()
-                    .map(|(region, name, is_hub)| (node(region, name), *is_hub)),
-            );
+            let nodes: Vec<_> = nodes
+                .iter()
+                .map(|(region, name, is_hub)| (node(region, name), *is_hub))
+                .collect();
             Reach::of("us", nodes.iter().map(|(name, is_hub)| (name, *is_hub)))
         };
         let gateways = reach(&[("ap", "a", false), ("ap", "b", false)]);

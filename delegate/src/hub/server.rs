@@ -107,7 +107,8 @@ impl HubServer {
     }
 
     pub(super) async fn run(self: Arc<Self>, home: Arc<dyn Home>) {
-        let (local, slots) = (&self.local, LinkSlots::new());
+        let local = &self.local;
+        let slots = LinkSlots::new();
         let workers = local.tasks.child_beside("calls", &local.host.workers);
         let index = |kind| {
             let relay = local.relay().clone();
@@ -122,7 +123,9 @@ impl HubServer {
             node_floors: floors(ReadIndex::Node),
             home,
         });
-        let (mut ticks, mut id, mut is_advertised) = (ticker(TICK), LinkId(0), false);
+        let mut ticks = ticker(TICK);
+        let mut id = LinkId(0);
+        let mut is_advertised = false;
         loop {
             if !is_advertised && let Some(components) = local.host.components() {
                 is_advertised = true;
@@ -232,7 +235,8 @@ impl HubServer {
 
     /// Another hub may act for every listed user, because it forwards the calls of all gateways during a move.
     fn rights_of<'a>(&'a self, link: &'a Link) -> PeerRights<'a> {
-        let (peer, is_hub) = (link.peer(), link.peer_is_hub());
+        let peer = link.peer();
+        let is_hub = link.peer_is_hub();
         let includes_peer = |nodes: &str| match nodes.split_once('/') {
             Some((region, name)) => region == peer.region && (name == "*" || name == peer.name),
             None => nodes == "*",
@@ -255,7 +259,8 @@ impl HubServer {
         id: LinkId,
     ) -> Result<(), StreamError> {
         let link = control.link;
-        let (node, address) = (link.peer(), link.remote_address());
+        let node = link.peer();
+        let address = link.remote_address();
         let ControlBody::Hello(mut hello) = control.recv(REQUEST_TIMEOUT).await? else {
             return Ok(());
         };
@@ -329,9 +334,12 @@ impl HubServer {
     ) -> Result<(), StreamError> {
         let node = control.link.peer();
         // The state that was last sent to the node.
-        let (mut leads, mut forwards, mut term, mut sent_list) =
-            (true, false, Term::default(), Vec::new());
-        let (mut directory, mut introduced) = (self.directory.subscribe(), Vec::new());
+        let mut leads = true;
+        let mut forwards = false;
+        let mut term = Term::default();
+        let mut sent_list = Vec::new();
+        let mut directory = self.directory.subscribe();
+        let mut introduced = Vec::new();
         loop {
             tokio::select! {
                 event = control.next() => match event? {
@@ -438,7 +446,8 @@ impl HubServer {
         let called = Some(Instant::now());
         let mut last = self.last_status.lock().await;
         if last.0 < called {
-            let (started, links) = (Instant::now(), self.registry.lock().links());
+            let started = Instant::now();
+            let links = self.registry.lock().links();
             let mut all = futures_util::future::join_all(links.into_iter().map(fetch_status)).await;
             let own = self.local.host.status();
             all.push(NodeDocument {

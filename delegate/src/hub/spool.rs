@@ -80,9 +80,10 @@ impl Spool {
         leads: bool,
     ) -> Result<(), StreamError> {
         let request: SpoolRequest = recv.message_within(REQUEST_TIMEOUT).await?;
-        let file = match leads {
-            true => self.open(request.id, request.metadata).await,
-            false => Err(rejection(NOT_LEADING)),
+        let file = if leads {
+            self.open(request.id, request.metadata).await
+        } else {
+            Err(rejection(NOT_LEADING))
         };
         let file = match file {
             Ok(file) => file,
@@ -150,7 +151,8 @@ impl Spool {
     }
 
     async fn create(&self, credentials: MetadataMap) -> Result<Arc<SpoolFile>, SpoolRejection> {
-        let (home, dir) = (Cluster::new(self.home.clone(), None), self.dir.display());
+        let home = Cluster::new(self.home.clone(), None);
+        let dir = self.dir.display();
         let unusable = |error: io::Error| rejection(format!("the hub cannot use {dir}: {error}"));
         let status = home.status_as(credentials.clone()).await?;
         let needed = status.db_size.unsigned_abs() / 10 * 11 + SPARE_BYTES;
@@ -225,7 +227,9 @@ async fn write_file(
     mut parts: SnapshotDownload,
     progress: watch::Sender<u64>,
 ) -> io::Result<()> {
-    let (mut buffer, mut offset, mut ended) = (first.to_vec(), 0, false);
+    let mut buffer = first.to_vec();
+    let mut offset = 0;
+    let mut ended = false;
     while !ended {
         match parts.next().await.map_err(io::Error::other)? {
             Some(part) => buffer.extend_from_slice(&part.bytes),
@@ -238,7 +242,8 @@ async fn write_file(
             ));
         }
         if ended || buffer.len() >= BLOCK_BYTES {
-            let (file, block) = (file.clone(), std::mem::take(&mut buffer));
+            let file = file.clone();
+            let block = std::mem::take(&mut buffer);
             tokio::task::spawn_blocking(move || file.write_all_at(&block, offset)).await??;
             offset = end;
             progress.send_replace(end);

@@ -156,7 +156,7 @@ impl Endpoint {
     /// first one may be this node's. Cancel-safe.
     pub(crate) async fn connect_any(&self, address: &str) -> Result<Link, LinkError> {
         let remotes = tokio::net::lookup_host(address).await;
-        let mut remotes = Vec::from_iter(remotes.map_err(LinkError::Resolve)?);
+        let mut remotes: Vec<_> = remotes.map_err(LinkError::Resolve)?.collect();
         fastrand::shuffle(&mut remotes);
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         self.dial_any(remotes.into_iter(), NODE_NAME, deadline)
@@ -297,7 +297,8 @@ async fn accept_links(
             incoming.refuse();
             continue;
         };
-        let (peers, accepted) = (peers.clone(), accepted.clone());
+        let peers = peers.clone();
+        let accepted = accepted.clone();
         task::spawn(&tasks, "handshake", async move {
             let remote = incoming.remote_address();
             match handshake(incoming, &peers).await {

@@ -78,9 +78,10 @@ impl FrameDecoder {
 
     /// Checks that the stream ended between frames.
     pub fn end(&self) -> Result<(), FrameError> {
-        match self.frame_len.is_none() && self.length_bits == 0 {
-            true => Ok(()),
-            false => Err(FrameError::Truncated),
+        if self.frame_len.is_none() && self.length_bits == 0 {
+            Ok(())
+        } else {
+            Err(FrameError::Truncated)
         }
     }
 

@@ -136,9 +136,10 @@ pub(super) fn subject(certificate: &CertificateDer<'_>) -> String {
     };
     let uris = certificate.valid_uri_names();
     let names: Vec<&str> = uris.chain(certificate.valid_dns_names()).take(8).collect();
-    match names.is_empty() {
-        true => "a certificate without names".to_owned(),
-        false => names.join(", "),
+    if names.is_empty() {
+        "a certificate without names".to_owned()
+    } else {
+        names.join(", ")
     }
 }
 

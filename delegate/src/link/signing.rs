@@ -191,7 +191,8 @@ mod tests {
     /// Signs without the checks of `Trust::sign`, as an attacker would.
     fn sign(config: &LinkConfig, mut record: Topology) -> Topology {
         let keyring = LinkKeyring::open(config.clone()).unwrap();
-        let (created, version) = (5_i64.to_be_bytes(), 2_i64.to_be_bytes());
+        let created = 5_i64.to_be_bytes();
+        let version = 2_i64.to_be_bytes();
         let context = b"meridian topology record 1\0".as_slice();
         let message = [context, &created, &version, &record.to_bytes()].concat();
         record.signature = Some(Box::new(keyring.sign(&message, WRITE).unwrap()));
@@ -285,12 +286,14 @@ mod tests {
 
     #[test]
     fn removed_hub_signs_nothing_new_but_its_record_stays_in_force() {
-        let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+        let authority = Authority::new();
+        let dir = tempfile::tempdir().unwrap();
         let [us, mut eu] =
             ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
         let members = eu.members.insert(dir.path().join("members")).clone();
         std::fs::write(&members, "").unwrap();
-        let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
+        let trust = eu.trust().unwrap();
+        let record = sign(&us, first());
         assert_eq!(verdicts(&trust, &record), [false, false, true]);
         assert_eq!(verdicts(&trust, &record), [true; 3]);
         let new = sign(&us, Topology { turn: 9, ..first() });
@@ -309,7 +312,8 @@ mod tests {
         let authority = Authority::new();
         let [us, eu] =
             ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
-        let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
+        let trust = eu.trust().unwrap();
+        let record = sign(&us, first());
         let recreated = KeyVersion::created_at(Revision::new(9)).next();
         for key in [WRITE.next(), recreated] {
             assert_eq!(trust.read_key(&stored(&record, key)), None);
@@ -329,7 +333,8 @@ mod tests {
         let authority = Authority::new();
         let expired = authority.issue_expired(&node("us", "hub"), CertKind::Hub);
         let eu = authority.issue(&node("eu", "hub"), CertKind::Hub);
-        let (trust, mut record) = (eu.trust().unwrap(), sign(&expired, first()));
+        let trust = eu.trust().unwrap();
+        let mut record = sign(&expired, first());
         record.signature.as_mut().unwrap().time = 1_690_000_000;
         assert_eq!(verdicts(&trust, &record), [false, false, true]);
         assert_eq!(trust.read_own_key(&stored(&record, WRITE), "us"), None);
@@ -343,7 +348,8 @@ mod tests {
         let expired = authority.issue_expired(&node("eu", "old"), CertKind::Hub);
         let current = authority.issue(&node("eu", "hub"), CertKind::Hub);
         let second = first().successor("eu", Revision::new(20), false);
-        let (trust, mut record) = (current.trust().unwrap(), sign(&expired, second.clone()));
+        let trust = current.trust().unwrap();
+        let mut record = sign(&expired, second.clone());
         record.signature.as_mut().unwrap().time = 1_690_000_000;
         assert_eq!(trust.read_key(&stored(&record, WRITE)), None);
         trust.read_state(sign(&current, second));

@@ -167,7 +167,8 @@ impl AsyncUdpSocket for Socket {
             .get(&packet.destination)
             .and_then(Weak::upgrade);
         if let (Some(target), Some(delay)) = (target, route(self.address, packet.destination)) {
-            let (inbox, arrival) = (&mut *target.inbox.lock(), Instant::now() + delay);
+            let inbox = &mut *target.inbox.lock();
+            let arrival = Instant::now() + delay;
             if inbox.packets.is_empty() || arrival < inbox.timer.deadline() {
                 inbox.reader.wake_by_ref();
             }

@@ -93,7 +93,8 @@ async fn rejection_log(listening: &LinkConfig, dialling: &LinkConfig) -> String 
 
 #[tokio::test]
 async fn unknown_authority_is_rejected_and_logged() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let hub = ours.issue(&node("us", "hub-1"), CertKind::Hub);
     let stranger = theirs.issue(&node("eu", "gw-1"), CertKind::Member);
     let log = rejection_log(&hub, &stranger).await;
@@ -149,12 +150,12 @@ async fn certificate_with_two_names_is_rejected() {
 
 #[tokio::test]
 async fn certificates_are_reloaded() {
-    let (old, new) = (Authority::new(), Authority::new());
-    let (hub_name, me) = (node("us", "hub-1"), node("eu", "gw-1"));
-    let (hub_files, files) = (
-        old.issue(&hub_name, CertKind::Hub),
-        old.issue(&me, CertKind::Member),
-    );
+    let old = Authority::new();
+    let new = Authority::new();
+    let hub_name = node("us", "hub-1");
+    let me = node("eu", "gw-1");
+    let hub_files = old.issue(&hub_name, CertKind::Hub);
+    let files = old.issue(&me, CertKind::Member);
     let hub = TestEndpoint::open(&hub_files, &hub_name);
     let member = TestEndpoint::open(&files, &me);
     let link = member.endpoint.connect_hub(&hub.address).await.unwrap();
@@ -326,7 +327,8 @@ async fn unresponsive_address_does_not_hide_the_next_one() {
         unresponsive.local_addr().unwrap(),
         pair.hub.address.parse().unwrap(),
     ];
-    let (endpoint, deadline) = (&pair.node.endpoint, tokio::time::Instant::now() + TIMEOUT);
+    let endpoint = &pair.node.endpoint;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     let dialing = endpoint.dial_any(remotes.into_iter(), identity::HUB_NAME, deadline);
     let link = dialing.await.unwrap();
     assert_eq!(*link.peer(), node("us", "hub-1"));

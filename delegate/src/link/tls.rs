@@ -46,7 +46,8 @@ pub(super) fn reloading(
     let transport = transport_config(config.window_bytes, config.congestion);
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
     files.extend(config.members.clone());
-    let (config, me) = (config.clone(), me.clone());
+    let config = config.clone();
+    let me = me.clone();
     // A reloaded certificate must allow the same key prefixes, because the replica contains only those keys.
     let first_scope = OnceLock::new();
     Reloading::new(files, move || {

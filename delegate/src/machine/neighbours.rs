@@ -126,7 +126,11 @@ impl Directory {
 
     /// Returns entries that have changed since `cursor`, and advances it.
     pub(crate) fn news(&self, cursor: &mut u64) -> Vec<NeighbourAddress> {
-        let mut news = Vec::from_iter(self.entries.values().filter(|(_, at)| at > cursor));
+        let mut news: Vec<_> = self
+            .entries
+            .values()
+            .filter(|(_, at)| at > cursor)
+            .collect();
         news.sort_unstable_by_key(|(_, at)| at);
         news.truncate(NEWS_MAX);
         *cursor = news.last().map_or(*cursor, |(_, at)| *at);
@@ -144,12 +148,13 @@ impl Directory {
         let ring = (self.entries.range::<String, _>(after))
             .chain(self.entries.range::<String, _>(..me))
             .map(|(_, (entry, _))| entry);
-        let ring = Vec::from_iter(ring);
+        let ring: Vec<_> = ring.collect();
         let mut alike = ring.clone();
         alike.retain(|entry| entry.has_channels || !self.own.has_channels);
-        let mut shortcuts = match ring.len() > SHORTCUTS {
-            true => alike.clone(),
-            false => ring.clone(),
+        let mut shortcuts = if ring.len() > SHORTCUTS {
+            alike.clone()
+        } else {
+            ring.clone()
         };
         shortcuts.sort_by_cached_key(|entry| pair_hash(me, &entry.name));
         let mut wanted = BTreeMap::new();
@@ -207,7 +212,8 @@ mod tests {
         for (count, alive, takers) in [(8, 1, 1), (1000, 1, 1), (1000, 7, 1), (300, 2, 25)] {
             let index = |entry: &NeighbourAddress| entry.address.parse::<usize>().unwrap();
             let is_member = |n: &usize| n.is_multiple_of(alive) && n.is_multiple_of(takers);
-            let (mut links, mut dialled) = (vec![BTreeSet::new(); count], BTreeSet::new());
+            let mut links = vec![BTreeSet::new(); count];
+            let mut dialled = BTreeSet::new();
             let mut directory = Directory::new("", "");
             (0..count).for_each(|n| directory.merge(NOW, entry(n, n % takers == 0)));
             for n in (0..count).step_by(alive) {
@@ -233,7 +239,7 @@ mod tests {
             let mut reached = BTreeSet::from([0]);
             for _hop in 0..6 {
                 let next = reached.iter().flat_map(|n| links[*n].clone());
-                reached.extend(Vec::from_iter(next.filter(is_member)));
+                reached.extend(next.filter(is_member).collect::<Vec<_>>());
             }
             assert_eq!(reached.len(), (0..count).filter(is_member).count());
         }

@@ -531,7 +531,8 @@ impl SourceChooser {
     }
 
     fn check_delegate(&mut self, now: Duration) {
-        let (lags, timeout) = (self.lags(now), DELEGATE_TIMEOUT + self.grace);
+        let lags = self.lags(now);
+        let timeout = DELEGATE_TIMEOUT + self.grace;
         let stream = &mut self.stream;
         // The stream may still come from a former delegate.
         if stream.is_from_delegate() && now >= stream.last_contact + timeout {

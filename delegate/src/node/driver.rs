@@ -328,7 +328,8 @@ impl Driver {
             return;
         };
         self.end_inactive_sessions();
-        let (home, next) = (&record.home, record.next_home());
+        let home = &record.home;
+        let next = record.next_home();
         // After a hand-over, nodes connect to the next home's hubs in advance. The exception is the node that runs
         // in the process of the next home's elected hub (its uplink): it still needs the old home's log.
         let event = if next != home && !self.node.is_hub_of(next) {
@@ -388,7 +389,8 @@ impl Driver {
     }
 
     fn on_hub(&mut self, id: TaskId, event: HubEvent) {
-        let (now, mut sessions) = (self.dial_clock(), self.sessions.iter_mut());
+        let now = self.dial_clock();
+        let mut sessions = self.sessions.iter_mut();
         let Some((&index, session)) = sessions.find(|(_, session)| session.task.id == id) else {
             return;
         };
@@ -511,7 +513,8 @@ impl Driver {
         let Some(stream) = attempt.or_else(|| self.stream.take_if(is_sender)) else {
             return;
         };
-        let (source, peer) = (stream.source.clone(), stream.link.peer());
+        let source = stream.source.clone();
+        let peer = stream.link.peer();
         let event = match event {
             StreamEvent::Up => {
                 tracing::info!(source = source.label(), %peer, "log stream opened");

@@ -106,7 +106,7 @@ fn read(node: &NodeState, range: &KeyRange, request: &HistoryRequest) -> Option<
         let wanted = keyspace
             .changes(from)
             .take_while(|it| it.revision.get() <= request.last);
-        Vec::from_iter(wanted.take(REVISIONS_MAX).cloned())
+        wanted.take(REVISIONS_MAX).cloned().collect::<Vec<_>>()
     });
     let first = all.first()?.revision;
     let mut last = first;

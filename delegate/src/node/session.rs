@@ -97,7 +97,8 @@ pub(super) async fn connect_through(
     carrier: Carrier,
     complaints: watch::Receiver<Term>,
 ) -> Result<Infallible, SessionError> {
-    let (endpoint, tasks) = (&node.local.endpoint, &node.local.tasks);
+    let endpoint = &node.local.endpoint;
+    let tasks = &node.local.tasks;
     let carrier = match carrier {
         Carrier::Neighbour(link) => link,
         Carrier::Site(address) => endpoint.connect_hub(&address).await?,
@@ -159,9 +160,12 @@ async fn run_hub_session(
     let report = |event| node.report(NodeEvent::Hub(id, event));
     let mut mirror_advanced = node.mirror_advanced.subscribe();
     let mut next_mirror_report = None;
-    let (mut advertised, mut gateways) = (false, None);
+    let mut advertised = false;
+    let mut gateways = None;
     // Counts at most one heartbeat per tick, because they arrive in a burst after either process has stalled.
-    let (mut acknowledged, mut unacknowledged, mut has_ticked) = (0, 0, false);
+    let mut acknowledged = 0;
+    let mut unacknowledged = 0;
+    let mut has_ticked = false;
     loop {
         tokio::select! {
             event = control.next() => match event? {
@@ -342,12 +346,14 @@ async fn exchange_hello(
 
 /// Accepts links from members. Nodes of other regions may only measure their RTT.
 pub(super) async fn accept_links(node: Arc<NodeState>) {
-    let (members, rtt_links) = (LinkSlots::new(), LinkSlots::new());
+    let members = LinkSlots::new();
+    let rtt_links = LinkSlots::new();
     let local = &node.local;
     while let Some(link) = local.endpoint.accept().await {
-        match link.peer().region == local.me.region {
-            true => members.spawn(&local.tasks, link, |link| serve_link(node.clone(), link)),
-            false => rtt_links.spawn(&local.tasks, link, reject_streams),
+        if link.peer().region == local.me.region {
+            members.spawn(&local.tasks, link, |link| serve_link(node.clone(), link))
+        } else {
+            rtt_links.spawn(&local.tasks, link, reject_streams)
         }
     }
 }

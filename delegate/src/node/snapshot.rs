@@ -42,8 +42,10 @@ const NEIGHBOUR_DELAY: Duration = Duration::from_millis(1500);
 /// Starts a snapshot, and positions the relay to receive the revisions after it.
 pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError> {
     let transfer = Transfer::start(&node).await?;
-    let (head, relay) = (transfer.head.clone(), node.local.relay());
-    let (cluster_id, revision) = (ClusterId(head.cluster_id), Revision::new(head.revision));
+    let head = transfer.head.clone();
+    let relay = node.local.relay();
+    let cluster_id = ClusterId(head.cluster_id);
+    let revision = Revision::new(head.revision);
     let epoch = Epoch::new(head.epoch);
     let was_discarded = node.compacted_revision.swap(0, Ordering::SeqCst) == i64::MAX;
     if was_discarded || !relay.cluster_id().matches(cluster_id) {
@@ -128,7 +130,9 @@ impl Transfer {
             .await;
         let (reply, recv) = opened.map_err(unavailable)?;
         let head = SnapshotReply::into_result(reply)?;
-        let (peer, epoch, current) = (link.peer(), head.epoch, relay.epoch().get());
+        let peer = link.peer();
+        let epoch = head.epoch;
+        let current = relay.epoch().get();
         if epoch < current {
             return Err(unavailable(format!(
                 "{peer} sent a snapshot of epoch {epoch}, but the current epoch is {current}"
@@ -194,9 +198,10 @@ impl Download {
 
     async fn read(&mut self) -> Result<Option<Vec<Record>>, LogError> {
         let Some(records) = self.transfer.next(&self.node.local.received).await? else {
-            return match self.progress.keys_done >= self.progress.keys_total {
-                true => Ok(None),
-                false => Err(unavailable("the snapshot ended early")),
+            return if self.progress.keys_done >= self.progress.keys_total {
+                Ok(None)
+            } else {
+                Err(unavailable("the snapshot ended early"))
             };
         };
         self.progress.keys_done += records.len() as u64;
@@ -231,7 +236,8 @@ impl Download {
 
     /// Whether the current transfer continues the first. In another epoch, a revision may have different keys.
     fn is_same_snapshot(&self) -> bool {
-        let (first, current) = (&self.head, &self.transfer.head);
+        let first = &self.head;
+        let current = &self.transfer.head;
         ClusterId(first.cluster_id).matches(ClusterId(current.cluster_id))
             && (first.epoch, first.revision) == (current.epoch, current.revision)
     }
@@ -255,11 +261,10 @@ mod tests {
 
     /// Starts a node whose log source is the pair's hub.
     async fn start_node() -> (LinkPair, Arc<NodeState>) {
-        let (pair, me) = (LinkPair::new().await, node("eu", "gw-2"));
-        let (config, tasks) = (
-            pair.authority.issue(&me, CertKind::Member),
-            &pair.node.tasks,
-        );
+        let pair = LinkPair::new().await;
+        let me = node("eu", "gw-2");
+        let config = pair.authority.issue(&me, CertKind::Member);
+        let tasks = &pair.node.tasks;
         let endpoint = Endpoint::open(None, &config, &me, tasks).unwrap();
         let local = LocalNode::start(
             endpoint,

@@ -164,7 +164,8 @@ async fn fill_relay(
     mut recv: RecvStream,
     head: SubscriptionHead,
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
-    let (local, mut frames) = (&node.local, BatchReader::default());
+    let local = &node.local;
+    let mut frames = BatchReader::default();
     let _subscribed = (head.is_gated || head.is_chunked).then(|| Subscribed(node));
     loop {
         let chunk = next_chunk(&mut recv, head).await?;
@@ -191,9 +192,10 @@ async fn fill_relay(
             };
             metrics::LOG.batches_received.increment(1);
             metrics::LOG.bytes_received.increment(bytes);
-            match head.is_gated {
-                true => node.vouches.add_batch(end),
-                false => released = Some(end),
+            if head.is_gated {
+                node.vouches.add_batch(end)
+            } else {
+                released = Some(end);
             }
             local.relay().push(batch, None)?;
         }

@@ -54,7 +54,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(window_bytes: usize) -> Self {
-        let (relay, origin) = (Relay::new(window_bytes), Arc::<FakeOrigin>::default());
+        let relay = Relay::new(window_bytes);
+        let origin = Arc::<FakeOrigin>::default();
         let log = RelayLog::new(Arc::clone(&relay), Arc::new(Arc::clone(&origin)));
         Self { relay, origin, log }
     }

@@ -136,11 +136,9 @@ async fn admit<'s>(
     server: &'s LogServer,
     request: &SubscribeRequest,
 ) -> Result<Admission<'s>, Rejection> {
-    let (relay, from, have) = (
-        &server.relay,
-        Revision::new(request.from),
-        group_of(request),
-    );
+    let relay = &server.relay;
+    let from = Revision::new(request.from);
+    let have = group_of(request);
     // A new hub accepts nodes while it compares its history with the standbys'.
     if server.home.is_some() {
         let _ = timeout(
@@ -156,7 +154,8 @@ async fn admit<'s>(
         // etcd would interpret this as "from now on".
         return Err(RejectReason::Compacted.into());
     }
-    let (epoch, revision) = (Epoch::new(request.epoch), from.previous());
+    let epoch = Epoch::new(request.epoch);
+    let revision = from.previous();
     let caught_up = server.catches_up_to(revision).await;
     let generation = relay.generation();
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
@@ -274,7 +273,8 @@ impl<'s> Subscriber<'s> {
         generation: Generation,
         distance: &'static str,
     ) -> Self {
-        let (next, bypass) = (Revision::new(request.from), request.bypass.then_some(name));
+        let next = Revision::new(request.from);
+        let bypass = request.bypass.then_some(name);
         let kind = if request.bypass { "bypass" } else { "normal" };
         counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind)
             .increment(1);

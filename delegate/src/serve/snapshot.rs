@@ -58,9 +58,11 @@ pub(crate) async fn serve_snapshot(
     metrics::count(metrics::SNAPSHOTS_OPENED);
     let _closed = CountOnDrop(metrics::SNAPSHOTS_CLOSED);
     send.message(&SnapshotReply::new(Ok(head))).await?;
-    let (mut encoder, mut step) = (ChunkEncoder::new(), Step::More);
+    let mut encoder = ChunkEncoder::new();
+    let mut step = Step::More;
     while step == Step::More {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while step == Step::More && bytes < CHUNK_RAW_BYTES {
             step = scan.step(&mut |record| {
                 bytes += record.encoded().len();
@@ -138,9 +140,10 @@ async fn start_scan<'k>(
         provenance: provenance.map(Into::into),
     };
     // After a reset, the replica may belong to a different cluster from the log.
-    match caught_up && relay.generation() == generation {
-        true => Ok((head, scan)),
-        false => Err(RejectReason::Behind),
+    if caught_up && relay.generation() == generation {
+        Ok((head, scan))
+    } else {
+        Err(RejectReason::Behind)
     }
 }
 
@@ -149,9 +152,10 @@ async fn count_keys(
     revision: Revision,
     scope: &KeyScope,
 ) -> Result<u64, ReadError> {
-    let mut spans = match scope.is_restricted() {
-        true => scope.spans().collect(),
-        false => vec![KeySpan::ALL],
+    let mut spans = if scope.is_restricted() {
+        scope.spans().collect()
+    } else {
+        vec![KeySpan::ALL]
     };
     if !scope.contains(TOPOLOGY_KEY) {
         spans.push(KeySpan::single(TOPOLOGY_KEY));

@@ -51,7 +51,8 @@ impl Fixture {
         let relay = server.relay.clone();
         let source = Arc::<FixedReplica>::default();
         server.replica.set(source.clone());
-        let (link, tasks) = (pair.accepted.clone(), pair.hub.tasks.clone());
+        let link = pair.accepted.clone();
+        let tasks = pair.hub.tasks.clone();
         let serving = Arc::clone(&server);
         pair.hub.tasks.spawn("serve", async move {
             while let Some((kind, send, recv)) = link.accept().await {
@@ -126,7 +127,8 @@ impl Fixture {
     }
 
     async fn send_subscribe(&self, subscribe: SubscribeRequest) -> Result<Subscriber, Rejection> {
-        let (from, link) = (subscribe.from, &self.pair.link);
+        let from = subscribe.from;
+        let link = &self.pair.link;
         let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
         send.message(&subscribe).await.unwrap();
         let reply: LogReply = recv.message_within(TIMEOUT).await.unwrap();

@@ -293,10 +293,8 @@ impl Log for FakeCluster {
                 .wait_for(|state| state.head >= next)
                 .await
                 .map_err(unavailable)?;
-            let (first, last) = (
-                next - i64::from(fault == Some(Fault::Duplicates)),
-                last.min(state.head),
-            );
+            let first = next - i64::from(fault == Some(Fault::Duplicates));
+            let last = last.min(state.head);
             let commits = state
                 .commits
                 .range(first..=last)

@@ -82,7 +82,8 @@ impl Fixture {
     }
 
     pub(crate) async fn hub(&self, name: &str) -> RunningHub {
-        let (me, tasks) = (crate::testing::node("us", name), self.tasks.child(name));
+        let me = crate::testing::node("us", name);
+        let tasks = self.tasks.child(name);
         let config = HubConfig {
             link: self.pki.issue(&me, CertKind::Hub),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),

@@ -196,7 +196,8 @@ async fn interrupted_snapshot_resumes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_fail_over_to_the_second_hub() {
     let fixture = Fixture::new().await;
-    let (first, second) = (fixture.hub("hub-1").await, fixture.hub("hub-2").await);
+    let first = fixture.hub("hub-1").await;
+    let second = fixture.hub("hub-2").await;
     let nodes = region(
         &fixture,
         &[&first.address, &second.address],
@@ -343,7 +344,9 @@ async fn stalled_subscriber_does_not_block_others() {
         fixture.assert_converges(&node.replica).await;
     }
     let to = fixture.revision().await;
-    let (mut frames, mut decoder, mut expected) = (BatchReader::default(), Decoder::new(), from);
+    let mut frames = BatchReader::default();
+    let mut decoder = Decoder::new();
+    let mut expected = from;
     let reading = async {
         while expected <= to {
             frames.push(recv.chunk().await.unwrap().unwrap());

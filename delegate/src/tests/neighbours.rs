@@ -67,7 +67,7 @@ async fn channels_carry_messages_and_return_without_a_hub() {
     // One address of any node is enough to find all.
     let (_c, mut at_c) = start(&fixture, "c", &[], vec![silent.address()]);
     let of_c = accept(&mut at_c, 2).await;
-    assert_eq!(Vec::from_iter(of_c.keys()), ["a", "b"]);
+    assert_eq!(of_c.keys().collect::<Vec<_>>(), ["a", "b"]);
     b.stop().await;
     assert_eq!(receive(&mut to_b).await, None);
     a.stop().await;

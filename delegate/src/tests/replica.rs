@@ -38,7 +38,8 @@ impl Replica {
             snapshots: AtomicUsize::new(0),
             rebuilt: AtomicUsize::new(0),
         });
-        let (running, stop) = (Arc::clone(&replica), tasks.token());
+        let running = Arc::clone(&replica);
+        let stop = tasks.token();
         tasks.spawn("replica", async move {
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -86,7 +86,8 @@ fn every_seed_follows_moves() {
 fn the_same_seed_gives_the_same_trace() {
     for seed in 1..5 {
         let run = || scenario::run_faults(seed, |layout| layout.is_traced = true);
-        let (one, two) = (run(), run());
+        let one = run();
+        let two = run();
         assert_eq!(one.trace, two.trace, "seed {seed}");
         assert_eq!(one.hash, two.hash, "seed {seed}");
     }

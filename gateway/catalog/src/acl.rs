@@ -114,7 +114,8 @@ impl Kind {
             ),
             _ => return None,
         };
-        let (mut rules, mut text) = (Rules::default(), String::new());
+        let mut rules = Rules::default();
+        let mut text = String::new();
         if let Some((access, word)) = access {
             rules.add(Resource::Acl, "", false, access);
             rules.add(Resource::Operator, "", false, access);
@@ -215,10 +216,8 @@ impl Default for Acls {
 
 impl Acls {
     pub(crate) fn set(&mut self, kind: Kind, id: &str, entry: Option<AclEntry>) {
-        let (by_id, by_name) = (
-            &mut self.by_id[kind as usize],
-            &mut self.by_name[kind as usize],
-        );
+        let by_id = &mut self.by_id[kind as usize];
+        let by_name = &mut self.by_name[kind as usize];
         if let Some(old) = by_id.remove(id) {
             let name = kind.normalize(&old.record.name);
             // The same revision may have given the name to another record.
@@ -270,18 +269,18 @@ impl Acls {
 
     /// Returns the roles of a record, and then its own policies and those of the roles.
     pub fn linked(&self, record: &AclRecord) -> [Vec<Arc<AclEntry>>; 2] {
-        let roles = Vec::from_iter(
-            record
-                .roles
-                .iter()
-                .filter_map(|id| self.get(Kind::Role, id))
-                .cloned(),
-        );
+        let roles: Vec<_> = record
+            .roles
+            .iter()
+            .filter_map(|id| self.get(Kind::Role, id))
+            .cloned()
+            .collect();
         let ids = record
             .policies
             .iter()
             .chain(roles.iter().flat_map(|role| &role.record.policies));
-        let policies = BTreeSet::from_iter(ids)
+        let policies = ids
+            .collect::<BTreeSet<_>>()
             .into_iter()
             .filter_map(|id| self.get(Kind::Policy, id));
         let policies = policies.cloned().collect();
@@ -411,7 +410,8 @@ impl Authorizer {
 
     /// Whether a service instance and its node may be read.
     pub fn may_read(&self, service: &Service) -> bool {
-        let (region, record) = (&service.region, &service.record);
+        let region = &service.region;
+        let record = &service.record;
         self.allows(region, Resource::Service, &record.service, Access::Read)
             && self.allows(region, Resource::Node, &record.node, Access::Read)
     }

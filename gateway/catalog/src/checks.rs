@@ -173,7 +173,8 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
         state.has_answered |= reachable;
         state.has_answered
     })?;
-    let (mut alive, mut expired) = (reachable, false);
+    let mut alive = reachable;
+    let mut expired = false;
     checks.store.read_local_region(|region| {
         for check in region.node(&key.0).checks() {
             let record = &check.record;
@@ -194,10 +195,8 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
 fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String) {
     let service = &alias.definition.alias_service;
     let node = or_default(&alias.definition.alias_node, &alias.node);
-    let (entry, is_other_node) = (
-        region.node(node),
-        Lowercase::new(node) != Lowercase::new(&alias.node),
-    );
+    let entry = region.node(node);
+    let is_other_node = Lowercase::new(node) != Lowercase::new(&alias.node);
     if entry.node.is_none() || (!service.is_empty() && entry.service(service).is_none()) {
         return (Status::Critical, "No such node or service.".to_owned());
     }
@@ -214,9 +213,10 @@ fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String)
             let is_hidden = worst.service_id.is_empty()
                 && !alias.service_id.is_empty()
                 && alias.definition.alias_node.is_empty();
-            let output = match is_hidden {
-                true => "A check of the node is failing.".to_owned(),
-                false => format!("Aliased check {:?} failing: {}", worst.name, worst.output),
+            let output = if is_hidden {
+                "A check of the node is failing.".to_owned()
+            } else {
+                format!("Aliased check {:?} failing: {}", worst.name, worst.output)
             };
             (worst.status, output)
         }

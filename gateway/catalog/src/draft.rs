@@ -66,10 +66,12 @@ pub struct StoredValue {
 impl StoredValue {
     /// Copies a record.
     pub fn of(record: &Record) -> Self {
-        let (key, value) = (record.key(), record.fields().value);
-        let (value, stamp) = match keys::is_catalog_record(key) || keys::kind(key) == b"removed" {
-            true => (Stamp::strip(value), Stamp::of(value)),
-            false => (value.to_vec(), Stamp::default()),
+        let key = record.key();
+        let value = record.fields().value;
+        let (value, stamp) = if keys::is_catalog_record(key) || keys::kind(key) == b"removed" {
+            (Stamp::strip(value), Stamp::of(value))
+        } else {
+            (value.to_vec(), Stamp::default())
         };
         Self {
             value: value.into(),
@@ -179,12 +181,11 @@ impl Draft {
         let mut found: BTreeMap<_, _> = written.map(|key| (key.clone(), None)).collect();
         let pending = self.catalog.as_ref().map(|catalog| {
             catalog.read(|index| {
-                Vec::from_iter(
-                    index
-                        .pending
-                        .under(prefix)
-                        .map(|entry| Arc::clone(&entry.change)),
-                )
+                index
+                    .pending
+                    .under(prefix)
+                    .map(|entry| Arc::clone(&entry.change))
+                    .collect::<Vec<_>>()
             })
         });
         self.scan(KeyRange::prefix(prefix).span(), |record| {
@@ -193,7 +194,8 @@ impl Draft {
         for change in pending.into_iter().flatten() {
             found.insert(change.key.clone().into(), StoredValue::of_change(&change));
         }
-        let ((key, end), revision) = (prefix_range(prefix), self.revision);
+        let (key, end) = prefix_range(prefix);
+        let revision = self.revision;
         self.read_ranges
             .push(Guard::NotModifiedAfter { key, end, revision });
         let current = |(key, stored): (Vec<u8>, _)| {
@@ -244,10 +246,8 @@ impl Draft {
 
     /// Writes a pending change, unless the home has something newer. The marker of a removal is attached to `lease`.
     pub(crate) fn merge(&mut self, change: &RecordChange, lease: LeaseId) {
-        let (key, marker) = (
-            change.key.clone().into_bytes(),
-            keys::removed(change.key.as_bytes()),
-        );
+        let key = change.key.clone().into_bytes();
+        let marker = keys::removed(change.key.as_bytes());
         let [stored, removed] = [&key, &marker].map(|key| self.get(key).map(|stored| stored.stamp));
         if change.supersedes(u64::MAX, stored, removed) {
             let (written, deleted, value, lease) = match change.value.clone() {
@@ -269,15 +269,15 @@ impl Draft {
         let next_index = |catalog: &Arc<Catalog>| {
             catalog.read(|index| index.pending.clock.max(index.revision) + 1)
         };
-        let (mut changes, mut growth) = (Vec::new(), Write::default());
+        let mut changes = Vec::new();
+        let mut growth = Write::default();
         for (key, write) in &self.writes {
             let value = write.as_ref().map(|(value, _)| value);
             value.map_or(Ok(()), |value| check_size(key, value))?;
-            let (stamp, stored) = (self.last_stamp(key).next(kind), self.stored(key));
-            let (before, after) = (
-                stored.as_ref().map(|stored| stored.value.len()),
-                value.map(Bytes::len),
-            );
+            let stamp = self.last_stamp(key).next(kind);
+            let stored = self.stored(key);
+            let before = stored.as_ref().map(|stored| stored.value.len());
+            let after = value.map(Bytes::len);
             let added = Size::of(key, after.max(before)) - Size::of(key, before);
             growth.changes.push((KeyRange::single(key), added));
             changes.push(RecordChange {
@@ -322,7 +322,8 @@ impl Draft {
 
     /// Builds the transaction. Fails if etcd would reject it, or the catalog would ignore a record as too large.
     pub(crate) fn into_transaction(self, kv_prefix: &[u8]) -> Result<(Vec<Guard>, Vec<WriteOp>)> {
-        let (guards, mut ops) = (self.guards(), Vec::new());
+        let guards = self.guards();
+        let mut ops = Vec::new();
         for (key, write) in &self.writes {
             let key = Bytes::copy_from_slice(key);
             let Some((mut value, lease)) = write.clone() else {
@@ -362,12 +363,14 @@ impl Draft {
     /// are grouped by [`keys::kind`], and each group gets one range guard.
     fn guards(&self) -> Vec<Guard> {
         let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
-        let (mut guards, mut missing) = (self.read_ranges.clone(), Vec::new());
+        let mut guards = self.read_ranges.clone();
+        let mut missing = Vec::new();
         for (key, &revision) in &self.read_keys {
             let key = Bytes::copy_from_slice(key);
-            match too_many && revision == Revision::ZERO {
-                true => missing.push(key),
-                false => guards.push(Guard::ModifiedAt { key, revision }),
+            if too_many && revision == Revision::ZERO {
+                missing.push(key)
+            } else {
+                guards.push(Guard::ModifiedAt { key, revision })
             }
         }
         for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {

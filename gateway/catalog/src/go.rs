@@ -84,7 +84,8 @@ pub fn format_duration(nanos: i64) -> String {
         1_000..1_000_000 => format!("{}µs", fraction(n, 1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", fraction(n, 1_000_000)),
         _ => {
-            let (minutes, rest) = (n / 60_000_000_000, n % 60_000_000_000);
+            let minutes = n / 60_000_000_000;
+            let rest = n % 60_000_000_000;
             let seconds = fraction(rest, 1_000_000_000);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{seconds}s"),

@@ -164,14 +164,14 @@ pub(crate) fn delay(key: &[u8]) -> Vec<u8> {
 
 /// The key of a prepared query. `scope` is its datacenter, or `None` for a global one.
 pub fn query(scope: Option<&str>, id: &str) -> Vec<u8> {
-    path("query", &Vec::from_iter(scope.into_iter().chain([id])))
+    path("query", &scope.into_iter().chain([id]).collect::<Vec<_>>())
 }
 
 /// The key that reserves the name of a prepared query.
 pub fn query_name(scope: Option<&str>, name: &str) -> Vec<u8> {
     path(
         "query-name",
-        &Vec::from_iter(scope.into_iter().chain([name])),
+        &scope.into_iter().chain([name]).collect::<Vec<_>>(),
     )
 }
 

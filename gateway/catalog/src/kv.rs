@@ -75,11 +75,10 @@ impl<'a> KvLayout<'a> {
             .global_prefixes
             .iter()
             .filter(|global| global.starts_with(prefix));
-        let mut ranges = Vec::from_iter(
-            below
-                .map(|global| self.key(global))
-                .chain([self.key(prefix)]),
-        );
+        let mut ranges: Vec<_> = below
+            .map(|global| self.key(global))
+            .chain([self.key(prefix)])
+            .collect();
         ranges.sort();
         ranges.dedup_by(|longer, shorter| longer.starts_with(shorter));
         ranges
@@ -119,7 +118,9 @@ impl<'a> Entry<'a> {
         if plain && !self.value.starts_with(HEADER_PREFIX) {
             return self.value.to_vec();
         }
-        let (flags, lock, session) = (self.flags, self.lock_index, self.session);
+        let flags = self.flags;
+        let lock = self.lock_index;
+        let session = self.session;
         let header = format!("consul/1 flags={flags} lock={lock} session={session}\n");
         [header.as_bytes(), self.value].concat()
     }

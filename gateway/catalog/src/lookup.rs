@@ -113,11 +113,12 @@ pub fn execute(
         }
     }
     for (region, age) in deferred {
-        match regions.policy() == StalePolicy::Last && needs_more(&result) {
-            true => collect(&mut result, region, Some(age)),
-            false => result
+        if regions.policy() == StalePolicy::Last && needs_more(&result) {
+            collect(&mut result, region, Some(age))
+        } else {
+            result
                 .stale_regions
-                .push((region, StaleOutcome::Skipped(age))),
+                .push((region, StaleOutcome::Skipped(age)))
         }
     }
     if options.limit > 0 {
@@ -171,9 +172,12 @@ fn select(
     options: QueryOptions<'_>,
     mut is_visible: impl FnMut(&Instance) -> bool,
 ) -> (Vec<Arc<Instance>>, u64) {
-    let (all, index) = catalog.read(|index| match query.connect || options.connect {
-        true => index.region(region).connect_instances(&query.service),
-        false => index.region(region).instances(&query.service),
+    let (all, index) = catalog.read(|index| {
+        if query.connect || options.connect {
+            index.region(region).connect_instances(&query.service)
+        } else {
+            index.region(region).instances(&query.service)
+        }
     });
     let origin = match or_default(options.near, &query.near) {
         // Coordinates are comparable only within a region.

@@ -183,7 +183,8 @@ impl Agent {
         if self.is_other_gateway() {
             return;
         }
-        let (region, name) = (&store.region, &self.name);
+        let region = &store.region;
+        let name = &self.name;
         let key = keys::node(region, name);
         let stored = draft
             .get_json::<NodeRecord>(&key)
@@ -205,9 +206,10 @@ impl Agent {
             origin: Origin::Agent,
             runner,
             machine: self.machine,
-            gateway_address: match self.is_own {
-                true => self.address.clone(),
-                false => String::new(),
+            gateway_address: if self.is_own {
+                self.address.clone()
+            } else {
+                String::new()
             },
             ..CheckRecord::default()
         };
@@ -259,7 +261,8 @@ impl Agent {
 pub(crate) async fn announce(store: Arc<Store>) {
     let mut lease = LeaseId::NONE;
     // The configuration is written once per start, so that two gateways that disagree do not keep overwriting each other.
-    let (mut is_layout_written, mut is_node_written) = (false, false);
+    let mut is_layout_written = false;
+    let mut is_node_written = false;
     let work = async {
         loop {
             let at_home = async {
@@ -362,8 +365,9 @@ async fn record_layout(store: &Store) -> Result<()> {
 async fn update_members(store: &Store) -> Result<()> {
     let is_settled = store.gateways().settled;
     let wanted = store.catalog.read(|index| {
-        let (members, mut wanted, mut is_linked) =
-            (index.members(&store.region), BTreeSet::new(), false);
+        let members = index.members(&store.region);
+        let mut wanted = BTreeSet::new();
+        let mut is_linked = false;
         for (name, gateway) in index.gateways(&store.region) {
             wanted.insert(name.to_owned());
             is_linked |= gateway.is_linked;
@@ -392,9 +396,10 @@ pub(crate) async fn edit_members(
     let plan = |draft: &mut Draft| {
         let mut members = draft.get_json(&keys::members(region)).unwrap_or_default();
         edit(&mut members);
-        match members.is_empty() {
-            true => _ = draft.delete(&keys::members(region)),
-            false => draft.put_json(keys::members(region), &members),
+        if members.is_empty() {
+            _ = draft.delete(&keys::members(region));
+        } else {
+            draft.put_json(keys::members(region), &members)
         }
         Ok(())
     };

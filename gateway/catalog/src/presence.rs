@@ -94,7 +94,7 @@ impl Presence {
         let previous = self.heartbeats.remove(&own.name);
         let previous = previous.map(|(last, ..)| last).unwrap_or_default();
         let number = (unix_time().as_nanos() as u64).max(previous.number.saturating_add(1));
-        let mut askers = Vec::from_iter(self.alive().filter(|other| other.question > 0));
+        let mut askers: Vec<_> = self.alive().filter(|other| other.question > 0).collect();
         askers.sort_by_key(|other| other.number.saturating_sub(other.question));
         let answers = askers.into_iter().take(ANSWERS_MAX);
         let heartbeat = Heartbeat {
@@ -151,7 +151,7 @@ impl Presence {
         let is_new = |(_, at, position): &&(_, Instant, u64)| {
             *position > *sequence && at.elapsed() < HEARTBEAT_INTERVAL
         };
-        let mut new = Vec::from_iter(self.heartbeats.values().filter(is_new));
+        let mut new: Vec<_> = self.heartbeats.values().filter(is_new).collect();
         new.sort_by_key(|(.., position)| *position);
         new.truncate(MESSAGE_HEARTBEATS_MAX);
         *sequence = new

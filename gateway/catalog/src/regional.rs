@@ -101,7 +101,8 @@ pub(crate) async fn exchange(store: Arc<Store>, neighbour: Neighbour) {
         }
     };
     let send = async {
-        let (waiter, mut sent) = (store.catalog.waiter([Topic::Pending]), (0, 0));
+        let waiter = store.catalog.waiter([Topic::Pending]);
+        let mut sent = (0, 0);
         let mut was_complete = false;
         loop {
             let message = next_message(&store, channel, &mut sent);
@@ -124,10 +125,8 @@ pub(crate) async fn exchange(store: Arc<Store>, neighbour: Neighbour) {
 
 fn accept(store: &Store, mut message: Message, channel: u64) {
     message.changes.retain(|change| {
-        let (key, value) = (
-            change.key.as_bytes(),
-            change.value.as_deref().unwrap_or("{"),
-        );
+        let key = change.key.as_bytes();
+        let value = change.value.as_deref().unwrap_or("{");
         keys::is_catalog_record(key)
             && keys::names(key).is_some_and(|names| {
                 names
@@ -167,14 +166,12 @@ fn finish_first_exchange(store: &Store) {
 /// Collects what a channel has not carried yet. `sent` has the numbers of its last change and heartbeat.
 fn next_message(store: &Store, channel: u64, sent: &mut (u64, u64)) -> Message {
     let heartbeats = store.presence.lock().after(&mut sent.1);
-    let (mut message, mut bytes) = (
-        Message {
-            heartbeats,
-            is_complete: store.has_region_changes.initialized(),
-            ..Message::default()
-        },
-        0,
-    );
+    let mut message = Message {
+        heartbeats,
+        is_complete: store.has_region_changes.initialized(),
+        ..Message::default()
+    };
+    let mut bytes = 0;
     store.catalog.read(|index| {
         for (sequence, entry) in index.pending.after(sent.0) {
             if bytes >= BATCH_BYTES {
@@ -228,12 +225,15 @@ pub(crate) async fn monitor(store: Arc<Store>) {
 
 /// Writes the pending changes to the home whenever it is reachable.
 pub(crate) async fn write_to_home(store: Arc<Store>) {
-    let (waiter, marker_lease) = (store.catalog.waiter([Topic::Pending]), Mutex::new(None));
-    let (mut batches, mut running) = (Batches::default(), FuturesUnordered::new());
+    let waiter = store.catalog.waiter([Topic::Pending]);
+    let marker_lease = Mutex::new(None);
+    let mut batches = Batches::default();
+    let mut running = FuturesUnordered::new();
     loop {
         if running.len() < BATCHES_IN_FLIGHT && !store.is_cut_off() {
             for batch in batches.take(&store, BATCHES_IN_FLIGHT - running.len()) {
-                let (store, marker_lease) = (&store, &marker_lease);
+                let store = &store;
+                let marker_lease = &marker_lease;
                 running.push(async move {
                     let result = write_batch(store, &batch, marker_lease).await;
                     if let Err(error) = &result {
@@ -266,7 +266,8 @@ struct Batches {
 
 impl Batches {
     fn take(&mut self, store: &Store, count: usize) -> Vec<Batch> {
-        let (now, connected_for) = (Instant::now(), store.connected_for());
+        let now = Instant::now();
+        let connected_for = store.connected_for();
         let mut nodes = BTreeMap::<String, (Instant, bool, Batch)>::new();
         store.catalog.read(|index| {
             self.oversized
@@ -287,12 +288,15 @@ impl Batches {
             }
         });
         let gateways = std::cell::LazyCell::new(|| store.gateways());
-        let mut due = Vec::from_iter(nodes.into_iter().filter(|(node, (since, is_own, _))| {
-            let waited = (now - *since).min(connected_for);
-            *is_own
-                || waited >= FOREIGN_DELAYS[1]
-                || (waited >= FOREIGN_DELAYS[0] && gateways.is_preferred(node))
-        }));
+        let mut due: Vec<_> = nodes
+            .into_iter()
+            .filter(|(node, (since, is_own, _))| {
+                let waited = (now - *since).min(connected_for);
+                *is_own
+                    || waited >= FOREIGN_DELAYS[1]
+                    || (waited >= FOREIGN_DELAYS[0] && gateways.is_preferred(node))
+            })
+            .collect();
         // A node with many changes gets one batch at a time, after the nodes with few.
         due.sort_by_key(|(_, (since, _, changes))| (changes.len() / BATCH_CHANGES, *since));
         let mut batches = Vec::<Batch>::new();
@@ -314,7 +318,8 @@ impl Batches {
     }
 
     fn fits<'a>(&self, mut changes: impl Iterator<Item = &'a Arc<RecordChange>>) -> bool {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         changes.all(|change| {
             (count, bytes) = (count + 1, bytes + change.bytes());
             count <= BATCH_CHANGES

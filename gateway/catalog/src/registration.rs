@@ -125,9 +125,8 @@ impl<'a> NodeRef<'a> {
         catalog: &Catalog,
         id: &str,
     ) -> Vec<CheckRecord> {
-        let (prefix, belongs) = (self.check_key(""), |check: &CheckRecord| {
-            check.service_id.eq_ignore_ascii_case(id)
-        });
+        let prefix = self.check_key("");
+        let belongs = |check: &CheckRecord| check.service_id.eq_ignore_ascii_case(id);
         let keys: BTreeSet<_> = catalog.read(|index| {
             let checks = index.region(self.region).node(self.name).checks();
             let shown = checks

@@ -72,7 +72,9 @@ pub async fn force_leave(store: &Store, name: &str) -> Result<()> {
             .sessions
             .values()
             .filter(|session| session.region == region && is_affected(&session.record.node));
-        Vec::from_iter(sessions.map(|session| session.record.id.clone()))
+        sessions
+            .map(|session| session.record.id.clone())
+            .collect::<Vec<_>>()
     };
     for id in store.catalog.read(affected) {
         sessions::end(store, &id, EndReason::Invalidated).await?;

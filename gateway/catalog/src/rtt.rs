@@ -158,7 +158,7 @@ impl Reporter {
             name: record.gateway,
             address: record.link,
         });
-        source.set_targets(&Vec::from_iter(targets));
+        source.set_targets(&targets.collect::<Vec<_>>());
         if !self.acquire_reporter_key(store).await? {
             self.order = None;
             return Ok(());
@@ -200,10 +200,8 @@ impl Reporter {
 
     /// Renews or acquires the region's reporter key. Returns false if another gateway holds it.
     async fn acquire_reporter_key(&mut self, store: &Store) -> Result<bool> {
-        let (name, key) = (
-            store.engine.node().as_bytes(),
-            keys::reporter(&store.region),
-        );
+        let name = store.engine.node().as_bytes();
+        let key = keys::reporter(&store.region);
         let holder = |index: &CatalogIndex| index.reporters.get(&*store.region).cloned();
         match store.catalog.read(holder) {
             Some(holder) if holder != name => return Ok(false),
@@ -226,9 +224,10 @@ impl Reporter {
             Ok(!is_taken)
         };
         let acquired = store.write(acquire).await?;
-        match acquired {
-            true => self.lease = lease,
-            false => store.revoke_lease(lease).await,
+        if acquired {
+            self.lease = lease;
+        } else {
+            store.revoke_lease(lease).await
         }
         Ok(acquired)
     }

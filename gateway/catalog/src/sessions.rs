@@ -162,10 +162,8 @@ fn lease_ttl(session: &Session) -> Duration {
 
 /// Gives a session a new lease, after the old one has expired during a cut. Returns whether the session exists.
 async fn replace_lease(store: &Store, session: &Session) -> Result<bool> {
-    let (lease, id) = (
-        store.grant_lease(lease_ttl(session)).await?,
-        &session.record.id,
-    );
+    let lease = store.grant_lease(lease_ttl(session)).await?;
+    let id = &session.record.id;
     let plan = |draft: &mut Draft| {
         let key = keys::session(&session.region, id);
         let Some(record) = draft
@@ -197,7 +195,8 @@ pub async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()> {
     };
     let lease = store.catalog.read(|index| index.session_lease(id));
     let has_locks = |index: &CatalogIndex| index.kv.locked_keys(id).next().is_some();
-    let (mut delay_lease, mut is_deleted) = (None, false);
+    let mut delay_lease = None;
+    let mut is_deleted = false;
     while !is_deleted {
         if let Some(delay) = lock_delay(&session)
             && delay_lease.is_none()
@@ -235,8 +234,10 @@ fn end_batch(
     session: &Session,
     delay_lease: Option<LeaseId>,
 ) -> Result<bool> {
-    let (region, id) = (&session.region, &session.record.id);
-    let (session_key, locks_key) = (keys::session(region, id), keys::locks(region, id));
+    let region = &session.region;
+    let id = &session.record.id;
+    let session_key = keys::session(region, id);
+    let locks_key = keys::locks(region, id);
     let Some(stored) = draft.get(&session_key) else {
         return Ok(true);
     };
@@ -306,7 +307,8 @@ pub(crate) async fn reap(store: Arc<Store>) {
     let waiter = store
         .catalog
         .waiter(topics.map(|topic| topic(Lowercase::new(&store.region))));
-    let (mut due_since, mut member_since) = (HashMap::new(), Instant::now());
+    let mut due_since = HashMap::new();
+    let mut member_since = Instant::now();
     let work = async {
         loop {
             reap_once(&store, &mut due_since, &mut member_since).await;
@@ -327,8 +329,10 @@ async fn reap_once(
     due_since: &mut HashMap<String, Instant>,
     member_since: &mut Instant,
 ) {
-    let (previous, gateways) = (std::mem::take(due_since), store.gateways());
-    let (mut ends, connected_for) = (Vec::new(), store.connected_for());
+    let previous = std::mem::take(due_since);
+    let gateways = store.gateways();
+    let mut ends = Vec::new();
+    let connected_for = store.connected_for();
     let members = store
         .catalog
         .read(|index| index.members(&store.region).to_vec());
@@ -350,10 +354,8 @@ async fn reap_once(
     }
     let due = |index: &CatalogIndex| {
         let due = index.sessions.values().filter_map(|session| {
-            let (is_own, is_regional) = (
-                session.region == store.region,
-                is_regional(store, index, session),
-            );
+            let is_own = session.region == store.region;
+            let is_regional = is_regional(store, index, session);
             let is_silent = || {
                 store
                     .regions
@@ -381,7 +383,7 @@ async fn reap_once(
             };
             Some((Arc::clone(session), reason))
         });
-        Vec::from_iter(due)
+        due.collect::<Vec<_>>()
     };
     for (session, reason) in store
         .catalog

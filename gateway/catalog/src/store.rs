@@ -215,11 +215,10 @@ impl Store {
         self.heartbeat_wanted.notify_one();
         loop {
             let mut all = self.catalog.read(|index| {
-                BTreeSet::from_iter(
-                    index
-                        .gateways(&self.region)
-                        .map(|(name, _)| name.to_owned()),
-                )
+                index
+                    .gateways(&self.region)
+                    .map(|(name, _)| name.to_owned())
+                    .collect::<BTreeSet<_>>()
             });
             all.insert(self.name.clone());
             let (answered, is_anyone_late) = {
@@ -335,14 +334,10 @@ impl Store {
         kind: WriteKind,
         plan: impl FnOnce(&mut Draft) -> Result<T>,
     ) -> Result<T> {
-        let (keyspace, client) = (
-            self.admit(Level::Serializable).await?.keyspace,
-            limits::current_origin(),
-        );
-        let (waiter, deadline) = (
-            self.catalog.waiter([Topic::Pending]),
-            Instant::now() + STORE_TIMEOUT,
-        );
+        let keyspace = self.admit(Level::Serializable).await?.keyspace;
+        let client = limits::current_origin();
+        let waiter = self.catalog.waiter([Topic::Pending]);
+        let deadline = Instant::now() + STORE_TIMEOUT;
         let (output, keys, reservation) = {
             let _planning = self.planning.lock();
             let mut draft = Draft::regional(keyspace, Arc::clone(&self.catalog));
@@ -359,7 +354,7 @@ impl Store {
                         .map_err(CallError::from)?,
                 );
             }
-            let keys = Vec::from_iter(changes.iter().map(|change| change.key.clone()));
+            let keys: Vec<_> = changes.iter().map(|change| change.key.clone()).collect();
             let show = self.is_home_silent();
             self.catalog
                 .update(|index| index.add_pending(changes, None, show));
@@ -429,7 +424,8 @@ impl Store {
                 result => result?,
             };
             require_authorization()?;
-            let (takes_lock, takes_global_lock) = (draft.takes_lock, draft.takes_global_lock);
+            let takes_lock = draft.takes_lock;
+            let takes_global_lock = draft.takes_global_lock;
             let (guards, ops) = draft.into_transaction(&self.config.kv_prefix)?;
             let timed_out = |_| {
                 api_error!(
@@ -593,7 +589,8 @@ impl Store {
     fn are_all_cut_off(&self, is_fine: impl Fn(&Heartbeat) -> bool) -> bool {
         let presence = self.presence.lock();
         self.catalog.read(|index| {
-            let (members, live) = (index.members(&self.region), index.gateways(&self.region));
+            let members = index.members(&self.region);
+            let live = index.gateways(&self.region);
             let mut all = live
                 .map(|(name, _)| name)
                 .chain(members.iter().map(String::as_str));
@@ -632,13 +629,14 @@ impl Store {
             *self.last_region_cut.lock() = Some(Instant::now());
         }
         // The gateways do not get the home back at the same moment, and the first one ends no session for a while.
-        match self
+        if self
             .last_region_cut
             .lock()
             .is_some_and(|at| at.elapsed() < LONG_OUTAGE)
         {
-            true => Outage::Region,
-            false => Outage::Gateway,
+            Outage::Region
+        } else {
+            Outage::Gateway
         }
     }
 
@@ -667,31 +665,32 @@ impl Store {
 
     /// Returns the region's live gateways.
     pub(crate) fn gateways(&self) -> Gateways {
-        let (is_cut_off, staleness, presence) =
-            (self.is_cut_off(), self.staleness(), self.presence.lock());
+        let is_cut_off = self.is_cut_off();
+        let staleness = self.staleness();
+        let presence = self.presence.lock();
         let mut nodes = self.catalog.read(|index| {
             let gateways = index.gateways(&self.region);
-            HashMap::<_, _>::from_iter(
-                gateways.map(|(name, gateway)| (name.to_owned(), gateway.node.clone())),
-            )
+            gateways
+                .map(|(name, gateway)| (name.to_owned(), gateway.node.clone()))
+                .collect::<HashMap<_, _>>()
         });
         let heard = nodes
             .keys()
             .filter(|name| presence.of(name).is_some())
             .count();
-        let settled = match is_cut_off {
-            true => staleness >= LONG_OUTAGE && 2 * heard > nodes.len(),
-            false => {
-                nodes.contains_key(&self.name)
-                    && self
-                        .last_cut_off
-                        .lock()
-                        .is_none_or(|at| at.elapsed() >= SETTLE_DELAY)
-            }
+        let settled = if is_cut_off {
+            staleness >= LONG_OUTAGE && 2 * heard > nodes.len()
+        } else {
+            nodes.contains_key(&self.name)
+                && self
+                    .last_cut_off
+                    .lock()
+                    .is_none_or(|at| at.elapsed() >= SETTLE_DELAY)
         };
-        let delay = match heard == nodes.len() || (is_cut_off && settled) {
-            true => Some(Duration::ZERO),
-            false => settled.then_some(staleness),
+        let delay = if heard == nodes.len() || (is_cut_off && settled) {
+            Some(Duration::ZERO)
+        } else {
+            settled.then_some(staleness)
         };
         if is_cut_off && settled {
             nodes.clear();

@@ -95,7 +95,7 @@ impl Fixture {
         let encode = |(key, value): &(Vec<u8>, Option<Value>)| {
             (key.clone(), value.as_ref().map(crate::model::to_json))
         };
-        self.write_bytes(&Vec::from_iter(writes.iter().map(encode)))
+        self.write_bytes(&writes.iter().map(encode).collect::<Vec<_>>())
     }
 
     pub(crate) fn write_bytes(&self, writes: &[(Vec<u8>, Option<Vec<u8>>)]) -> u64 {

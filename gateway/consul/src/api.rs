@@ -89,18 +89,14 @@ pub(crate) fn listen(
         .writev(true)
         .half_close(false);
     server.listen(listener, settings.tls.clone(), limiter, move |connection| {
-        let (settings, store, checks) = (
-            Arc::clone(&settings),
-            Arc::clone(&store),
-            Arc::clone(&checks),
-        );
+        let settings = Arc::clone(&settings);
+        let store = Arc::clone(&store);
+        let checks = Arc::clone(&checks);
         let peer = connection.peer.ip();
         let service = service_fn(move |request| {
-            let (settings, store, checks) = (
-                Arc::clone(&settings),
-                Arc::clone(&store),
-                Arc::clone(&checks),
-            );
+            let settings = Arc::clone(&settings);
+            let store = Arc::clone(&store);
+            let checks = Arc::clone(&checks);
             limits::serve(&connection.account, request, rejection, move |request| {
                 respond(settings, store, checks, peer, request)
             })

@@ -303,7 +303,8 @@ impl Parser {
         if negated || self.take("==") {
             return Ok((Operator::Equal, negated));
         }
-        let (is, negated) = (self.take("is"), self.take("not"));
+        let is = self.take("is");
+        let negated = self.take("not");
         if is {
             self.expect("empty").map(|()| (Operator::Empty, negated))
         } else if self.take("contains") {
@@ -366,9 +367,10 @@ impl Parser {
     }
 
     fn expect(&mut self, keyword: &str) -> Result<()> {
-        match self.take(keyword) {
-            true => Ok(()),
-            false => Err(self.unexpected(&format!("{keyword:?}"))),
+        if self.take(keyword) {
+            Ok(())
+        } else {
+            Err(self.unexpected(&format!("{keyword:?}")))
         }
     }
 

@@ -32,11 +32,9 @@ pub struct FrontendHandle {
 
 /// Starts the catalog and the HTTP port.
 pub fn serve(config: FrontendConfig, mut parts: CatalogParts, tasks: &TaskGroup) -> FrontendHandle {
-    let (server, http, dns) = (
-        Server::new("consul", tasks),
-        config.settings.listen,
-        config.dns,
-    );
+    let server = Server::new("consul", tasks);
+    let http = config.settings.listen;
+    let dns = config.dns;
     parts
         .config
         .checks

@@ -43,7 +43,11 @@ fn item_to_json(block: &Block, skipped_labels: usize) -> Value {
         ("word", Some("")) => Value::Null,
         ("word", Some(word)) => serde_json::from_str(word).unwrap_or_else(|_| word.into()),
         (_, Some(text)) => text.into(),
-        ("list", _) => Value::from_iter(block.body().blocks().map(|item| item_to_json(item, 0))),
+        ("list", _) => block
+            .body()
+            .blocks()
+            .map(|item| item_to_json(item, 0))
+            .collect::<Value>(),
         _ => to_json(block.body()),
     };
     let labels = block.labels().iter().skip(skipped_labels);
@@ -53,8 +57,10 @@ fn item_to_json(block: &Block, skipped_labels: usize) -> Value {
 }
 
 fn to_blocks(text: &str) -> Result<String, String> {
-    let (mut blocks, mut labels, mut closers, mut is_value) =
-        (String::new(), String::new(), Vec::new(), false);
+    let mut blocks = String::new();
+    let mut labels = String::new();
+    let mut closers = Vec::new();
+    let mut is_value = false;
     let mut rest = text;
     loop {
         rest =
@@ -117,7 +123,7 @@ fn literal(text: &str) -> Option<(String, usize)> {
         let (marker, body) = heredoc.split_once('\n')?;
         let mut lines = body.split_inclusive('\n');
         let end = lines.position(|line| line.trim() == marker.trim().trim_start_matches('-'))?;
-        let content = Value::from(String::from_iter(body.split_inclusive('\n').take(end)));
+        let content = Value::from(body.split_inclusive('\n').take(end).collect::<String>());
         let used = body.split_inclusive('\n').take(end + 1).map(str::len);
         let length = text.len() - body.len() + used.sum::<usize>();
         return Some((literal(&content.to_string())?.0, length));
@@ -128,7 +134,8 @@ fn literal(text: &str) -> Option<(String, usize)> {
             .next()?;
         return (!word.is_empty()).then(|| (format!("\"{word}\""), word.len()));
     }
-    let (mut quoted, mut chars) = (String::from('"'), text.char_indices().skip(1));
+    let mut quoted = String::from('"');
+    let mut chars = text.char_indices().skip(1);
     loop {
         match chars.next()? {
             (_, '\n') => return None,

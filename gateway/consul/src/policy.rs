@@ -28,7 +28,8 @@ pub(crate) fn parse(text: &str) -> Result<Rules, String> {
         ));
     }
     let body = hcl1::parse(text)?;
-    let (mut rules, mut unnamed) = (Rules::default(), BTreeMap::new());
+    let mut rules = Rules::default();
+    let mut unnamed = BTreeMap::new();
     collect(&body, &[], &mut rules, &mut unnamed)?;
     for (word, resource) in UNNAMED {
         if let Some(value) = unnamed.get(word).filter(|value| !value.is_empty()) {
@@ -51,7 +52,7 @@ fn collect<'a>(
 ) -> Result<(), String> {
     for block in body.blocks() {
         let labels = block.labels().iter().map(|label| label.as_str());
-        let path = Vec::from_iter(outer.iter().copied().chain(labels));
+        let path: Vec<_> = outer.iter().copied().chain(labels).collect();
         let word = path.first().unwrap_or(&"").to_lowercase();
         let stem = word.strip_suffix("_prefix").unwrap_or(&word);
         let named = Resource::NAMED.iter().find(|(name, _)| *name == stem);

@@ -65,9 +65,10 @@ fn files_at(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 
 fn parse(file: &Path) -> Result<Value, Box<dyn std::error::Error>> {
     let text = std::fs::read_to_string(file)?;
-    Ok(match text.trim_start().starts_with('{') {
-        true => serde_json::from_str(&text)?,
-        false => hcl1::to_json(&hcl1::parse(&text)?),
+    Ok(if text.trim_start().starts_with('{') {
+        serde_json::from_str(&text)?
+    } else {
+        hcl1::to_json(&hcl1::parse(&text)?)
     })
 }
 
@@ -79,7 +80,8 @@ pub(crate) fn field<'a>(body: &'a Value, name: &str) -> Option<&'a Value> {
 
 /// Removes the fields `NAME` and `NAMEs`, in any case. Each can be one block or a list.
 fn take_list(object: &mut Value, name: &str) -> Vec<Value> {
-    let (mut list, plural) = (Vec::new(), format!("{name}s"));
+    let mut list = Vec::new();
+    let plural = format!("{name}s");
     for name in [name, &plural] {
         let Some(fields) = object.as_object_mut() else {
             break;

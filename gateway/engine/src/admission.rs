@@ -140,7 +140,8 @@ impl Engine {
         }
         let (probes, _) = user.probes.get_or_init(|| {
             let probes = Arc::new(UserProbes::new(user, token));
-            let (engine, running) = (Arc::clone(self), Arc::clone(&probes));
+            let engine = Arc::clone(self);
+            let running = Arc::clone(&probes);
             let stop = self.tasks.token().child_token();
             let stop_on_drop = stop.clone().drop_guard();
             self.tasks.spawn("user-probes", async move {
@@ -262,7 +263,8 @@ impl<'a> PendingRead<'a> {
 
     async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
         let _span = Span::child("read index", SpanKind::Internal);
-        let (engine, started) = (self.engine, Instant::now());
+        let engine = self.engine;
+        let started = Instant::now();
         loop {
             let result = timeout_at(cap_deadline(self.deadline), probes.join()).await;
             let is_settled = result

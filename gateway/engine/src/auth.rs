@@ -143,7 +143,8 @@ impl Authorizer {
 
     /// The client's permissions, if they are known without asking the home.
     pub fn permissions(self: &Arc<Self>, credential: Credential<'_>) -> Option<Arc<Permissions>> {
-        let (state, now) = (self.state.load(), Instant::now());
+        let state = self.state.load();
+        let now = Instant::now();
         let policy = state.confirmed(now, self.config.max_age)?;
         match credential {
             Credential::Token(token) => self.token_permissions(token, &state, policy, now),
@@ -272,9 +273,10 @@ impl Authorizer {
             interval = match with_timeout(POLL_TIMEOUT, self.home.auth_policy(request)).await {
                 Ok(response) => {
                     self.update(|state| state.confirm(&response, as_of));
-                    match response.has_revision {
-                        true => POLL_INTERVAL,
-                        false => SLOW_POLL_INTERVAL,
+                    if response.has_revision {
+                        POLL_INTERVAL
+                    } else {
+                        SLOW_POLL_INTERVAL
                     }
                 }
                 Err(error) if is_refusal(&error) => {
@@ -356,7 +358,8 @@ impl Authorizer {
         policy: &Policy,
         now: Instant,
     ) -> Option<Arc<Permissions>> {
-        let (mut permissions, mut is_due) = (None, true);
+        let mut permissions = None;
+        let mut is_due = true;
         if let Some(accepted) = self.tokens.accepted.get(token) {
             let mut ttl = accepted.jwt_ttl.unwrap_or(state.token_ttl);
             if !state.has_revision {
@@ -388,7 +391,8 @@ impl Authorizer {
             Entry::Occupied(running) => return Some(running.get().clone()),
             Entry::Vacant(free) => drop(free.insert(check.clone())),
         }
-        let (this, token) = (Arc::clone(self), Box::<[u8]>::from(token));
+        let this = Arc::clone(self);
+        let token = Box::<[u8]>::from(token);
         self.tasks.spawn("token-check", async move {
             let checking = async {
                 let result = this.check_token(&token).await;
@@ -405,7 +409,9 @@ impl Authorizer {
     }
 
     async fn check_token(&self, token: &[u8]) -> CheckResult {
-        let (tokens, home, sent) = (&self.tokens, self.home.as_ref(), Instant::now());
+        let tokens = &self.tokens;
+        let home = self.home.as_ref();
+        let sent = Instant::now();
         let check = TokenCheck { home, token };
         let checking = async {
             check.validate().await?;

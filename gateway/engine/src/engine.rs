@@ -155,7 +155,8 @@ impl Engine {
         log: Arc<dyn Log>,
         tasks: TaskGroup,
     ) -> Self {
-        let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
+        let mode = Arc::<ModeState>::default();
+        let replica = Arc::<Replica>::default();
         let auth = Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone());
         let quotas = Quotas::new(&config.quotas, replica.clone(), auth.clone());
         let health = Arc::new(HomeHealth::new());
@@ -247,7 +248,8 @@ impl Engine {
 
     /// Applies this node's quotas to the calls that its hub serves for other nodes, and records their authors.
     pub fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
-        let (quotas, replica) = (self.quotas.clone(), self.replica.clone());
+        let quotas = self.quotas.clone();
+        let replica = self.replica.clone();
         Arc::new(Forwarder {
             home,
             load: None,
@@ -332,10 +334,8 @@ impl Engine {
     pub async fn leader_lost(&self) {
         // Many streams wait here, so they poll instead of being woken by every probe.
         while self.has_leader() {
-            let (expiry, now) = (
-                self.health.leader_seen() + self.config.no_leader_after,
-                Instant::now(),
-            );
+            let expiry = self.health.leader_seen() + self.config.no_leader_after;
+            let now = Instant::now();
             tokio::time::sleep_until(if expiry > now {
                 expiry
             } else {
@@ -372,7 +372,8 @@ impl Engine {
     /// Updates the staleness, and invalidates the replica if the home was replaced or restored.
     pub(crate) fn record_probe(&self, result: &ProbeResult) {
         let Ok(probe) = result else { return };
-        let (cluster, revision) = (probe.header.cluster_id, probe.header.revision);
+        let cluster = probe.header.cluster_id;
+        let revision = probe.header.revision;
         self.observe_term(probe.header.raft_term);
         let previous = self.health.cluster_id.swap(cluster, Relaxed);
         let has_regressed = self.replica().is_some_and(|keyspace| {
@@ -413,7 +414,8 @@ impl Engine {
 
     /// Returns what this gateway knows about the home, for a node that copies its replica.
     pub fn provenance(&self) -> Provenance {
-        let (header, mode) = (self.header(), self.mode());
+        let header = self.header();
+        let mode = self.mode();
         let is_accepted = self.mode.login_accepted.load(SeqCst);
         Provenance {
             cluster_id: header.cluster_id,
@@ -594,9 +596,10 @@ impl Engine {
     /// Returns the last revision up to `position` that no failover has lost.
     #[inline]
     pub fn surviving_revision(&self, position: Position) -> Revision {
-        match position.epoch == self.epoch() {
-            true => position.revision,
-            false => self.replica.epochs.surviving_revision(position),
+        if position.epoch == self.epoch() {
+            position.revision
+        } else {
+            self.replica.epochs.surviving_revision(position)
         }
     }
 }

@@ -41,7 +41,8 @@ impl Clocks {
     }
 
     pub(crate) fn have_jumped(self) -> bool {
-        let (monotonic, wall) = (self.0.elapsed(), self.1.elapsed());
+        let monotonic = self.0.elapsed();
+        let wall = self.1.elapsed();
         wall.is_err() || wall.is_ok_and(|wall| wall.abs_diff(monotonic) > CLOCK_JUMP_MIN)
     }
 }
@@ -52,7 +53,8 @@ mod tests {
 
     #[test]
     fn suspension_and_a_clock_that_was_set_back_count_as_jumps() {
-        let (Clocks(monotonic, wall), hour) = (Clocks::now(), Duration::from_secs(3600));
+        let Clocks(monotonic, wall) = Clocks::now();
+        let hour = Duration::from_secs(3600);
         assert!(Clocks(monotonic, wall - hour).have_jumped());
         assert!(Clocks(monotonic, wall + hour).have_jumped());
     }

@@ -115,7 +115,8 @@ impl Forwarder {
 #[async_trait]
 impl Home for Forwarder {
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let (reservation, sent) = (self.quotas.admit_call(&call).await?, Instant::now());
+        let reservation = self.quotas.admit_call(&call).await?;
+        let sent = Instant::now();
         let is_harmless = || {
             call.method == Method::AuthAuthenticate
                 || matches!(
@@ -170,7 +171,8 @@ impl Home for Forwarder {
             return self.home.stream(call).await;
         }
         // These have one request and no side effects.
-        let (request, started) = (call.requests.next().await, Instant::now());
+        let request = call.requests.next().await;
+        let started = Instant::now();
         loop {
             let opening = self.home.stream(StreamCall {
                 method: call.method,

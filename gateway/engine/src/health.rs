@@ -84,7 +84,8 @@ impl HomeHealth {
         started: Instant,
         deadline: Option<Instant>,
     ) -> bool {
-        let (seen, next) = (self.leader_seen(), Instant::now() + FAILOVER_RETRY_DELAY);
+        let seen = self.leader_seen();
+        let next = Instant::now() + FAILOVER_RETRY_DELAY;
         let was_unavailable = seen <= started + PROBE_IN_FLIGHT_MAX
             || self.availability.lock().last_failure >= Some(started);
         let repeats = was_unavailable
@@ -171,9 +172,11 @@ mod tests {
     use super::*;
 
     fn probes_until_regression(interval: Duration) -> Option<u32> {
-        let (start, mut detector) = (Instant::now(), RegressionDetector::default());
+        let start = Instant::now();
+        let mut detector = RegressionDetector::default();
         (0..1000).find(|n| {
-            let (sent, header) = (start + interval * *n, Default::default());
+            let sent = start + interval * *n;
+            let header = Default::default();
             detector.observe(
                 sent + interval / 2,
                 &Probe { sent, header },

@@ -58,7 +58,9 @@ impl KeepAlives {
         tasks: &TaskGroup,
     ) -> Self {
         Self {
-            streams: Vec::from_iter((0..STREAMS).map(|_| start(home, MetadataMap::new(), tasks))),
+            streams: (0..STREAMS)
+                .map(|_| start(home, MetadataMap::new(), tasks))
+                .collect::<Vec<_>>(),
             turns: Some(FairQueue::new("renewals", IN_FLIGHT_MAX as u64)),
             home: home.clone(),
             health: health.clone(),
@@ -104,7 +106,8 @@ impl KeepAlives {
         &self,
         renew: impl Fn() -> F,
     ) -> Result<T, CallError> {
-        let (started, mut is_first) = (Instant::now(), true);
+        let started = Instant::now();
+        let mut is_first = true;
         loop {
             let error = match with_timeout(REQUEST_TIMEOUT, renew()).await {
                 Err(error) if error.is_transient() => error,
@@ -132,7 +135,8 @@ fn start(
     tasks: &TaskGroup,
 ) -> mpsc::Sender<PendingRenewal> {
     let (sender, mut queue) = mpsc::channel::<PendingRenewal>(IN_FLIGHT_MAX);
-    let (home, stop) = (Arc::clone(home), tasks.token());
+    let home = Arc::clone(home);
+    let stop = tasks.token();
     let run = async move {
         while let Some(first) = queue.recv().await {
             run_stream(&*home, metadata.clone(), first, &mut queue).await;

@@ -66,7 +66,8 @@ impl Engine {
         reader: Reader,
         floor: impl Fn(&Floors) -> Option<Revision>,
     ) -> Option<View> {
-        let (began, mode) = (Instant::now(), self.mode());
+        let began = Instant::now();
+        let mode = self.mode();
         // The oldest has the lowest floors.
         let is_usable = |answer: &&Answer| {
             began <= answer.sent + answer.floors.wait().mul_f64(Floors::USABLE_SHARE)
@@ -99,7 +100,9 @@ impl Engine {
 
     /// Sends `count` probes whenever they are `wanted`.
     async fn probe_when(&self, wanted: &Notify, count: usize, interval: Duration) {
-        let (mut in_flight, mut left, mut next) = (FuturesUnordered::new(), 0, Instant::now());
+        let mut in_flight = FuturesUnordered::new();
+        let mut left = 0;
+        let mut next = Instant::now();
         loop {
             tokio::select! {
                 Some(()) = in_flight.next() => {}
@@ -113,7 +116,9 @@ impl Engine {
     }
 
     async fn send_floor_probe(&self) {
-        let (sent, clocks, mode) = (Instant::now(), Clocks::now(), self.mode());
+        let sent = Instant::now();
+        let clocks = Clocks::now();
+        let mode = self.mode();
         let kind = match mode {
             Mode::Starting => return,
             Mode::Local => ReadIndex::Anonymous,

@@ -162,7 +162,8 @@ async fn maintain_authorization(engine: Arc<Engine>) {
 /// Runs them only while the engine has a copy of the home's permissions, which proves that the login works.
 async fn probe_for_users(engine: &Engine) {
     let send = |_| engine.home().read_index(ReadIndex::Node);
-    let (auth, probes) = (engine.auth(), &engine.probes.authorized);
+    let auth = engine.auth();
+    let probes = &engine.probes.authorized;
     loop {
         auth.wait_for(|| auth.policy_age()).await;
         tokio::select! {
@@ -188,9 +189,10 @@ async fn probe_as_node(engine: &Engine) {
     };
     let next = || {
         let is_accepted = engine.mode.login_accepted.load(SeqCst);
-        match is_accepted && engine.auth().policy_age().is_some() {
-            true => next_tick(engine.probe_interval().max(LOGIN_CHECK_INTERVAL)),
-            false => next_probe(engine),
+        if is_accepted && engine.auth().policy_age().is_some() {
+            next_tick(engine.probe_interval().max(LOGIN_CHECK_INTERVAL))
+        } else {
+            next_probe(engine)
         }
     };
     engine.probes.node.run(next, send, observe).await;

@@ -116,7 +116,8 @@ impl Probes {
         send: impl Fn(ProbePurpose) -> F,
         observe: impl Fn(&ProbeResult),
     ) {
-        let (mut pacer, mut idle_due) = (Pacer::new(Instant::now()), None);
+        let mut pacer = Pacer::new(Instant::now());
+        let mut idle_due = None;
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -230,7 +231,8 @@ mod tests {
         for _ in 0..100 {
             pacer.record_round_trip(round_trip);
         }
-        let (mut now, mut sent) = (start, 0);
+        let mut now = start;
+        let mut sent = 0;
         while now < start + Duration::from_secs(seconds) {
             let wait = pacer.delay(now);
             now += wait;

@@ -374,7 +374,8 @@ impl Quotas {
         write: &Write,
         mut unstored: impl FnMut(KeySpan<'_>, Revision) -> Size,
     ) -> Result<Reservation, QuotaError> {
-        let (mut all, mut affected) = (self.all.lock(), Vec::new());
+        let mut all = self.all.lock();
+        let mut affected = Vec::new();
         for (index, quota) in all.iter_mut().enumerate() {
             let is_own = quota
                 .config
@@ -555,11 +556,9 @@ impl Quotas {
     /// Returns what the puts and deletes among `operations` can change.
     fn describe(&self, operations: Vec<Operation>) -> Write {
         // Both branches of a transaction may put the same key.
-        let (mut puts, mut changes, keyspace) = (
-            BTreeMap::<_, usize>::new(),
-            Vec::new(),
-            self.replica.keyspace(),
-        );
+        let mut puts = BTreeMap::<_, usize>::new();
+        let mut changes = Vec::new();
+        let keyspace = self.replica.keyspace();
         for Operation { range, kind } in operations {
             match kind {
                 OperationKind::Put { bytes } if !is_single(&range) => {
@@ -634,9 +633,10 @@ impl Quotas {
             for labels in limited_before.difference(&limited) {
                 gauge!(QUOTA_LIMIT, labels).set(f64::INFINITY);
             }
-            match self.is_empty() {
-                true => self.configured.notified().await,
-                false => tick(REFRESH_INTERVAL).await,
+            if self.is_empty() {
+                self.configured.notified().await
+            } else {
+                tick(REFRESH_INTERVAL).await
             }
         }
     }
@@ -679,7 +679,10 @@ impl Quotas {
                 is_complete(keyspace).then(|| {
                     (
                         keyspace.revision(),
-                        Vec::from_iter(keyspace.changes(revision.next()).cloned()),
+                        keyspace
+                            .changes(revision.next())
+                            .cloned()
+                            .collect::<Vec<_>>(),
                     )
                 })
             })
@@ -695,9 +698,10 @@ impl Quotas {
         };
         quota.counted = Some((Arc::downgrade(&keyspace), rollbacks, revision));
         for (until, deadline, target) in std::mem::take(&mut quota.settling) {
-            match until <= revision || deadline <= now {
-                true => quota.edit_pending(target, |(writes, _)| *writes -= 1),
-                false => quota.settling.push_back((until, deadline, target)),
+            if until <= revision || deadline <= now {
+                quota.edit_pending(target, |(writes, _)| *writes -= 1)
+            } else {
+                quota.settling.push_back((until, deadline, target))
             }
         }
     }
@@ -756,9 +760,10 @@ impl Quota {
         let content = self.content(span)?;
         let growth = growth.counted_as(content);
         self.last_unnamed += 1;
-        let target = match is_single(range) {
-            true => Target::Key(span.start.to_vec()),
-            false => Target::Unnamed(self.last_unnamed),
+        let target = if is_single(range) {
+            Target::Key(span.start.to_vec())
+        } else {
+            Target::Unnamed(self.last_unnamed)
         };
         self.edit_pending(target.clone(), |(writes, most)| {
             (*writes, *most) = (*writes + 1, most.max(growth))
@@ -777,10 +782,8 @@ impl Quota {
     }
 
     fn check(&self, growth: Size, unstored: Size) -> Result<(), QuotaError> {
-        let (limits, total) = (
-            self.config.limits,
-            self.stored + self.reserved + unstored + growth,
-        );
+        let limits = self.config.limits;
+        let total = self.stored + self.reserved + unstored + growth;
         for (unit, limit, growth, total) in [
             ("keys", limits.keys, growth.keys, total.keys),
             ("bytes", limits.bytes, growth.bytes, total.bytes),

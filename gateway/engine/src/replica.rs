@@ -228,7 +228,8 @@ mod tests {
 
     #[test]
     fn only_the_latest_applied_probe_counts() {
-        let (freshness, start) = (Freshness::default(), Instant::now());
+        let freshness = Freshness::default();
+        let start = Instant::now();
         let later = start + Duration::from_millis(10);
         freshness.record_probe(start, rev(7));
         freshness.record_applied(rev(6));

@@ -180,12 +180,14 @@ impl Replicator {
     }
 
     async fn bootstrap(&mut self) -> Result<InstalledReplica, LogError> {
-        let (started, replacements) = (Instant::now(), self.engine.replacements());
+        let started = Instant::now();
+        let replacements = self.engine.replacements();
         let (revision, records, provenance) = self.download().await?;
         let writes = records.iter().filter(|record| Fingerprint::accepts(record));
         let newest = writes.max_by_key(|record| record.mod_revision());
         *self.engine.replica.snapshot_write.lock() = newest.map(|r| Fingerprint::new(revision, r));
-        let (keys, limits) = (records.len(), self.engine.config.history);
+        let keys = records.len();
+        let limits = self.engine.config.history;
         let restored = spawn_blocking(move || Keyspace::restore(limits, revision, records));
         let keyspace = Arc::new(SharedKeyspace::new(restored.await.map_err(unavailable)?));
         // Rebuild before installing the replica, so that readers never see it ahead of the derived state.
@@ -214,8 +216,11 @@ impl Replicator {
     async fn download(&self) -> Result<(Revision, Vec<Record>, Option<Provenance>), LogError> {
         let started = Instant::now();
         let mut snapshot = with_source_timeout(self.log.snapshot()).await??;
-        let (revision, keys_total) = (snapshot.revision, snapshot.keys_total);
-        let (mut records, mut keys_done, mut logged) = (Vec::new(), 0, started);
+        let revision = snapshot.revision;
+        let keys_total = snapshot.keys_total;
+        let mut records = Vec::new();
+        let mut keys_done = 0;
+        let mut logged = started;
         while keys_done <= keys_total
             && let Some(page) = with_source_timeout(snapshot.pages.next()).await?
         {
@@ -239,7 +244,8 @@ impl Replicator {
     }
 
     async fn rebuild_derived(&self, keyspace: &Arc<SharedKeyspace>) -> Result<(), LogError> {
-        let (derived, keyspace) = (self.derived.clone(), Arc::clone(keyspace));
+        let derived = self.derived.clone();
+        let keyspace = Arc::clone(keyspace);
         let rebuild = move || derived.iter().for_each(|state| state.rebuild(&keyspace));
         spawn_blocking(rebuild).await.map_err(unavailable)
     }
@@ -251,7 +257,8 @@ impl Replicator {
         as_of: Option<Instant>,
         replacements: u64,
     ) -> Result<(), LogError> {
-        let (replica, revision) = (&self.engine.replica, keyspace.revision());
+        let replica = &self.engine.replica;
+        let revision = keyspace.revision();
         let is_same_history = replacements == self.replacements && revision >= replica.revision();
         if !is_same_history {
             replica.reset_to(Revision::ZERO);
@@ -264,9 +271,10 @@ impl Replicator {
             return Err(unavailable("the home was replaced during the snapshot"));
         }
         self.replacements = replacements;
-        match is_same_history {
-            true => self.engine.watches.dispatcher.lock().skip_to(revision),
-            false => self.engine.watches.dispatcher.lock().reset(revision),
+        if is_same_history {
+            self.engine.watches.dispatcher.lock().skip_to(revision)
+        } else {
+            self.engine.watches.dispatcher.lock().reset(revision)
         }
         let now_ms = self.engine.replica.stamps.lock().now_ms();
         self.engine.replica.stamps.lock().restart(revision, now_ms);
@@ -287,7 +295,8 @@ impl Replicator {
         state: &mut InstalledReplica,
         backoff: &mut Backoff,
     ) -> Result<Retry, RebuildReason> {
-        let (engine, keyspace) = (&self.engine, &state.keyspace);
+        let engine = &self.engine;
+        let keyspace = &state.keyspace;
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;
             // If the same rollback repeats, the log source has not seen the move yet and resent the lost revisions.
@@ -344,7 +353,8 @@ impl Replicator {
             self.engine.discard_replica();
             return Err(unavailable("the home has lost the replica's last write"));
         }
-        let (from, epoch) = (keyspace.revision().next(), self.engine.replica_epoch());
+        let from = keyspace.revision().next();
+        let epoch = self.engine.replica_epoch();
         let follower = Follower::open(&*self.log, from, Some(epoch), SOURCE_TIMEOUT).await?;
         let mut follower = follower.on_anomaly(|anomaly| match anomaly {
             Anomaly::Duplicate => counter!(names::DUPLICATES).increment(1),
@@ -365,7 +375,8 @@ impl Replicator {
     }
 
     fn apply(&self, keyspace: &SharedKeyspace, commit: Commit) -> Result<(), LogError> {
-        let (engine, revision) = (&self.engine, commit.revision);
+        let engine = &self.engine;
+        let revision = commit.revision;
         let current = engine.replica_epoch();
         // The first revision of an epoch carries its topology record. Deleting the record does not end an epoch.
         let is_topology = |put: &&Record| put.key() == topology::KEY && !put.is_tombstone();
@@ -434,7 +445,8 @@ impl Replicator {
         keyspace: &Arc<SharedKeyspace>,
         start: EpochBase,
     ) -> Result<(), RebuildReason> {
-        let (mode, replica) = (&self.engine.mode, &self.engine.replica);
+        let mode = &self.engine.mode;
+        let replica = &self.engine.replica;
         // Set first, so that `track_mode` cannot return to local mode before the rollback ends.
         replica.is_rolling_back.store(true, SeqCst);
         let was_local = mode.transition(Mode::Local, Mode::Starting);
@@ -470,7 +482,9 @@ impl Replicator {
     }
 
     fn record_loss(&self, start: EpochBase, tail: &LostTail) {
-        let (engine, from, to) = (&self.engine, self.engine.revision(), start.base.previous());
+        let engine = &self.engine;
+        let from = self.engine.revision();
+        let to = start.base.previous();
         engine.replica.reset_to(to);
         *engine.health.regression.lock() = Default::default();
         let watches_canceled = engine.watches.dispatcher.lock().roll_back(start, tail);

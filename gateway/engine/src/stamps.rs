@@ -316,7 +316,8 @@ mod tests {
 
     #[test]
     fn lost_revisions_leave_no_stamp_and_memory_is_bounded() {
-        let (mut log, at) = (StampLog::default(), Revision::new);
+        let mut log = StampLog::default();
+        let at = Revision::new;
         let author = |name: &str| Arc::new(Author::from_fields([name]));
         log.restart(at(10), 1000);
         log.note_author(at(12), &author("alice"));

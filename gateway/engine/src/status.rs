@@ -61,7 +61,8 @@ pub struct EngineStatus {
 impl Engine {
     /// Returns the current status.
     pub fn status(&self) -> EngineStatus {
-        let (replica, policy_age) = (self.replica(), self.auth().policy_age());
+        let replica = self.replica();
+        let policy_age = self.auth().policy_age();
         let size =
             |read: fn(&Keyspace) -> usize| replica.as_ref().map_or(0, |r| r.read(read) as u64);
         let home_error = self.health.problem(self.probe_interval() + PROBE_OVERDUE);

@@ -91,7 +91,8 @@ impl ReadRequest for TxnRequest {
 /// Admits a read that is permitted and does not need to wait.
 #[inline]
 pub(crate) fn admit_now(call: &Call<'_>, request: &impl ReadRequest) -> Option<View> {
-    let (engine, floor) = (call.engine(), call.connection.floor().ok()?);
+    let engine = call.engine();
+    let floor = call.connection.floor().ok()?;
     let names_epoch = matches!(call.options.min_revision, Some((Some(_), _)));
     if names_epoch || engine.misses_acknowledged_write() {
         return None;
@@ -113,7 +114,8 @@ pub(crate) async fn admit(
     if let Some(view) = admit_now(call, request) {
         return Ok(Admission::Local(view));
     }
-    let (seen, serializable) = (call.connection.floor(), request.is_serializable());
+    let seen = call.connection.floor();
+    let serializable = request.is_serializable();
     let (level, floor) = call
         .options
         .read_level(serializable, seen.unwrap_or_default());
@@ -131,7 +133,8 @@ async fn wait(
     level: Level,
     floor: Revision,
 ) -> Result<Admission, Failure> {
-    let (engine, deadline) = (call.engine(), call.options.deadline);
+    let engine = call.engine();
+    let deadline = call.options.deadline;
     let anonymous = |level, deadline| engine.admit_for(Reader::Anonymous, level, floor, deadline);
     let as_user = |credential, level| Box::pin(authorize(call, credential, request, level, floor));
     check_min_position(call).await?;
@@ -176,7 +179,8 @@ async fn or_local(
 /// Fails if the client's minimum revision names an epoch, and a failover has lost that revision.
 pub(crate) async fn check_min_position(call: &Call<'_>) -> Result<(), Failure> {
     if let Some((Some(epoch), revision)) = call.options.min_revision {
-        let (position, deadline) = (Position { epoch, revision }, call.options.deadline);
+        let position = Position { epoch, revision };
+        let deadline = call.options.deadline;
         call.engine().check_position(position, deadline).await?;
     }
     Ok(())
@@ -221,7 +225,8 @@ async fn authorize(
     level: Level,
     floor: Revision,
 ) -> Result<Admission, Failure> {
-    let (engine, deadline) = (call.engine(), call.options.deadline);
+    let engine = call.engine();
+    let deadline = call.options.deadline;
     let local = (Reader::Authorized, level, floor, request);
     match credential {
         Credential::Token(token) => {

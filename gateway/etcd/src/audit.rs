@@ -55,7 +55,8 @@ pub(crate) fn record_denied_watch(author: &Author, key: &[u8], range_end: &[u8])
 }
 
 fn record(call: &Call<'_>, message: Bytes, result: Option<Result<&[u8], &Failure>>) {
-    let (method, request) = (call.method, home::Call::new(call.method, message));
+    let method = call.method;
+    let request = home::Call::new(call.method, message);
     let is_denial = |failure: &Failure| {
         matches!(failure.code, Code::PermissionDenied | Code::Unauthenticated)
             || failure.is(EtcdError::USER_EMPTY)

@@ -31,7 +31,8 @@ pub(crate) async fn certificate_access(
     name: &str,
     enough: impl Fn(&Permissions) -> bool,
 ) -> Result<Access, Failure> {
-    let (auth, identity) = (call.engine().auth(), Identity::User(name.into()));
+    let auth = call.engine().auth();
+    let identity = Identity::User(name.into());
     if matches!(auth.access_now(&identity), Some(Access::Limited(user)) if !enough(&user)) {
         call.with_deadline(await_new_grants(auth)).await?;
     }

@@ -196,7 +196,8 @@ enum ScanResult {
 
 /// Scans the frame or header block at the start of `bytes`. Returns `None` if it is invalid.
 fn scan(bytes: &[u8]) -> Option<ScanResult> {
-    let (mut fragments, mut len) = (Vec::new(), 0);
+    let mut fragments = Vec::new();
+    let mut len = 0;
     loop {
         let start = len + FRAME_HEADER_BYTES;
         let Some(&[a, b, c, kind, flags, ..]) = bytes.get(len..start) else {

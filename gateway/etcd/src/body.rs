@@ -312,7 +312,8 @@ mod tests {
     #[test]
     fn gzip_is_decompressed_up_to_the_limit() {
         let read = |len: usize, missing: usize| {
-            let (plain, mut packed) = (vec![7; len], Vec::new());
+            let plain = vec![7; len];
+            let mut packed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&plain[..], flate2::Compression::fast());
             encoder.read_to_end(&mut packed).unwrap();
             let mut bytes = frame_bytes(&packed[..packed.len() - missing]).to_vec();

@@ -180,7 +180,8 @@ impl Connection {
 
     /// Lowers a lost floor to the last revision that survived.
     pub(crate) fn reset_floor(&self, lost: &LostPosition) {
-        let (from, to) = (lost.position.revision, lost.diverged_at.base.previous());
+        let from = lost.position.revision;
+        let to = lost.diverged_at.base.previous();
         // A concurrent call may already have reset the floor and raised it again.
         let _ =
             self.floor
@@ -280,7 +281,8 @@ impl<'a> Call<'a> {
     /// A simple token ends with a raft index, and etcd waits until it has applied that index. Without this
     /// limit, a client could forge tokens with a future index and block every stream of the link to the home.
     pub(crate) async fn throttle(&self) -> Option<SemaphorePermit<'a>> {
-        let (auth, credential) = (self.engine().auth(), self.credential()?);
+        let auth = self.engine().auth();
+        let credential = self.credential()?;
         if !matches!(credential, Credential::Token(token) if !auth.is_issued_token(token)) {
             return None;
         }
@@ -314,7 +316,8 @@ impl<'a> Call<'a> {
     /// Resolves when a stream must end: the frontend drains, or a required leader is lost. Both errors
     /// are `UNAVAILABLE`, so that clients reconnect.
     pub(crate) fn interrupted(&self) -> impl Future<Output = Failure> + use<> {
-        let (engine, require_leader) = (Arc::clone(self.engine()), self.options.require_leader);
+        let engine = Arc::clone(self.engine());
+        let require_leader = self.options.require_leader;
         let draining = self.frontend().server.draining();
         async move {
             tokio::select! {

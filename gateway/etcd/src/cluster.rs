@@ -27,9 +27,10 @@ use crate::{
 
 /// Handles `MemberList`. With authentication enabled, the home checks the client's permission.
 pub(crate) async fn member_list(call: &Call<'_>, message: Bytes) -> UnaryResult {
-    let served_by = match call.engine().requires_auth() {
-        true => forward::unary(call, message).await?.served_by,
-        false => Reply::local(call.engine(), ()).served_by,
+    let served_by = if call.engine().requires_auth() {
+        forward::unary(call, message).await?.served_by
+    } else {
+        Reply::local(call.engine(), ()).served_by
     };
     let response = MemberListResponse {
         header: None,

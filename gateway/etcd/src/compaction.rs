@@ -46,7 +46,8 @@ const LOWEST_KEY: Bytes = Bytes::from_static(&[0]);
 /// Forwards `Compact` and applies it to the replica, even if the client disconnects first.
 pub(crate) async fn compact(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let (engine, tasks) = (call.engine().clone(), call.frontend().server.tasks());
+    let engine = call.engine().clone();
+    let tasks = call.frontend().server.tasks();
     // The task can outlive the request, so it counts separately against the client's limits.
     let account = &call.connection.account;
     let charges = (
@@ -94,9 +95,10 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
             let rejected = checked.is_err_and(|error| error.is_auth_required());
             let checks = &frontend.compaction;
             checks.needs_credentials.store(rejected, Ordering::Relaxed);
-            match rejected {
-                true => sleep(REJECTED_INTERVAL).await,
-                false => tick(INTERVAL).await,
+            if rejected {
+                sleep(REJECTED_INTERVAL).await
+            } else {
+                tick(INTERVAL).await
             }
         }
     };

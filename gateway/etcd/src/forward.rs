@@ -92,9 +92,10 @@ pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
     home::Call {
         metadata: call.home_metadata(),
         deadline: call.options.deadline,
-        durability: match call.method.is_write() {
-            true => call.options.durability,
-            false => home::Durability::Home,
+        durability: if call.method.is_write() {
+            call.options.durability
+        } else {
+            home::Durability::Home
         },
         author: call.method.is_write().then(|| Arc::new(call.author())),
         ..home::Call::new(call.method, message)
@@ -103,10 +104,8 @@ pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
 
 /// Converts the home's reply. For a write, it first waits until the replica has applied it.
 pub(crate) async fn finish(call: &Call<'_>, reply: home::Reply) -> Reply {
-    let (engine, epoch) = (
-        call.engine(),
-        epoch_of(call.engine(), &reply.metadata).await,
-    );
+    let engine = call.engine();
+    let epoch = epoch_of(call.engine(), &reply.metadata).await;
     if call.method.is_write()
         && let Some(revision) = header_revision(&reply.message)
     {
@@ -129,7 +128,8 @@ pub(crate) async fn epoch_of(engine: &Engine, metadata: &MetadataMap) -> Epoch {
     };
     if epoch > engine.epoch() {
         // Until the engine has the record, a connection would attribute the revision to the previous epoch.
-        let (revision, deadline) = (Revision::ZERO, Instant::now() + EPOCH_TIMEOUT);
+        let revision = Revision::ZERO;
+        let deadline = Instant::now() + EPOCH_TIMEOUT;
         let _ = Box::pin(engine.check_position(Position { epoch, revision }, Some(deadline))).await;
     }
     epoch
@@ -190,12 +190,14 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult 
 
 /// Handles `LeaseKeepAlive` over the engine's streams. Responses keep the order of the requests.
 pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamResult {
-    let requests: Requests = match call.frontend().api.expose_reserved_keys {
-        true => requests,
-        false => Box::pin(requests.map(|request| check_renewal(request?))),
+    let requests: Requests = if call.frontend().api.expose_reserved_keys {
+        requests
+    } else {
+        Box::pin(requests.map(|request| check_renewal(request?)))
     };
     // The shared streams carry no credentials.
-    let (mut own, mut charge) = (None, None);
+    let mut own = None;
+    let mut charge = None;
     if call.engine().mode() != Mode::Local {
         charge = Some(call.connection.account.charge(Resource::HomeStreams, 1)?);
         let metadata = call.home_metadata();
@@ -215,9 +217,10 @@ pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamRes
 fn check_renewal(message: Bytes) -> Result<Bytes, Failure> {
     let request =
         LeaseKeepAliveRequest::decode(message).map_err(Failure::malformed_stream_request)?;
-    match LeaseId::new(request.id).is_hub_election() {
-        true => Err(meridian_etcd_api::EtcdError::PERMISSION_DENIED.into()),
-        false => Ok(request.encode_to_vec().into()),
+    if LeaseId::new(request.id).is_hub_election() {
+        Err(meridian_etcd_api::EtcdError::PERMISSION_DENIED.into())
+    } else {
+        Ok(request.encode_to_vec().into())
     }
 }
 

@@ -89,7 +89,8 @@ async fn serve_health(
     path: &str,
     mut reader: MessageReader<Incoming>,
 ) -> GrpcResult {
-    let (frontend, engine) = (&connection.frontend, connection.engine());
+    let frontend = &connection.frontend;
+    let engine = connection.engine();
     let body = match path {
         HEALTH_CHECK => ResponseBody::Message(health::grpc_check(engine, reader.single().await?)?),
         HEALTH_WATCH => {
@@ -107,9 +108,10 @@ fn unknown_path(path: &str) -> String {
         return format!("malformed method name: {path:?}");
     };
     let mut paths = Method::ALL.iter().map(|m| m.path()).chain([HEALTH_CHECK]);
-    match paths.any(|known| known.split('/').nth(1) == Some(service)) {
-        true => format!("unknown method {method} for service {service}"),
-        false => format!("unknown service {service}"),
+    if paths.any(|known| known.split('/').nth(1) == Some(service)) {
+        format!("unknown method {method} for service {service}")
+    } else {
+        format!("unknown service {service}")
     }
 }
 

@@ -122,7 +122,8 @@ pub(crate) fn checks_at(path: &str) -> Option<Checks> {
 }
 
 pub(crate) async fn run_checks(engine: &Engine, checks: Checks, query: &str) -> Response {
-    let (mut text, mut failed) = (String::new(), false);
+    let mut text = String::new();
+    let mut failed = false;
     for (name, check) in checks {
         if !is_excluded(query, name) {
             let result = check.run(engine).await;

@@ -55,7 +55,8 @@ pub(crate) async fn handle(client: &Arc<Connection>, parts: &Parts, body: Incomi
 /// Returns the response to a request that exceeds a limit before it starts.
 pub(crate) fn rejection(failure: Failure) -> Response {
     // etcd 3.4 and 3.5 send `error` as well as `message`.
-    let (code, text) = (failure.code as i32, failure.message);
+    let code = failure.code as i32;
+    let text = failure.message;
     let body = serde_json::json!({"error": text, "code": code, "message": text});
     respond(StatusCode::TOO_MANY_REQUESTS, JSON, body.to_string())
 }
@@ -75,7 +76,8 @@ pub(crate) async fn serve(
     if parts.method == http::Method::OPTIONS {
         return Response::new(ResponseBody::Empty);
     }
-    let (engine, path) = (connection.engine(), parts.uri.path());
+    let engine = connection.engine();
+    let path = parts.uri.path();
     let version = engine.home().describe().version.unwrap_or_default();
     let dialect = Dialect::new(&version);
     if let Some(route) = api_route(path) {
@@ -194,7 +196,8 @@ async fn streaming(
 
 fn split_messages(mut frames: Bytes) -> impl Stream<Item = Result<Bytes, Failure>> {
     stream::iter(std::iter::from_fn(move || {
-        let (_flag, len) = (frames.try_get_u8().ok()?, frames.get_u32());
+        let _flag = frames.try_get_u8().ok()?;
+        let len = frames.get_u32();
         Some(Ok(frames.split_to(len as usize)))
     }))
 }

@@ -209,10 +209,12 @@ mod tests {
 
     #[test]
     fn metadata_overrides_the_read_level() {
-        let (floor, min) = (Revision::new(5), Revision::new(42));
+        let floor = Revision::new(5);
+        let min = Revision::new(42);
         let level =
             |pairs: &[_], serializable| parse(pairs).unwrap().read_level(serializable, floor);
-        let (revision, staleness) = ((MIN_REVISION, "42"), (MAX_STALENESS, "1s 500ms"));
+        let revision = (MIN_REVISION, "42");
+        let staleness = (MAX_STALENESS, "1s 500ms");
         let bounded = Level::Bounded(Duration::from_millis(1500));
         assert_eq!(level(&[], false), (Level::Linearizable, floor));
         assert_eq!(level(&[], true), (Level::Serializable, floor));

@@ -104,9 +104,10 @@ async fn admit_range(
     request: &RangeRequest,
     hidden: HiddenKeys,
 ) -> Result<Option<LocalRead>, Failure> {
-    let (admission, newest) = match request.revision > 0 {
-        true => Box::pin(compaction::admit_historical(call, request, &request.key)).await?,
-        false => (admit(call, request).await?, None),
+    let (admission, newest) = if request.revision > 0 {
+        Box::pin(compaction::admit_historical(call, request, &request.key)).await?
+    } else {
+        (admit(call, request).await?, None)
     };
     let Admission::Local(view) = admission else {
         return Ok(None);
@@ -136,7 +137,8 @@ fn is_point(request: &RangeRequest) -> bool {
 }
 
 fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
-    let (mut response, mut header) = (None, view.header);
+    let mut response = None;
+    let mut header = view.header;
     header.revision = view.keyspace.get_into(key, |record| {
         response = Some(ResponseBuilder::point(record));
     });
@@ -164,9 +166,10 @@ async fn read_range(
     match attempt().await {
         // The response exceeds the client's memory limit. Each client may read one such range at a time.
         Err(failure) if failure.is(EtcdError::TOO_MANY_REQUESTS) => {
-            match limits::wait_for_oversize_slot().await {
-                true => attempt().await,
-                false => Err(failure),
+            if limits::wait_for_oversize_slot().await {
+                attempt().await
+            } else {
+                Err(failure)
             }
         }
         result => result,

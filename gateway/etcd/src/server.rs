@@ -65,7 +65,8 @@ pub struct FrontendHandle(pub(crate) Arc<Frontend>, Option<std::net::SocketAddr>
 
 impl meridian_engine::Frontend for FrontendHandle {
     fn status(&self) -> FrontendStatus {
-        let (metrics, port) = (&self.0.metrics, self.1.map(|address| ("listen", address)));
+        let metrics = &self.0.metrics;
+        let port = self.1.map(|address| ("listen", address));
         FrontendStatus {
             requests: Some(metrics.requests()),
             ..FrontendStatus::new(self.server(), port, metrics.figures())
@@ -137,9 +138,10 @@ fn handle(client: Arc<Connection>, request: Request<Incoming>) -> impl Future<Ou
 }
 
 fn reject(request: &Request<Incoming>, exceeded: LimitExceeded) -> Response {
-    match grpc::is_grpc(request.version(), request.headers()) {
-        true => grpc::trailers_only(exceeded.into()),
-        false => json::rejection(exceeded.into()),
+    if grpc::is_grpc(request.version(), request.headers()) {
+        grpc::trailers_only(exceeded.into())
+    } else {
+        json::rejection(exceeded.into())
     }
 }
 

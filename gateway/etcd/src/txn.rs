@@ -238,7 +238,8 @@ mod tests {
     }
 
     fn range(limit: i64, sort_target: i32, serializable: bool) -> Request {
-        let (key, range_end) = ("a".into(), "z".into());
+        let key = "a".into();
+        let range_end = "z".into();
         Request::RequestRange(RangeRequest {
             key,
             range_end,

@@ -81,7 +81,8 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> StreamResult {
 }
 
 async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
-    let (engine, auth) = (call.engine(), call.engine().auth());
+    let engine = call.engine();
+    let auth = call.engine().auth();
     let is_local = timeout(REPLICA_TIMEOUT, async {
         engine.wait_for_mode_change(Mode::Starting).await;
         if matches!(auth.access(&Identity::Unknown).await, Access::HomeOnly) {
@@ -92,7 +93,8 @@ async fn choose_route(call: &Call<'_>) -> Result<Route, Failure> {
         }
         true
     });
-    let (is_local, credential) = (is_local.await, call.credential());
+    let is_local = is_local.await;
+    let credential = call.credential();
     match (is_local, credential) {
         (Ok(true), _) => {}
         // The replica is readable, but the home did not confirm the permissions in time. Serve the
@@ -176,7 +178,8 @@ fn prepare(
     verdict: Verdict,
     is_operator: bool,
 ) -> Result<(WatchSpec, Position), String> {
-    let (engine, epoch) = (connection.engine(), connection.engine().epoch());
+    let engine = connection.engine();
+    let epoch = connection.engine().epoch();
     // The floor is the highest revision that this connection has seen. If a failover lost it, use the
     // last surviving revision instead of failing: a watch is canceled only if the loss affects it.
     let floor = connection
@@ -188,9 +191,10 @@ fn prepare(
         Verdict::Denied(reason) => return Err(reason),
     };
     let range = KeyRange::from_wire(&create.key, &create.range_end);
-    let overlap = match is_operator {
-        true => Overlap::Outside,
-        false => Overlap::of(&create.key, &create.range_end),
+    let overlap = if is_operator {
+        Overlap::Outside
+    } else {
+        Overlap::of(&create.key, &create.range_end)
     };
     if overlap == Overlap::Inside || !engine.scope().covers(range.span()) {
         return Err(DENIED.to_owned());

@@ -160,7 +160,8 @@ pub(crate) async fn serve(connection: &Arc<Connection>, mut parts: Parts) -> Opt
                 let text = line.chunk().trim_ascii_end();
                 if !text.is_empty() {
                     // Written past the library, whose buffer would keep the size of the largest response.
-                    let (opcode, mut head) = (OpCode::Data(Data::Text), Vec::new());
+                    let opcode = OpCode::Data(Data::Text);
+                    let mut head = Vec::new();
                     FrameHeader { opcode, ..FrameHeader::default() }.format(text.len() as u64, &mut head).ok()?;
                     socket.flush().await.ok()?;
                     socket.get_mut().write_all_buf(&mut Buf::chain(&head[..], text)).await.ok()?;

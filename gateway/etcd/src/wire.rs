@@ -73,9 +73,10 @@ impl ResponseBuilder {
 
     /// Adds a record to a `RangeResponse`.
     pub(crate) fn put_record(&mut self, record: &Record, keys_only: bool) {
-        match keys_only {
-            false => put_slice(&mut self.0, RANGE_KVS, record.encoded()),
-            true => put_without_value(&mut self.0, record),
+        if keys_only {
+            put_without_value(&mut self.0, record)
+        } else {
+            put_slice(&mut self.0, RANGE_KVS, record.encoded())
         }
     }
 
@@ -140,7 +141,8 @@ impl EventEncoder<'_> {
         events: impl Iterator<Item = &'e Event>,
         is_fragment: bool,
     ) -> usize {
-        let (start, mut count) = (out.len(), 0);
+        let start = out.len();
+        let mut count = 0;
         put_frame(out, |out| {
             out.extend_from_slice(self.header.as_slice());
             put_number(out, WATCH_ID, self.watch_id as u64);
@@ -287,7 +289,9 @@ mod tests {
     use super::*;
 
     fn headers(revision: i64) -> (ResponseHeader, Option<pb::ResponseHeader>) {
-        let (cluster_id, member_id, raft_term) = (u64::MAX, 7, 300);
+        let cluster_id = u64::MAX;
+        let member_id = 7;
+        let raft_term = 300;
         let expected = pb::ResponseHeader {
             cluster_id,
             member_id,
@@ -368,7 +372,8 @@ mod tests {
         #[test]
         fn fragments_contain_each_event_once(events in vec(event(), 1..30), limit in 200_usize..3000) {
             let (ours, header) = headers(8);
-            let (mut out, mut received) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut received = Vec::new();
             let encoder = EventEncoder { header: &EncodedHeader::new(&ours), watch_id: 2, prev_kv: true };
             encoder.put_split(&mut out, &events.iter().collect::<Vec<_>>(), limit);
             let mut out = Bytes::from(out);

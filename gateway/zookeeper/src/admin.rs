@@ -178,7 +178,7 @@ async fn run(frontend: &Frontend, word: &str) -> Result<CommandOutput, (StatusCo
                 .iter()
                 .map(|(id, paths)| format!("{id:#x}\n\t{}\n", paths.join("\n\t")));
             (
-                String::from_iter(text) + "\n",
+                text.collect::<String>() + "\n",
                 json!({ "session_id_to_watched_paths": sessions }),
             )
         }
@@ -187,11 +187,13 @@ async fn run(frontend: &Frontend, word: &str) -> Result<CommandOutput, (StatusCo
             let text = paths.iter().map(|(path, ids)| {
                 format!(
                     "{path}\n{}",
-                    String::from_iter(ids.iter().map(|id| format!("\t{id:#x}\n")))
+                    ids.iter()
+                        .map(|id| format!("\t{id:#x}\n"))
+                        .collect::<String>()
                 )
             });
             (
-                String::from_iter(text) + "\n",
+                text.collect::<String>() + "\n",
                 json!({ "path_to_session_ids": paths }),
             )
         }
@@ -259,7 +261,8 @@ fn dump(frontend: &Frontend) -> CommandOutput {
 }
 
 pub(crate) fn monitor(frontend: &Frontend) -> Value {
-    let (state, traffic) = (&frontend.state, *frontend.traffic.lock());
+    let state = &frontend.state;
+    let traffic = *frontend.traffic.lock();
     let journal = state.journal.read();
     let connections = &state.sessions.lock().connections;
     json!({
@@ -373,10 +376,8 @@ fn connection(conn: &ConnectionHandle, detail: Detail) -> CommandOutput {
             json!(traffic.latency_max.as_millis()),
         ),
     ];
-    let (mut text, mut fields) = (
-        Vec::new(),
-        json!({ "remote_socket_address": conn.address, "interest_ops": 1 }),
-    );
+    let mut text = Vec::new();
+    let mut fields = json!({ "remote_socket_address": conn.address, "interest_ops": 1 });
     for (label, name, value) in stats
         .into_iter()
         .take_while(|(label, ..)| detail == Detail::Full || *label != "sid")
@@ -418,7 +419,8 @@ fn group<'a, K: Ord, V>(
     pairs: impl Iterator<Item = (i64, &'a str)>,
     order: fn(i64, String) -> (K, V),
 ) -> BTreeMap<K, Vec<V>> {
-    let (mut groups, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let mut bytes = 0;
     for (id, path) in pairs {
         // A session id takes about 20 characters.
         bytes += 20 + path.len();

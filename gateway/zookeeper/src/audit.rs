@@ -18,7 +18,12 @@ pub(crate) fn author(caller: &Caller) -> Author {
         .iter()
         .map(|user| format!("{}:{}", user.scheme, acl::user_name(user)));
     let address = addresses.first().map_or("", |address| &address.id);
-    Author::from_fields([&*Vec::from_iter(users).join(","), address, "", "zookeeper"])
+    Author::from_fields([
+        &*users.collect::<Vec<_>>().join(","),
+        address,
+        "",
+        "zookeeper",
+    ])
 }
 
 /// Records a write or a denied request.

@@ -78,18 +78,19 @@ impl Command {
                 });
             }
         }
-        match values.is_empty() {
-            true => Self::Request {
+        if values.is_empty() {
+            Self::Request {
                 caller,
                 xid,
                 request,
-            },
-            false => Self::LargeRequest {
+            }
+        } else {
+            Self::LargeRequest {
                 caller,
                 xid,
                 request,
                 values,
-            },
+            }
         }
     }
 

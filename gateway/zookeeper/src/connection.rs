@@ -153,7 +153,8 @@ async fn serve_session(
     client: &mut Connection,
     registration: &Registration<'_>,
 ) -> Option<()> {
-    let (conn, mode) = (&registration.conn, registration.mode);
+    let conn = &registration.conn;
+    let mode = registration.mode;
     let (mut reader, mut writer) = tokio::io::split(&mut client.stream);
     let mut pipeline = Pipeline::new(frontend, conn, mode);
     let mut input = Input {
@@ -163,7 +164,8 @@ async fn serve_session(
         ended: false,
     };
     let mut charge = conn.account.empty_charge(Resource::RequestBytes);
-    let (mut output, mut sent) = (Output::new(&conn.account), 0);
+    let mut output = Output::new(&conn.account);
+    let mut sent = 0;
     let mut sync = None;
     let mut tick = pin!(sleep(TICK_INTERVAL));
     let mut draining = pin!(client.draining.cancelled());
@@ -302,7 +304,9 @@ impl Input {
             .ok()?;
         self.ended = length == 0;
         self.read_size = (4 * length).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        let (now, mut count, was_large) = (Instant::now(), 0, buffer.capacity() > UNCHARGED_BYTES);
+        let now = Instant::now();
+        let mut count = 0;
+        let was_large = buffer.capacity() > UNCHARGED_BYTES;
         while let Some(prefix) = buffer.first_chunk() {
             let length = Some(u32::from_be_bytes(*prefix) as usize)
                 .filter(|length| *length <= self.request_bytes_max)?;

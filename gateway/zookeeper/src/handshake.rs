@@ -218,7 +218,8 @@ fn attach_locally(
     last_zxid: i64,
 ) -> Result<(), Error> {
     let journal = registration.state.journal.read();
-    let (store, zxid) = (&journal.store, journal.position.zxid);
+    let store = &journal.store;
+    let zxid = journal.position.zxid;
     // Only the home can confirm that ephemeral nodes still exist.
     if last_zxid > zxid
         || Session::load(store, caller.id).is_some_and(|session| session.ephemerals > 0)

@@ -70,14 +70,14 @@ impl PastNode {
             let granted = "rwcda"
                 .char_indices()
                 .filter(|(bit, _)| entry.permissions >> bit & 1 == 1);
-            let letters = String::from_iter(granted.map(|(_, letter)| letter));
+            let letters: String = granted.map(|(_, letter)| letter).collect();
             format!(
                 "{}:{}:{letters}",
                 entry.identity.scheme,
                 acl::user_name(&entry.identity)
             )
         });
-        match &*Vec::from_iter(entries).join(",") {
+        match &*entries.collect::<Vec<_>>().join(",") {
             "world:anyone:rwcda" => String::new(),
             list => format!("ACL {list}"),
         }
@@ -185,8 +185,8 @@ impl PastTree {
                     .events
                     .into_iter()
                     .filter(|event| event.kind != EventType::ChildrenChanged);
-                let (mut paths, mut author) =
-                    (Vec::from_iter(events.map(|event| event.path)), None);
+                let mut paths: Vec<_> = events.map(|event| event.path).collect();
+                let mut author = None;
                 if let Command::Request {
                     caller, request, ..
                 }
@@ -232,9 +232,10 @@ pub(crate) async fn restore(
     let current = |path: &str| PastNode::load(&writer.state.journal.read().store, path);
     let version = |node: Option<&PastNode>| node.map(PastNode::version);
     catch_up(writer).await?;
-    let unchanged = Vec::from_iter(changes.iter().filter(|change| {
-        version(current(&change.path).as_ref()) == version(change.before.as_ref())
-    }));
+    let unchanged: Vec<_> = changes
+        .iter()
+        .filter(|change| version(current(&change.path).as_ref()) == version(change.before.as_ref()))
+        .collect();
     let (zxid, replica) = {
         let journal = writer.state.journal.read();
         (journal.position.zxid + 1, journal.store.replica.clone())
@@ -267,7 +268,7 @@ pub(crate) async fn restore(
     let written = write.await;
     // The caller's random id makes the entries unique.
     let is_own = |value: &[u8]| entries.iter().any(|entry| value.ends_with(&entry.0));
-    let since = replica.read(|keys| Vec::from_iter(keys.changes(first).cloned()));
+    let since = replica.read(|keys| keys.changes(first).cloned().collect::<Vec<_>>());
     let own = since.iter().filter(|change| {
         (change.events.iter()).any(|event| {
             event
@@ -277,9 +278,9 @@ pub(crate) async fn restore(
                 && is_own(event.record.fields().value)
         })
     });
-    let revisions = Vec::from_iter(own.map(|change| change.revision));
+    let revisions: Vec<_> = own.map(|change| change.revision).collect();
     if let Err(error) = written {
-        let known = Vec::from_iter(revisions.iter().map(|revision| revision.get()));
+        let known: Vec<_> = revisions.iter().map(|revision| revision.get()).collect();
         return Err(format!(
             "{error}. The last step wrote the revisions {known:?}, and perhaps later ones"
         ));
@@ -351,7 +352,9 @@ fn requests(
             version: old.node.stat.version,
         }],
         (Some(old), Some(new)) => {
-            let (stat, data, acl) = (old.node.stat, new.data.clone(), new.acl_entries());
+            let stat = old.node.stat;
+            let data = new.data.clone();
+            let acl = new.acl_entries();
             let set_data = ClientRequest::SetData {
                 path: path.clone(),
                 data,
@@ -403,10 +406,8 @@ fn requests(
 }
 
 async fn append(writer: &Writer, commands: &[u8], values: &Writes) -> Result<(), String> {
-    let (started, mut backoff) = (
-        Instant::now(),
-        Backoff::new(Duration::from_millis(10), Duration::from_millis(250)),
-    );
+    let started = Instant::now();
+    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
     while started.elapsed() < WRITE_TIMEOUT {
         let has_room = writer.state.journal.read().backlog_bytes < BACKLOG_BYTES_MAX;
         if let (Ok(epoch), true) = (writer.epoch(), has_room) {

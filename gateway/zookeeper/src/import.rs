@@ -67,10 +67,12 @@ pub async fn run(
             .parse::<i32>()? as usize,
         Pass::Copy | Pass::Compare => 0,
     };
-    let (mut pending, mut totals) = (vec!["/".to_owned()], Totals::default());
+    let mut pending = vec!["/".to_owned()];
+    let mut totals = Totals::default();
     while !pending.is_empty() {
         let paths = pending.split_off(pending.len().saturating_sub(BATCH_NODES));
-        let (mut batch, mut problems) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut problems = Vec::new();
         for (path, snapshot) in paths.iter().zip(read(source, &paths).await?) {
             match snapshot {
                 Ok(snapshot) if snapshot.stat.ephemeral_owner != 0 => totals.ephemerals += 1,

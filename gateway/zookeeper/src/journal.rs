@@ -137,7 +137,7 @@ impl Journal {
         let store = || Store::new(prefix.clone(), Arc::clone(&replica));
         let stored = store();
         let names = stored.names(UNDO).into_iter();
-        let parts = Vec::from_iter(names.map(|name| [UNDO, &name].concat()));
+        let parts: Vec<_> = names.map(|name| [UNDO, &name].concat()).collect();
         let undo = |key: &String| stored.load::<Undo>(key).unwrap_or_default();
         // Parts of a step are stored. Execute its command again on the keys as they were before.
         let mut before = store();
@@ -190,9 +190,10 @@ impl Journal {
         let idle = loaded.store.replica.revision().get() - written.get();
         let is_restored = loaded.position.zxid < self.position.zxid
             || (written > Revision::ZERO && idle >= RESTORE_REVISIONS);
-        let restored_epoch = match is_restored {
-            true => (self.position.epoch.max(loaded.position.epoch)).saturating_add(1),
-            false => 0,
+        let restored_epoch = if is_restored {
+            (self.position.epoch.max(loaded.position.epoch)).saturating_add(1)
+        } else {
+            0
         };
         *self = Self {
             restored_epoch: restored_epoch.max(self.restored_epoch),
@@ -237,7 +238,8 @@ impl Journal {
             return;
         };
         let mut input = value_of(entry);
-        let (revision, entry_bytes) = (entry.mod_revision(), input.len());
+        let revision = entry.mod_revision();
+        let entry_bytes = input.len();
         let header: EntryHeader = decode(&mut input).unwrap_or_default();
         if self.position.entry != key {
             self.position.entry = key.to_owned().into();
@@ -391,7 +393,9 @@ impl Journal {
     /// Returns some writes of a step that exceeds `budget`, and what is needed to undo them. The position stays, and
     /// the step's last checkpoint deletes all undo records.
     fn part(&self, step: &Step, budget: usize) -> Option<Writes> {
-        let (mut part, mut undo, mut undo_bytes) = (Writes::default(), Undo::new(), 0);
+        let mut part = Writes::default();
+        let mut undo = Undo::new();
+        let mut undo_bytes = 0;
         for (key, value) in step
             .writes
             .values

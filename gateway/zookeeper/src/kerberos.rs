@@ -127,7 +127,7 @@ fn fields(fields: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let encoded = fields
         .iter()
         .flat_map(|(number, value)| der(FIELD + number, value));
-    der(SEQUENCE, &Vec::from_iter(encoded))
+    der(SEQUENCE, &encoded.collect::<Vec<_>>())
 }
 
 /// Returns a token with the message of type `kind`. `id` is 1 for a request and 2 for a reply.
@@ -240,7 +240,8 @@ impl Keytab {
         {
             let entry = &mut take(&mut file, length.unsigned_abs() as usize)?;
             if length > 0 {
-                let (count, realm) = (entry.try_get_u16().ok()?, text(entry)?);
+                let count = entry.try_get_u16().ok()?;
+                let realm = text(entry)?;
                 let names = (0..count).map(|_| text(entry)).collect::<Option<_>>()?;
                 // The type of the name, a time and the key's version.
                 take(entry, 9)?;
@@ -309,8 +310,9 @@ impl Acceptor {
             .strip_prefix(&[1, 0])?;
         let request = Der(request).inside(APPLICATION + 14)?;
         let ticket = request.field(3)?.inside(APPLICATION + 1)?;
-        let (service, sealed_ticket, sealed_proof) =
-            (ticket.principal(1)?, ticket.field(3)?, request.field(4)?);
+        let service = ticket.principal(1)?;
+        let sealed_ticket = ticket.field(3)?;
+        let sealed_proof = request.field(4)?;
 
         *reason = "the keytab has no aes256-cts-hmac-sha1-96 or aes128-cts-hmac-sha1-96 key for the ticket's service and key version";
         let mut keys = keytab.0.iter().filter(|(owner, _)| *owner == service);
@@ -318,7 +320,8 @@ impl Acceptor {
         let ticket = Der(&ticket).inside(APPLICATION + 3)?;
 
         *reason = "the ticket has expired, is not valid yet, is anonymous, or has passed through unchecked realms";
-        let (now, flags) = (unix_secs() as i64, ticket.flags(0)?);
+        let now = unix_secs() as i64;
+        let flags = ticket.flags(0)?;
         let validity = ticket.time(6).or(ticket.time(5))? - CLOCK_SKEW_SECONDS
             ..=ticket.time(7)? + CLOCK_SKEW_SECONDS;
         let is_checked = flags & TRANSIT_CHECKED != 0 || ticket.field(4)?.bytes(1)?.is_empty();
@@ -402,12 +405,14 @@ pub(crate) fn initiate(mut cache: Bytes) -> Option<(Key, Vec<u8>)> {
         let (_kind, count): (i32, i32) = decode(input).ok()?;
         (0..=count.max(1)).map(|_| buffer(input)).collect()
     };
-    let (version, header_bytes) = (input.try_get_u16().ok()?, input.try_get_u16().ok()?);
+    let version = input.try_get_u16().ok()?;
+    let header_bytes = input.try_get_u16().ok()?;
     take(input, header_bytes.into()).filter(|_| version == 0x0504)?;
     principal(input)?;
     let mut newest = None;
     while !input.is_empty() {
-        let (client, service) = (principal(input)?, principal(input)?);
+        let client = principal(input)?;
+        let service = principal(input)?;
         let key = Key::new(input.try_get_u16().ok()?.into(), &buffer(input)?);
         // Times and flags, then the lists of addresses and of authorization data.
         take(input, 21)?;
@@ -422,7 +427,10 @@ pub(crate) fn initiate(mut cache: Bytes) -> Option<(Key, Vec<u8>)> {
         }
     }
     let (client, key, ticket) = newest?;
-    let names = Vec::from_iter(client[1..].iter().flat_map(|name| der(TEXT, name)));
+    let names: Vec<_> = client[1..]
+        .iter()
+        .flat_map(|name| der(TEXT, name))
+        .collect();
     // No channel bindings, and the flag for signed tokens.
     let gss_flags = [&16u32.to_le_bytes()[..], &[0; 16], &32u32.to_le_bytes()].concat();
     let now = unix_time();

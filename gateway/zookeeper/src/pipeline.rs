@@ -209,7 +209,8 @@ impl<'a> Pipeline<'a> {
     }
 
     fn step(&mut self, may_take_long: bool) -> Result<(), WaitReason> {
-        let (conn, Frontend { state, writer, .. }) = (self.conn, self.frontend);
+        let conn = self.conn;
+        let Frontend { state, writer, .. } = self.frontend;
         match &*conn.shared.lock() {
             shared if shared.phase != Phase::Open || shared.output.bytes.len() > OUTPUT_BYTES => {
                 return Err(WaitReason::Output);
@@ -224,7 +225,9 @@ impl<'a> Pipeline<'a> {
             self.queue.shrink_to(16);
             return Err(WaitReason::Idle);
         };
-        let (request, xid, bytes) = (frame.request(), frame.xid, frame.body.len());
+        let request = frame.request();
+        let xid = frame.xid;
+        let bytes = frame.body.len();
         let is_synced = self
             .synced_at
             .is_some_and(|synced_at| synced_at > frame.received);
@@ -332,8 +335,9 @@ impl<'a> Pipeline<'a> {
     /// Submits the first request and the writes that directly follow it.
     fn submit_writes(&mut self, mut quotas: QuotaCheck<'_>) -> Result<(), WaitReason> {
         self.writing_since = self.waiting_since();
-        let (mut commands, mut timers, mut creates_ephemeral) =
-            (Vec::new(), VecDeque::new(), false);
+        let mut commands = Vec::new();
+        let mut timers = VecDeque::new();
+        let mut creates_ephemeral = false;
         let mut values = Writes::default();
         while let Some(frame) = self.queue.front()
             && let Ok(request) = frame.request()

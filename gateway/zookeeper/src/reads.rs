@@ -142,7 +142,9 @@ impl ReadExecutor<'_> {
         if operations.iter().any(ClientRequest::is_write) {
             return Err(Error::Marshalling);
         }
-        let (mut out, started, cpu) = (Vec::new(), Instant::now(), thread_time());
+        let mut out = Vec::new();
+        let started = Instant::now();
+        let cpu = thread_time();
         for operation in operations {
             if started.elapsed() > MULTI_TIME_MAX && thread_time() - cpu > MULTI_TIME_MAX {
                 return Err(Error::Marshalling);
@@ -168,7 +170,8 @@ impl ReadExecutor<'_> {
 
     /// Encodes the names in `directory` that start with `prefix`.
     fn list(&self, directory: &str, prefix: &str) -> Result<Vec<u8>, Error> {
-        let (mut out, mut count) = (vec![0; 4], 0i32);
+        let mut out = vec![0; 4];
+        let mut count = 0i32;
         self.store.scan(directory, |name, _| {
             if out.len() <= REPLY_BYTES_MAX && name.starts_with(prefix) {
                 name.encode(&mut out);

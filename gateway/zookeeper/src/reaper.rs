@@ -97,7 +97,8 @@ impl TickWrites {
 
 impl<'a> Reaper<'a> {
     pub(crate) async fn run(writer: &'a Writer, sweep_interval: Duration) {
-        let (mut last_tick, mut last_sweep) = (Instant::now(), Instant::now());
+        let mut last_tick = Instant::now();
+        let mut last_sweep = Instant::now();
         let mut reaper = Self {
             writer,
             available_since: last_tick,
@@ -134,7 +135,8 @@ impl<'a> Reaper<'a> {
     }
 
     fn check_sessions(&mut self, journal: &Journal) -> TickWrites {
-        let (state, now) = (&self.writer.state, Instant::now());
+        let state = &self.writer.state;
+        let now = Instant::now();
         self.refresh(journal);
         let silence =
             |since: Instant| now.saturating_duration_since(since.max(self.available_since));

@@ -185,9 +185,12 @@ struct Directives(HashMap<String, String>);
 
 impl Directives {
     fn parse(message: &[u8]) -> Option<Self> {
-        let (mut directives, mut rest) = (HashMap::new(), str::from_utf8(message).ok()?);
+        let mut directives = HashMap::new();
+        let mut rest = str::from_utf8(message).ok()?;
         while let Some((name, after)) = rest.split_once('=') {
-            let (mut characters, mut value, mut is_quoted) = (after.chars(), String::new(), false);
+            let mut characters = after.chars();
+            let mut value = String::new();
+            let mut is_quoted = false;
             while let Some(character) = characters.next() {
                 match character {
                     '"' => is_quoted = !is_quoted,

@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn one_client_opens_a_bounded_number_of_sessions_while_tombstones_last() {
-        let (mut sessions, start) = (Sessions::default(), Instant::now());
+        let mut sessions = Sessions::default();
+        let start = Instant::now();
         let times = (0..720_000).map(|ms| start + Duration::from_millis(ms));
         assert_eq!(times.filter(|now| sessions.admit(1, *now)).count(), 194_000);
         assert!(sessions.admit(2, start));

@@ -29,7 +29,8 @@ use crate::{
 /// and a value instead of a request, and they are written directly to the keyspace.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
-    let (mut simulation, mut input) = (Simulation::new(), Bytes::copy_from_slice(input));
+    let mut simulation = Simulation::new();
+    let mut input = Bytes::copy_from_slice(input);
     let mut caller = caller(1, 1);
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let account = Limiter::new(Default::default()).account(address.ip());

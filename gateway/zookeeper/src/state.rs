@@ -186,7 +186,8 @@ impl DerivedState for State {
         {
             return;
         }
-        let (now, mut triggered) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut triggered = 0;
         let mut journal = self.journal.write();
         let expected = journal.apply(change, &mut |mut executed| {
             if let Some(quotas) = self.quotas.get().and_then(Weak::upgrade)
@@ -196,7 +197,7 @@ impl DerivedState for State {
                     .events
                     .iter()
                     .map(|event| self.prefix.clone() + &node_key(&event.path));
-                quotas.note_node_write(&Vec::from_iter(keys));
+                quotas.note_node_write(&keys.collect::<Vec<_>>());
             }
             for event in executed.events.drain(..) {
                 triggered += self.watches.lock().trigger(executed.zxid, now, event);

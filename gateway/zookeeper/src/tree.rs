@@ -224,7 +224,8 @@ impl<'a> Transaction<'a> {
         ttl_ms: Option<i64>,
         caller: &Caller,
     ) -> Result<(String, Stat), Error> {
-        let (ephemeral, sequential) = (matches!(new.flags, 1 | 3), matches!(new.flags, 2 | 3 | 6));
+        let ephemeral = matches!(new.flags, 1 | 3);
+        let sequential = matches!(new.flags, 2 | 3 | 6);
         let ttl_ms = match (new.flags, ttl_ms) {
             (0..=3, None) => 0,
             (4, None) => CONTAINER,
@@ -248,7 +249,8 @@ impl<'a> Transaction<'a> {
             return Err(Error::Unimplemented);
         }
 
-        let (zxid, time) = (self.zxid, self.time_ms);
+        let zxid = self.zxid;
+        let time = self.time_ms;
         let stat = Stat {
             czxid: zxid,
             mzxid: zxid,

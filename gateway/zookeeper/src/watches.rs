@@ -69,7 +69,8 @@ struct AncestorFilter {
 impl AncestorFilter {
     /// Returns the ancestors of `path` and then `path` itself, with their hashes.
     fn hashes<'a>(&self, path: &'a str) -> impl Iterator<Item = (&'a str, u64)> + use<'a> {
-        let (mut hasher, mut start) = (self.keys.build_hasher(), 0);
+        let mut hasher = self.keys.build_hasher();
+        let mut start = 0;
         path.split_terminator('/').map(move |name| {
             name.hash(&mut hasher);
             let end = start + name.len();
@@ -91,7 +92,8 @@ impl AncestorFilter {
 
     /// Returns the paths where an event can trigger watches, each with the kinds that fire there.
     fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, WatchKinds)> {
-        let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
+        let path = event.path.as_str();
+        let kinds = triggered_kinds(event.kind);
         let ancestors =
             (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
         let watched = ancestors
@@ -242,8 +244,9 @@ impl Watches {
             .by_connection
             .values()
             .filter(|watcher| watcher.deliveries.0 == self.period);
-        let mut active =
-            Vec::from_iter(active.map(|watcher| (watcher.deliveries.1, watcher.conn.id)));
+        let mut active: Vec<_> = active
+            .map(|watcher| (watcher.deliveries.1, watcher.conn.id))
+            .collect();
         active.sort_unstable();
         while self.deliveries > DELIVERIES_MAX / 2
             && let Some((count, id)) = active.pop()
@@ -277,7 +280,8 @@ impl Watches {
         let start = self
             .history
             .partition_point(|(zxid, time, _)| is_old(*zxid, time));
-        let (mut fired, mut recursive) = (HashSet::new(), AncestorFilter::default());
+        let mut fired = HashSet::new();
+        let mut recursive = AncestorFilter::default();
         for (path, kinds) in &restored {
             if kinds & RECURSIVE != 0 && validate_path(path).is_ok() {
                 recursive.adjust(path, 1);
@@ -361,8 +365,9 @@ mod tests {
 
     #[test]
     fn removed_watches_release_their_memory() {
-        let (mut watches, conn) = (Watches::default(), conn());
-        let paths = Vec::from_iter((0..2000).map(|number| format!("/{number}")));
+        let mut watches = Watches::default();
+        let conn = conn();
+        let paths: Vec<_> = (0..2000).map(|number| format!("/{number}")).collect();
         for path in paths.iter().chain(&paths) {
             watches.add(&conn, path, RECURSIVE).unwrap();
         }
@@ -381,10 +386,8 @@ mod tests {
                 ConnectionHandle::new(caller, conn().address, conn().account.clone()).unwrap();
             watches.add(&conn, path, RECURSIVE).map(|()| conn).unwrap()
         };
-        let (quiet, busy) = (
-            connect(0, "/a/7"),
-            Vec::from_iter((1..=500).map(|id| connect(id, "/a"))),
-        );
+        let quiet = connect(0, "/a/7");
+        let busy: Vec<_> = (1..=500).map(|id| connect(id, "/a")).collect();
         let now = Instant::now();
         for number in 0..=DELIVERIES_MAX / busy.len() {
             let event = Event {
@@ -401,7 +404,8 @@ mod tests {
 
     #[test]
     fn event_on_a_deep_path_looks_up_only_watched_ancestors() {
-        let (mut watches, conn) = (Watches::default(), conn());
+        let mut watches = Watches::default();
+        let conn = conn();
         for path in ["/", "/a/a", "/aa", "", "é"] {
             watches.add(&conn, path, RECURSIVE).unwrap();
         }
@@ -410,7 +414,11 @@ mod tests {
             path: "/a".repeat(2000),
             acl: Default::default(),
         };
-        let paths = Vec::from_iter(watches.recursive.candidates(&event).map(|(path, _)| path));
+        let paths: Vec<_> = watches
+            .recursive
+            .candidates(&event)
+            .map(|(path, _)| path)
+            .collect();
         assert_eq!(paths, ["/", "/a/a", &event.path]);
     }
 }

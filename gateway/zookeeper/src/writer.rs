@@ -201,7 +201,8 @@ impl Writer {
         loop {
             let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
             if next.is_some() && (in_flight.is_empty() || has_capacity && Instant::now() >= due) {
-                let (mut batch, mut bytes) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut bytes = 0;
                 while let Some(submission) =
                     next.take_if(|next| bytes == 0 || bytes + next.bytes() <= BATCH_BYTES)
                 {
@@ -254,7 +255,8 @@ impl Writer {
             if let Ok(epoch) = epoch
                 && self.state.journal.read().backlog_bytes < BACKLOG_BYTES_MAX
             {
-                let (mut commands, mut values) = (Vec::new(), Writes::default());
+                let mut commands = Vec::new();
+                let mut values = Writes::default();
                 for submission in &batch {
                     commands.extend_from_slice(&submission.commands);
                     values.extend(&submission.values);
@@ -331,7 +333,10 @@ impl Writer {
             key: self.etcd_key(CHECKPOINT),
             revision,
         });
-        let guards = Vec::from_iter([epoch_guard, guard, not_restored].into_iter().flatten());
+        let guards: Vec<_> = [epoch_guard, guard, not_restored]
+            .into_iter()
+            .flatten()
+            .collect();
         let mut span = Span::root("append ZooKeeper writes", SpanKind::Internal);
         // The commands have their own users and addresses.
         let author = Author::new("", None, self.engine.region(), "zookeeper");
@@ -357,7 +362,9 @@ impl Writer {
         let takeover_delay = TAKEOVER_DELAY.mul_f64(1.0 + fastrand::f64());
         // The revision of the stored checkpoint, the start of the wait for the next one, and whether this
         // gateway has already sent that one.
-        let (mut revision, mut since, mut sent) = (Revision::ZERO, Instant::now(), false);
+        let mut revision = Revision::ZERO;
+        let mut since = Instant::now();
+        let mut sent = false;
         // After a takeover, this gateway writes checkpoints for all entries below this zxid, whichever
         // gateway appended them. That can take many checkpoints.
         let mut takeover_zxid = 0;
@@ -406,7 +413,8 @@ impl Writer {
     /// clients of the former home have timed out.
     pub(crate) async fn end_grace_periods(&self, max_session_timeout: Duration) {
         let grace = max_session_timeout + EXPIRY_DELAY;
-        let (mut last_epoch, mut since) = (0, Instant::now());
+        let mut last_epoch = 0;
+        let mut since = Instant::now();
         loop {
             sleep(FAILOVER_CHECK_INTERVAL).await;
             let Ok((_, guard)) = self.epoch() else {

@@ -53,11 +53,10 @@ impl Directory {
 
     /// Whether the installation has or has had this root.
     pub fn knows_root(&self, root: &PublicKey) -> bool {
-        let all = String::from_iter(
-            [Self::ROOT, LINK_ROOTS]
-                .iter()
-                .flat_map(|file| self.read(file)),
-        );
+        let all: String = [Self::ROOT, LINK_ROOTS]
+            .iter()
+            .flat_map(|file| self.read(file))
+            .collect();
         split_certificates(&all).any(|pem| PublicKey::of_pem(pem).is_ok_and(|key| key == *root))
     }
 
@@ -204,7 +203,10 @@ impl Directory {
     /// Stores `clients` until this machine's node has added them to the record. Returns the file.
     pub fn keep_unlisted(&self, clients: &Clients) -> Result<PathBuf> {
         let text = serde_json::to_vec(clients)?;
-        let id = String::from_iter(hash(&text)[..8].iter().map(|byte| format!("{byte:02x}")));
+        let id: String = hash(&text)[..8]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         let file = format!("{id}.{UNLISTED}");
         self.write(&file, text)?;
         Ok(self.path(&file))

@@ -68,9 +68,10 @@ impl Backup {
     /// Adds the old installation's trust to the `record` of a new one, whose only hub has the CA key `ca`.
     fn welcome(self, mut record: Record, ca: &PublicKey) -> Result<Reply> {
         let issuer = Key::from_pem(&self.ca_key)?;
-        let (chain, depth) = match issuer.public() == *ca {
-            true => (self.issuers, self.depth),
-            false => (issuer.certify_ca(ca)? + &self.issuers, self.depth + 1),
+        let (chain, depth) = if issuer.public() == *ca {
+            (self.issuers, self.depth)
+        } else {
+            (issuer.certify_ca(ca)? + &self.issuers, self.depth + 1)
         };
         record.machines[0].state.depth = depth;
         record.client_cas.extend(self.client_cas);
@@ -144,7 +145,7 @@ impl Directory {
                     .filter(|one| one.role == Role::Site && !one.state.is_locked_out);
                 warnings.push(format!(
                     "the keys of the old machines can still certify clients ({}). If someone else may have their disks, see docs/security.md#take-access-back",
-                    Vec::from_iter(lost.map(|one| one.id().to_string())).join(", ")
+                    lost.map(|one| one.id().to_string()).collect::<Vec<_>>().join(", ")
                 ));
                 self.site_files().drop_permit(0)?;
                 self.install(old.welcome(record, &self.key(Self::CA_KEY)?.public())?)?;

@@ -210,7 +210,10 @@ impl Directory {
         // The archive needs an operator's key also after the setting has changed.
         if let Some(encoded) = values.get("archive.key_file").and_then(Value::as_str) {
             let key = BASE64_STANDARD.decode(encoded)?;
-            let id = String::from_iter(hash(&key)[..4].iter().map(|byte| format!("{byte:02x}")));
+            let id: String = hash(&key)[..4]
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect();
             self.write(&format!("archive-{id}.key"), key)?;
         }
         self.store_files(FILES, &self.resolve(record, me, &values, FILES)?.files)

@@ -141,8 +141,11 @@ impl Duty for Arbiter {
             Ok(())
         };
         let record = local.change(&**hub, Commit::Normal, change).await?;
-        let seats =
-            Vec::from_iter(record.arbiter().map(|holder| holder.id().to_string())).join(", ");
+        let seats = record
+            .arbiter()
+            .map(|holder| holder.id().to_string())
+            .collect::<Vec<_>>()
+            .join(", ");
         tracing::info!(
             seats,
             in_use = record.has_arbiter,

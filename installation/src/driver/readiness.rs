@@ -115,9 +115,10 @@ impl Driver {
         for other in record.started() {
             if other.key != local.me.key && other.role != Role::Gateway {
                 probes.push(async move {
-                    let outlook = match is_hub && other.role == Role::Site {
-                        true => local.outlook_of(other).await,
-                        false => None,
+                    let outlook = if is_hub && other.role == Role::Site {
+                        local.outlook_of(other).await
+                    } else {
+                        None
                     };
                     let is_reachable = outlook.is_some() || local.is_reachable(other).await;
                     (is_reachable.then(|| other.key.clone()), outlook)

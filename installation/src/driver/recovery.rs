@@ -265,7 +265,7 @@ impl HubMachine {
         );
         let mut record = known.next_version(self.local.now());
         let home = me.region.clone();
-        let running = Vec::from_iter(facts.responding().map(|(one, _)| one.key.clone()));
+        let running: Vec<_> = facts.responding().map(|(one, _)| one.key.clone()).collect();
         // A stolen machine may have prevented its removal by stopping the home.
         let missed = self.local.missed_removals();
         record.remove(&missed, Some((epoch, &home)), &running)?;

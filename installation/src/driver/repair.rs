@@ -59,9 +59,10 @@ impl Duty for Repair {
         });
         let mut facts = Facts {
             needs_snapshot,
-            comparison: match needs_snapshot {
-                true => Comparison::Unknown,
-                false => self.hub.compare_with_home().await?,
+            comparison: if needs_snapshot {
+                Comparison::Unknown
+            } else {
+                self.hub.compare_with_home().await?
             },
             is_managed: self.hub.repair_command().is_none(),
             is_recovering: self.is_recovering(),

@@ -372,7 +372,9 @@ impl Rollout {
             .hubs()
             .into_iter()
             .filter(|hub| hub.region != me.region);
-        std::collections::BTreeSet::from_iter(others.map(|hub| hub.region.clone()))
+        others
+            .map(|hub| hub.region.clone())
+            .collect::<std::collections::BTreeSet<_>>()
             .into_iter()
             .collect()
     }

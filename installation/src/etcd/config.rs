@@ -180,8 +180,10 @@ impl Launch {
         database_bytes: u64,
         socket_dir: Option<&Path>,
     ) -> Vec<String> {
-        let (Identity { cert, key }, ca) = (&self.identity, self.ca.display());
-        let (cert, key) = (cert.display(), key.display());
+        let Identity { cert, key } = &self.identity;
+        let ca = self.ca.display();
+        let cert = cert.display();
+        let key = key.display();
         let (allowed, limit) = match self.kind {
             // etcd's default request size plus 4 KiB for the mirror's guard.
             Kind::Site => (SITE_NAME, "--max-request-bytes=1577000"),

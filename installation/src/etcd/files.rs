@@ -204,7 +204,7 @@ impl MemberFiles {
 
     pub(crate) fn save_others(&self, others: &[HostPort]) -> Result<()> {
         let lines = others.iter().map(|other| format!("{other}\n"));
-        self.write("others", &String::from_iter(lines))
+        self.write("others", &lines.collect::<String>())
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {

@@ -383,7 +383,8 @@ impl ChildProcess {
             // Ctrl-C must reach only the node, which stops etcd last.
             .process_group(0)
             .spawn()?;
-        let (cluster, version) = (launch.kind.name(), &binary.version);
+        let cluster = launch.kind.name();
+        let version = &binary.version;
         tracing::info!(cluster, version, pid = child.id(), log = %log_path.display(), "etcd started");
         Ok(Self {
             launch: launch.clone(),
@@ -488,7 +489,7 @@ fn fatal_message(line: &str) -> Option<String> {
         .into_iter()
         .filter_map(|field| entry[field].as_str());
     matches!(entry["level"].as_str(), Some("fatal" | "panic"))
-        .then(|| Vec::from_iter(parts).join(": "))
+        .then(|| parts.collect::<Vec<_>>().join(": "))
 }
 
 #[cfg(test)]

@@ -173,7 +173,7 @@ impl Hub for SiteHub {
     fn observe_members(&self, cluster: Option<(&Access, &View)>) {
         let mut voters = self.voters.lock();
         if let Some((access, view)) = cluster {
-            let addresses = Vec::from_iter(view.voters().filter_map(client_address));
+            let addresses: Vec<_> = view.voters().filter_map(client_address).collect();
             if voters.iter().map(|(address, _)| address).eq(&addresses) {
                 return;
             }

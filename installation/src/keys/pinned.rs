@@ -19,9 +19,10 @@ impl ServerCertVerifier for PublicKey {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match Self::of_certificate(certificate).is_ok_and(|key| key == *self) {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(Error::General("another machine has this address".into())),
+        if Self::of_certificate(certificate).is_ok_and(|key| key == *self) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(Error::General("another machine has this address".into()))
         }
     }
 

@@ -180,12 +180,13 @@ impl Planner {
 
     /// Adds `advice` to `problem` if the member has waited for unusually long.
     pub(crate) fn describe(&self, problem: &str, advice: &str, now: Instant) -> String {
-        match self
+        if self
             .waiting_since
             .is_some_and(|since| now - since > ADVICE_DELAY)
         {
-            true => format!("{problem}. {advice}"),
-            false => problem.to_owned(),
+            format!("{problem}. {advice}")
+        } else {
+            problem.to_owned()
         }
     }
 
@@ -382,7 +383,7 @@ impl Planner {
                 |(id, since): (u64, Instant)| id == member.id && now - since > LEARNER_TIMEOUT;
             is_removed(member, config) || self.learner.is_some_and(is_abandoned)
         };
-        let unwanted = Vec::from_iter(view.members.iter().filter(is_unwanted).cloned());
+        let unwanted: Vec<_> = view.members.iter().filter(is_unwanted).cloned().collect();
         (!unwanted.is_empty()).then_some(Step::RemoveAny(unwanted))
     }
 

@@ -72,14 +72,14 @@ impl Facts {
 
     fn is_home_down(&self) -> bool {
         let home = self.home.as_ref().unwrap_or(&self.record.first);
-        let hubs = Vec::from_iter(self.record.site(home));
+        let hubs: Vec<_> = self.record.site(home).collect();
         !self.has_working_home
             && !self.reachable.is_empty()
             && self.reaches_majority(|one| hubs.contains(&one))
     }
 
     fn reaches_majority(&self, selects: impl Fn(&Machine) -> bool) -> bool {
-        let all = Vec::from_iter(self.record.started().filter(|one| selects(one)));
+        let all: Vec<_> = self.record.started().filter(|one| selects(one)).collect();
         let is_reached =
             |one: &Machine| one.key == self.me.key || self.reachable.contains(&one.key);
         all.iter().filter(|one| is_reached(one)).count() * 2 > all.len()
@@ -106,7 +106,10 @@ mod tests {
         }
         Facts {
             me: record.machines[me].clone(),
-            reachable: Vec::from_iter(reachable.iter().map(|at| record.machines[*at].key.clone())),
+            reachable: reachable
+                .iter()
+                .map(|at| record.machines[*at].key.clone())
+                .collect::<Vec<_>>(),
             record: Arc::new(record),
             site: Good,
             arbiter: Good,

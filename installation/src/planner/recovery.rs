@@ -137,7 +137,10 @@ impl Facts {
             .answers
             .iter()
             .filter(|(one, outlook)| outlook.is_none() && selects(one));
-        Vec::from_iter(silent.map(|(one, _)| one.id().to_string())).join(", ")
+        silent
+            .map(|(one, _)| one.id().to_string())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     fn left_out(&self, selects: impl Fn(&Machine) -> bool) -> Option<String> {
@@ -286,12 +289,13 @@ fn replace_home(facts: &Facts) -> Result<Plan> {
         own.has_quorum || !me.is_external,
         "refused: this site's external etcd has no quorum. Restore its quorum first"
     );
-    let (origin, source) = match facts.has_only_set_aside_data {
-        true => (
+    let (origin, source) = if facts.has_only_set_aside_data {
+        (
             Origin::SetAside,
             "this machine has only data that it had set aside, which may be old. Any",
-        ),
-        false => (Origin::OwnData, "any"),
+        )
+    } else {
+        (Origin::OwnData, "any")
     };
     let loss = format!(
         "warning: {source} write after revision {revision} is lost, if there was one. A machine that returns with such writes saves them for review"

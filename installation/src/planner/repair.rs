@@ -193,9 +193,10 @@ impl Planner {
 
     fn doubt(&mut self, reason: &str, facts: &Facts) -> Next<Step> {
         self.needs_operator = true;
-        let fix = match facts.is_managed {
-            true => "run `meridian recover` here",
-            false => "save a snapshot of it and run `meridian mirror bootstrap`",
+        let fix = if facts.is_managed {
+            "run `meridian recover` here"
+        } else {
+            "save a snapshot of it and run `meridian mirror bootstrap`"
         };
         Next::Wait(format!(
             "{reason}. To replace this site's data with the home's, {fix}"

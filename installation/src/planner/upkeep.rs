@@ -46,9 +46,10 @@ pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
     let is_current = facts
         .active_generation
         .is_none_or(|active| active == generation);
-    match is_current && !Arc::ptr_eq(&facts.of_members, &facts.of_node) {
-        true => Next::Do(ConfigurationStep::ConfigureNode),
-        false => Next::Idle,
+    if is_current && !Arc::ptr_eq(&facts.of_members, &facts.of_node) {
+        Next::Do(ConfigurationStep::ConfigureNode)
+    } else {
+        Next::Idle
     }
 }
 
@@ -98,7 +99,7 @@ pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordS
         .gateway_contacts
         .iter()
         .filter(|(_, last)| now - **last > GONE_AFTER);
-    let gone = Vec::from_iter(gone.map(|(key, _)| key.clone()));
+    let gone: Vec<_> = gone.map(|(key, _)| key.clone()).collect();
     let step = if facts.is_suspended {
         RecordStep::CatchUp
     } else if facts.lacks_secrets {

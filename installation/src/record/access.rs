@@ -34,9 +34,10 @@ impl Record {
 
     /// The endorsement of the newest root.
     pub fn newest_endorsement(&self) -> &str {
-        match self.is_rotating() {
-            true => &self.authorities.next_endorsement,
-            false => &self.endorsement,
+        if self.is_rotating() {
+            &self.authorities.next_endorsement
+        } else {
+            &self.endorsement
         }
     }
 
@@ -112,7 +113,7 @@ impl Record {
             .client_cas
             .iter()
             .flat_map(|ca| PublicKey::of_pem(&ca.pem));
-        let cas = BTreeSet::from_iter(keys.map(|key| key.id()));
+        let cas: BTreeSet<_> = keys.map(|key| key.id()).collect();
         self.clients
             .certificates
             .retain(|_, it| cas.contains(&it.ca));
@@ -126,7 +127,7 @@ impl Record {
             .certificates
             .values()
             .filter(|it| it.expires > now);
-        let used = BTreeSet::from_iter(valid.map(|it| &it.ca));
+        let used: BTreeSet<_> = valid.map(|it| &it.ca).collect();
         self.client_cas.retain(|ca| {
             !ca.is_listed()
                 || ca.hub.iter().all(|hub| hubs.contains(hub))
@@ -199,7 +200,11 @@ impl Record {
                 revocations.exceptions.insert(fingerprint.clone());
             }
         }
-        let cas = String::from_iter(self.client_cas.iter().map(|ca| ca.pem.clone() + "\n"));
+        let cas: String = self
+            .client_cas
+            .iter()
+            .map(|ca| ca.pem.clone() + "\n")
+            .collect();
         Ok(format!("{cas}{revocations}"))
     }
 }

@@ -102,13 +102,13 @@ impl Applied {
             None => true,
         };
         // New contents of a file may belong to other new values of its table, such as a password to a user.
-        let waiting = Vec::from_iter(
-            self.values
-                .keys()
-                .chain(wanted.keys())
-                .filter(needs_restart)
-                .map(|key| table_of(key)),
-        );
+        let waiting: Vec<_> = self
+            .values
+            .keys()
+            .chain(wanted.keys())
+            .filter(needs_restart)
+            .map(|key| table_of(key))
+            .collect();
         for (key, value) in wanted {
             if !waiting.contains(&table_of(key)) {
                 values.insert(key.clone(), value.clone());

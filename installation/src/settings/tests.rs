@@ -70,7 +70,7 @@ fn secrets_reach_only_the_machines_that_use_them() {
     for (machine, names) in record().machines[1..].iter().zip(expected) {
         let visible = all.visible_to(machine);
         assert_eq!(visible.digest_for(machine), all.digest_for(machine));
-        assert_eq!(Vec::from_iter(visible.0.into_keys()).join(" "), names);
+        assert_eq!(visible.0.into_keys().collect::<Vec<_>>().join(" "), names);
     }
     edit(&mut all, "eu/gateway.consul.user=own", 2).unwrap();
     assert!(

@@ -23,8 +23,11 @@ fn dir(world: &World, host: usize) -> Directory {
 }
 
 fn has_path(chain: &str, roots: &str) -> bool {
-    let parse =
-        |pem: &str| Vec::from_iter(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    let parse = |pem: &str| {
+        CertificateDer::pem_slice_iter(pem.as_bytes())
+            .flatten()
+            .collect::<Vec<_>>()
+    };
     let chain = parse(chain);
     let mut store = RootCertStore::empty();
     store.add_parsable_certificates(parse(roots));
@@ -58,7 +61,7 @@ fn forge(hub: &Directory) -> Result<Vec<String>> {
 fn accepts_any(world: &World, file: &str, forged: &[String]) -> bool {
     let present = world.lock().present();
     let read = |host: &usize, file| dir(world, *host).read(file).unwrap();
-    let shown = String::from_iter(present.iter().map(|host| read(host, "node.crt")));
+    let shown: String = present.iter().map(|host| read(host, "node.crt")).collect();
     present.iter().any(|host| {
         forged
             .iter()

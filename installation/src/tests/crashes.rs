@@ -197,9 +197,10 @@ pub(super) fn run(operation: Operation, crash: Crash) -> Result<usize> {
             .start(world, || world.lock().fuse = Some(step))
             .await?;
         // If the home crashes just then, the standby takes over before it learns of its removal. That loses the new home.
-        let settled = match is_fatal || matches!(operation, Operation::RemoveStandby) {
-            false => world.settle().await,
-            true => world.settle_with_operator().await,
+        let settled = if is_fatal || matches!(operation, Operation::RemoveStandby) {
+            world.settle_with_operator().await
+        } else {
+            world.settle().await
         };
         let state = world.lock();
         if !is_fatal || state.has_copy() {

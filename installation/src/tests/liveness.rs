@@ -65,9 +65,10 @@ fn heal(world: &World) {
 /// Kills or isolates the machines for ever.
 fn remove_for_ever(world: &World, hosts: &[usize], random: &mut Rng) {
     for host in hosts {
-        match random.bool() {
-            true => world.lose(&[*host]),
-            false => world.lock().hosts[*host].side = 1 + host,
+        if random.bool() {
+            world.lose(&[*host])
+        } else {
+            world.lock().hosts[*host].side = 1 + host;
         }
     }
 }

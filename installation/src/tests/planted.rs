@@ -65,7 +65,7 @@ impl Bug {
 /// The last machine misses some writes, and is recovered from all the same. Then the others return.
 fn recover_from_an_old_copy(shape: Shape) -> Result<()> {
     let last = shape.machines() - 1;
-    let others = Vec::from_iter(0..last);
+    let others: Vec<_> = (0..last).collect();
     simulate(shape, 1, async |world| {
         world.lose(&[last]);
         sleep(secs(5)).await;

@@ -97,13 +97,14 @@ impl Env {
     /// Fails once the process has crashed, so that the code up to its next await has no effect.
     pub(super) fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.state.lock();
-        match state.hosts[self.host]
+        if state.hosts[self.host]
             .run
             .as_ref()
             .is_some_and(|run| run.id == self.run)
         {
-            true => Ok(state),
-            false => Err(io::Error::other("the process has crashed")),
+            Ok(state)
+        } else {
+            Err(io::Error::other("the process has crashed"))
         }
     }
 
@@ -248,7 +249,11 @@ impl State {
     /// Every acknowledged write is in some machine's data, or in a file that waits for an operator.
     pub(super) fn check_nothing_is_discarded(&self) -> Result<()> {
         let places = ["site/data/", "site/next", "site/kept-", "lost-writes"];
-        let mut copies = Vec::from_iter(self.hosts.iter().flat_map(|host| host.copies(&places)));
+        let mut copies: Vec<_> = self
+            .hosts
+            .iter()
+            .flat_map(|host| host.copies(&places))
+            .collect();
         copies.extend(&self.excused);
         for write in self.acknowledged.values() {
             let Write {

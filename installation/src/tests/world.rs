@@ -79,9 +79,10 @@ impl World {
             };
             self.until(SETTLE_TIMEOUT, has_started).await?;
         }
-        match sites.is_empty() {
-            true => Ok(()),
-            false => self.settle().await,
+        if sites.is_empty() {
+            Ok(())
+        } else {
+            self.settle().await
         }
     }
 
@@ -299,12 +300,11 @@ impl World {
                     .iter()
                     .any(|problem| problem.contains(text))
             };
-            Vec::from_iter(
-                present
-                    .iter()
-                    .copied()
-                    .filter(|host| state.driver(*host).is_some_and(has_advice)),
-            )
+            present
+                .iter()
+                .copied()
+                .filter(|host| state.driver(*host).is_some_and(has_advice))
+                .collect::<Vec<_>>()
         };
         for host in advised(ACKNOWLEDGE) {
             self.acknowledge(host);
@@ -479,11 +479,17 @@ impl State {
             }
         }
         ensure!(!self.lacks_arbiter(home), "the arbiter has no quorum");
-        let regions = BTreeSet::from_iter(present.iter().map(|host| self.hosts[*host].region));
+        let regions: BTreeSet<_> = present
+            .iter()
+            .map(|host| self.hosts[*host].region)
+            .collect();
         if regions.len() >= 3 {
             let arbiter = &self.clusters[self.arbiter(home.host).context("failover is manual")?];
-            let seats =
-                BTreeSet::from_iter(arbiter.quorum.iter().map(|host| self.hosts[*host].region));
+            let seats: BTreeSet<_> = arbiter
+                .quorum
+                .iter()
+                .map(|host| self.hosts[*host].region)
+                .collect();
             ensure!(
                 seats.len() == 3 && arbiter.members.len() == 3,
                 "the arbiter lacks a member"

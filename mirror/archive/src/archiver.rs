@@ -70,7 +70,8 @@ impl Archiver {
             checked: Default::default(),
             unused: Mutex::default(),
         }));
-        let (writer, observer) = (this.clone(), this.clone());
+        let writer = this.clone();
+        let observer = this.clone();
         tasks.spawn_until_stopped("archive", async move { writer.run().await });
         tasks.spawn_until_stopped("archive-lag", async move {
             loop {
@@ -95,10 +96,8 @@ impl Archiver {
     }
 
     async fn run(&self) {
-        let (mut turn, mut backoff) = (
-            Turn::default(),
-            Backoff::new(FLUSH_INTERVAL / 4, FLUSH_INTERVAL * 2),
-        );
+        let mut turn = Turn::default();
+        let mut backoff = Backoff::new(FLUSH_INTERVAL / 4, FLUSH_INTERVAL * 2);
         loop {
             let started = Instant::now();
             let attempt = AssertUnwindSafe(self.attempt(&mut turn)).catch_unwind();
@@ -122,7 +121,8 @@ impl Archiver {
     }
 
     async fn attempt(&self, turn: &mut Turn) -> Result {
-        let (cx, takes_over) = (&self.0, std::mem::take(&mut turn.takes_over));
+        let cx = &self.0;
+        let takes_over = std::mem::take(&mut turn.takes_over);
         let catalog = cx.catalog().await?;
         let head = catalog.chain.last();
         let mut found = cx.source.compare(head.map(|head| &*head.header)).await?;
@@ -216,8 +216,10 @@ impl Archiver {
 
     /// Follows the headers of another node. Returns true if that has stopped, and false if the catalog is outdated.
     async fn stand_by(&self, mut head: Link, grace: Duration) -> Result<bool> {
-        let (cx, started) = (&self.0, Instant::now());
-        let (mut written, mut current) = (started, started);
+        let cx = &self.0;
+        let started = Instant::now();
+        let mut written = started;
+        let mut current = started;
         let mut listed = started;
         loop {
             sleep(FLUSH_INTERVAL).await;

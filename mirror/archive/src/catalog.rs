@@ -68,11 +68,11 @@ impl Run {
 
     /// Each object with users, and the first link that refers to it.
     pub(crate) fn users(&self) -> Vec<(&Link, &UsersObject)> {
-        let mut all = Vec::from_iter(
-            self.links
-                .iter()
-                .filter_map(|(link, _)| Some((link, link.header.users.as_ref()?))),
-        );
+        let mut all: Vec<_> = self
+            .links
+            .iter()
+            .filter_map(|(link, _)| Some((link, link.header.users.as_ref()?)))
+            .collect();
         all.dedup_by_key(|(_, users)| users.id);
         all
     }
@@ -183,7 +183,7 @@ impl Archive {
             };
             (numbers, name, meta, header)
         };
-        let mut headers = stream::iter(Vec::from_iter(listed))
+        let mut headers = stream::iter(listed.collect::<Vec<_>>())
             .map(read)
             .buffer_unordered(CONCURRENT_REQUESTS);
         let mut links = Vec::new();
@@ -231,7 +231,11 @@ impl Archive {
 impl Catalog {
     /// Follows the chain backwards, through the largest objects. Fails if a second archive has a snapshot here.
     fn link(&mut self, mut links: Vec<Link>) -> Result<()> {
-        let present = BTreeSet::from_iter(self.data.iter().map(|meta| meta.location.as_ref()));
+        let present: BTreeSet<_> = self
+            .data
+            .iter()
+            .map(|meta| meta.location.as_ref())
+            .collect();
         let snapshots = links.iter().flat_map(|link| &link.header.snapshots);
         let damaged = snapshots.filter_map(|snapshot| snapshot.damaged.clone());
         let damaged = damaged.filter(|name| self.listed.contains_key(name));
@@ -265,7 +269,8 @@ impl Catalog {
         links.sort_by_key(|link| (std::cmp::Reverse(link.last), link.first));
         for link in links {
             if let Some(next) = self.chain.last() {
-                let (first, last) = (link.last + 1, next.first - 1);
+                let first = link.last + 1;
+                let last = next.first - 1;
                 if first > next.first {
                     continue;
                 }
@@ -329,10 +334,12 @@ impl Catalog {
 
     /// The history that had survived when object number `until` was written, oldest first.
     pub(crate) fn runs(&self, until: u64) -> Vec<Run> {
-        let (mut runs, mut before) = (Vec::<Run>::new(), None::<&Link>);
+        let mut runs = Vec::<Run>::new();
+        let mut before = None::<&Link>;
         let usable = self.users();
         for link in self.chain.iter().take_while(|link| link.first <= until) {
-            let (header, seen) = (&link.header, before.map_or(0, |before| before.last));
+            let header = &link.header;
+            let seen = before.map_or(0, |before| before.last);
             let count = runs.len();
             for (_, kept) in header.cuts.iter().filter(|(number, _)| *number > seen) {
                 for run in &mut runs {

@@ -163,7 +163,8 @@ pub(crate) type Ttls = BTreeMap<i64, i64>;
 impl Body {
     /// Compresses a list of length-prefixed items: JSON, then the records.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (notes, mut raw) = (to_json(self), Vec::new());
+        let notes = to_json(self);
+        let mut raw = Vec::new();
         for item in [&notes[..]]
             .into_iter()
             .chain(self.records.iter().map(Record::encoded))
@@ -175,7 +176,8 @@ impl Body {
     }
 
     pub(crate) fn decode(compressed: &[u8]) -> Option<Self> {
-        let (decoder, mut raw) = (zstd::Decoder::with_buffer(compressed).ok()?, Vec::new());
+        let decoder = zstd::Decoder::with_buffer(compressed).ok()?;
+        let mut raw = Vec::new();
         decoder
             .take(RAW_BYTES_MAX as u64)
             .read_to_end(&mut raw)
@@ -211,7 +213,8 @@ pub(crate) fn log_name(first: u64, last: u64) -> String {
 
 pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
     let (first, last) = name.strip_prefix("log/")?.split_once('-')?;
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse().ok()?;
     (name.len() == log_name(0, 0).len() && (1..=last).contains(&first)).then_some((first, last))
 }
 

@@ -121,8 +121,11 @@ impl Past for Archive {
             .ok_or(PastError::OutOfReach(until))?;
         let timeline = Timeline::new(&self.store, &runs);
         // The log lacks the records that its events have replaced. A first pass finds the keys that may have one.
-        let (mut state, mut held) = (HashMap::<Vec<u8>, Option<Record>>::new(), 0);
-        let (mut kept, mut kept_to, mut bytes) = (Vec::new(), after, 0);
+        let mut state = HashMap::<Vec<u8>, Option<Record>>::new();
+        let mut held = 0;
+        let mut kept = Vec::new();
+        let mut kept_to = after;
+        let mut bytes = 0;
         let mut commits = self.commits(start.0, &timeline, range, (after, until));
         while let Some((records, stamp)) = commits.try_next().await? {
             for record in &records {
@@ -160,7 +163,8 @@ impl Past for Archive {
             .then(|| self.commits(start.0, &timeline, range, (kept_to, until)));
         let mut commits = stream::iter(kept).chain(stream::iter(rest).flatten());
         while let Some((records, stamp)) = commits.try_next().await? {
-            let (revision, mut events) = (records[0].mod_revision(), Vec::new());
+            let revision = records[0].mod_revision();
+            let mut events = Vec::new();
             for record in records {
                 let (key, mut slot) = state
                     .remove_entry(record.key())

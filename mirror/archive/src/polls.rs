@@ -49,7 +49,8 @@ impl Session<'_> {
     }
 
     pub(crate) async fn follow_leases(&self) -> Infallible {
-        let (source, mut is_first) = (&self.cx.source, true);
+        let source = &self.cx.source;
+        let mut is_first = true;
         let mut unchanged_at = self.head.borrow().header.last;
         loop {
             let mut known = self.leases.lock().await;
@@ -59,10 +60,15 @@ impl Session<'_> {
                 }
                 let (header, ids) = within(source.home.leases()).await??;
                 let markers = [LeaseId::PARITY_MARKER, LeaseId::LOGICAL_MARKER].map(LeaseId::get);
-                let mut ids = BTreeSet::from_iter(ids.into_iter().map(LeaseId::get));
+                let mut ids: BTreeSet<_> = ids.into_iter().map(LeaseId::get).collect();
                 ids.retain(|id| !markers.contains(id));
-                let (mut changes, seen) = (Ttls::new(), header.revision.get().max(unchanged_at));
-                let new = Vec::from_iter(ids.iter().copied().filter(|id| !known.contains_key(id)));
+                let mut changes = Ttls::new();
+                let seen = header.revision.get().max(unchanged_at);
+                let new: Vec<_> = ids
+                    .iter()
+                    .copied()
+                    .filter(|id| !known.contains_key(id))
+                    .collect();
                 source.add_ttls(new, &mut changes).await?;
                 changes.extend(
                     known
@@ -93,7 +99,8 @@ impl Session<'_> {
 
     /// Takes the users from the node's site if it follows them, and otherwise from a snapshot of etcd.
     async fn read_users(&self) -> Result<(AuthVersion, Arc<Users>), UsersError> {
-        let (source, known) = (&self.cx.source, self.cx.users.observe().await?);
+        let source = &self.cx.source;
+        let known = self.cx.users.observe().await?;
         let wanted = match known.users {
             Some(users) => return Ok((known.version, users)),
             None => known.version,
@@ -120,7 +127,9 @@ impl Session<'_> {
 
     pub(crate) async fn follow_users(&self) -> Infallible {
         let head = self.head.borrow().header.clone();
-        let (mut stored, mut unchanged_at, mut version) = (head.users.clone(), head.last, None);
+        let mut stored = head.users.clone();
+        let mut unchanged_at = head.last;
+        let mut version = None;
 
         loop {
             let archived = self.head.borrow().header.last;

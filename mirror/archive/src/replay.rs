@@ -20,10 +20,10 @@ pub(crate) const OBJECTS_IN_FLIGHT: usize = 4;
 impl Store {
     pub(crate) async fn body(&self, link: &Link) -> Result<Body> {
         let (header, body) = self.get::<Header>(&link.name()).await?;
-        match header.id == link.header.id && body.stamps.len() as i64 == header.last - header.after
-        {
-            true => Ok(body),
-            false => Err(ArchiveError::Damaged(link.name(), FOREIGN)),
+        if header.id == link.header.id && body.stamps.len() as i64 == header.last - header.after {
+            Ok(body)
+        } else {
+            Err(ArchiveError::Damaged(link.name(), FOREIGN))
         }
     }
 
@@ -57,7 +57,9 @@ impl Store {
         sink: &mut (dyn FnMut(Record) -> Result<(), E> + Send),
         progress: &(dyn Fn() + Sync),
     ) -> Result<(Ttls, Ttls), E> {
-        let (mut changed, mut ttls, mut listed) = (BTreeMap::new(), Ttls::new(), Ttls::new());
+        let mut changed = BTreeMap::new();
+        let mut ttls = Ttls::new();
+        let mut listed = Ttls::new();
         let mut log = self.log(run, base.revision, revision);
         while let Some((_, body)) = log.try_next().await? {
             ttls.extend(body.leases.iter().map(|(_, id, ttl)| (*id, *ttl)));

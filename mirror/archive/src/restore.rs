@@ -113,7 +113,8 @@ impl Archive {
             Target::Time(time_ms) => time_ms..=time_ms,
             Target::Ago(age) => self.time_before(age).await?,
         };
-        let (mut damage, mut attempts) = (BTreeMap::new(), 1);
+        let mut damage = BTreeMap::new();
+        let mut attempts = 1;
         let mut newest = None;
         loop {
             // A new listing also finds what an archiver has merged meanwhile.
@@ -233,7 +234,8 @@ impl Archive {
         until: u64,
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<(Plan, Image)> {
-        let (runs, url) = (catalog.runs(until), &self.store.url);
+        let runs = catalog.runs(until);
+        let url = &self.store.url;
         let end = runs.last().map(|run| run.end());
         let (end, last) = end
             .ok_or_else(|| ArchiveError::Invalid(format!("{url} has no archive. Check the URL")))?;
@@ -267,8 +269,11 @@ impl Archive {
         let Some((revision, (run, base))) =
             revision.and_then(|revision| Some((revision, find(&runs, revision)?)))
         else {
-            let damage =
-                String::from_iter(plan.warnings.iter().map(|problem| format!("{problem}; ")));
+            let damage: String = plan
+                .warnings
+                .iter()
+                .map(|problem| format!("{problem}; "))
+                .collect();
             return Err(ArchiveError::Invalid(format!(
                 "cannot restore {what} from {url}: {damage}{}",
                 plan.contents
@@ -278,11 +283,10 @@ impl Archive {
         plan.time = timeline.describe(revision).await?;
         self.add_installation(catalog, &mut plan).await?;
 
-        let (total, done) = (
-            run.between(base.revision, revision).len() as u64 + u64::from(base.parts),
-            AtomicU64::new(0),
-        );
-        let (mut records, mut leases) = (Vec::new(), BTreeSet::new());
+        let total = run.between(base.revision, revision).len() as u64 + u64::from(base.parts);
+        let done = AtomicU64::new(0);
+        let mut records = Vec::new();
+        let mut leases = BTreeSet::new();
         let mut keep = |record: Record| {
             // The guard describes a standby's position.
             if record.key() != GUARD {
@@ -292,7 +296,8 @@ impl Archive {
             Ok::<_, ArchiveError>(())
         };
         let report = || progress(done.fetch_add(1, Ordering::Relaxed) + 1, total);
-        let (store, all) = (&self.store, KeyRange::all());
+        let store = &self.store;
+        let all = KeyRange::all();
         let replay = store.replay((run, base), (&all, revision), &mut keep, &report);
         let (ttls, listed) = replay.await?;
 

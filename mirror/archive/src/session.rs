@@ -118,7 +118,8 @@ pub(crate) struct Session<'a> {
 impl<'a> Session<'a> {
     /// Writes `first`, which has no revisions. Returns `None` if another archiver was faster.
     pub(crate) async fn open(cx: &'a Context, first: Link) -> Result<Option<Self>> {
-        let (store, name) = (&cx.archive.store, first.name());
+        let store = &cx.archive.store;
+        let name = first.name();
         let sealed = store.seal(&name, &*first.header, Body::default()).await;
         if !store.create(&name, &sealed).await? {
             return Ok(None);
@@ -185,8 +186,10 @@ impl<'a> Session<'a> {
     }
 
     async fn read_log(&self, old: Revision) -> Result<Infallible, End> {
-        let (source, start) = (&self.cx.source, self.head.borrow().header.position());
-        let (mut epoch, mut last) = (start.epoch, start.revision);
+        let source = &self.cx.source;
+        let start = self.head.borrow().header.position();
+        let mut epoch = start.epoch;
+        let mut last = start.revision;
         let end = |error, last: Revision| match error {
             LogError::Compacted { .. } => End::Compacted(last.get()),
             error => End::Failed(ArchiveError::Home(error.to_string())),
@@ -194,7 +197,8 @@ impl<'a> Session<'a> {
         let follower = Follower::open(&*source.log, last.next(), Some(epoch), HOME_TIMEOUT).await;
         let mut follower = follower.map_err(|error| end(error, last))?;
         let mut watchdog = Watchdog::new(HOME_TIMEOUT / 2, HOME_TIMEOUT * 50);
-        let (mut ttls, mut cleared) = (Ttls::new(), Instant::now());
+        let mut ttls = Ttls::new();
+        let mut cleared = Instant::now();
         loop {
             let next = watchdog.next(&mut follower, || async {
                 Some((source.position)().revision)
@@ -246,7 +250,8 @@ impl<'a> Session<'a> {
     }
 
     async fn write_log(&self, old: Revision) -> End {
-        let (store, mut written) = (&self.cx.archive.store, Instant::now());
+        let store = &self.cx.archive.store;
+        let mut written = Instant::now();
         loop {
             let (is_idle, is_full) = {
                 let mut queue = self.queue.lock();
@@ -271,7 +276,8 @@ impl<'a> Session<'a> {
                 }
                 continue;
             }
-            let (started, number) = (Instant::now(), self.head.borrow().last + 1);
+            let started = Instant::now();
+            let number = self.head.borrow().last + 1;
             let name = log_name(number, number);
             let (mut header, body) = self.next_object(number).await;
             header.uptime_ms += (started - written).as_millis() as u64;
@@ -333,7 +339,7 @@ impl<'a> Session<'a> {
 
     /// Returns the stamps of revisions, with their times on this archiver's clock.
     async fn stamps(&self, taken: &[Received]) -> Option<Vec<Stamp>> {
-        let mut revisions = Vec::from_iter(taken.iter().map(|next| next.commit.revision));
+        let mut revisions: Vec<_> = taken.iter().map(|next| next.commit.revision).collect();
         if revisions.is_empty() {
             return None;
         }
@@ -390,8 +396,10 @@ impl<'a> Session<'a> {
             sleep(wait).await;
             stamps = self.stamps(&taken).await.unwrap_or(stamps);
         }
-        let (mut stamps, mut ttls) = (stamps.into_iter(), Ttls::new());
-        let (mut put, mut deletion) = (None, None);
+        let mut stamps = stamps.into_iter();
+        let mut ttls = Ttls::new();
+        let mut put = None;
+        let mut deletion = None;
         for next in taken {
             let commit = next.commit;
             let received_ms = header
@@ -415,9 +423,10 @@ impl<'a> Session<'a> {
             for record in
                 user_records(&commit).filter(|record| record.key().len() <= HEADER_KEY_BYTES)
             {
-                match record.is_tombstone() {
-                    true => deletion = Some(record.clone()),
-                    false => (put, deletion) = (Some(record.clone()), None),
+                if record.is_tombstone() {
+                    deletion = Some(record.clone());
+                } else {
+                    (put, deletion) = (Some(record.clone()), None);
                 }
             }
             body.records.extend(commit.records);
@@ -463,20 +472,19 @@ impl Context {
         checked: &mut BTreeMap<String, ObjectMeta>,
     ) -> Result {
         let store = &self.archive.store;
-        let used = BTreeSet::from_iter(
-            catalog
-                .chain
-                .iter()
-                .flat_map(|link| link.header.data_names()),
-        );
+        let used: BTreeSet<_> = catalog
+            .chain
+            .iter()
+            .flat_map(|link| link.header.data_names())
+            .collect();
         let data = catalog
             .data
             .iter()
             .filter(|meta| used.contains(meta.location.as_ref()));
-        let changed = Vec::from_iter(
-            data.chain(&catalog.log)
-                .filter(|meta| checked.get(meta.location.as_ref()) != Some(meta)),
-        );
+        let changed: Vec<_> = data
+            .chain(&catalog.log)
+            .filter(|meta| checked.get(meta.location.as_ref()) != Some(meta))
+            .collect();
         let started = Instant::now();
         for meta in changed {
             let name = meta.location.to_string();

@@ -105,7 +105,9 @@ fn run_faults(seed: u64) -> Vec<String> {
 fn seeded_faults_heal_and_never_cause_a_wrong_restore() {
     let first = setting("SEED").unwrap_or(1);
     let seeds = first..first + setting("SEEDS").unwrap_or(12);
-    let failed = Vec::from_iter(seeds.filter(|seed| catch_unwind(|| run_faults(*seed)).is_err()));
+    let failed: Vec<_> = seeds
+        .filter(|seed| catch_unwind(|| run_faults(*seed)).is_err())
+        .collect();
     assert!(failed.is_empty(), "seeds {failed:?} have failed");
 }
 

@@ -73,7 +73,8 @@ impl Source {
         let record = record.and_then(|record| self.topology(&record));
         let epoch = record.as_ref().map_or(Epoch::ZERO, Topology::epoch);
         let revision = header.revision;
-        let (position, revision) = (Position { epoch, revision }, revision.get());
+        let position = Position { epoch, revision };
+        let revision = revision.get();
         let mut found = Comparison {
             cluster_id: header.cluster_id,
             position,
@@ -84,7 +85,7 @@ impl Source {
         let Some(head) = head else {
             return Ok(found);
         };
-        let bases = Vec::from_iter(record.iter().flat_map(Topology::bases));
+        let bases: Vec<_> = record.iter().flat_map(Topology::bases).collect();
         let later = bases
             .iter()
             .filter(|(epoch, _)| *epoch > head.epoch.max(Epoch::FIRST));
@@ -110,7 +111,11 @@ impl Source {
     /// Returns `None` if all probes are compacted.
     async fn has_probes(&self, head: &Header, kept: i64) -> Result<Option<bool>> {
         let mut has_read = false;
-        let probes = Vec::from_iter(head.probes.iter().filter(|probe| probe.revision <= kept));
+        let probes: Vec<_> = head
+            .probes
+            .iter()
+            .filter(|probe| probe.revision <= kept)
+            .collect();
         for probe in &probes {
             let read = RangeRead {
                 at: Some(Revision::new(probe.revision)),

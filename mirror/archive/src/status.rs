@@ -289,12 +289,13 @@ impl Tracker {
 
 pub(crate) fn describe(windows: &[Window]) -> String {
     let each = windows.iter().map(|it| {
-        let (from, until) = (format_time(it.from_ms), format_time(it.until_ms));
+        let from = format_time(it.from_ms);
+        let until = format_time(it.until_ms);
         format!("revisions {} to {} ({from} to {until})", it.first, it.last)
     });
     match windows {
         [] => "nothing yet".to_owned(),
-        _ => Vec::from_iter(each).join(" and, after a gap, "),
+        _ => each.collect::<Vec<_>>().join(" and, after a gap, "),
     }
 }
 

@@ -103,9 +103,10 @@ pub(crate) type Result<T = (), E = ArchiveError> = std::result::Result<T, E>;
 
 impl From<CallError> for ArchiveError {
     fn from(error: CallError) -> Self {
-        match error.is_auth_required() {
-            true => Self::Invalid(format!("{error}. The node's etcd user needs the role root")),
-            false => Self::Home(error.to_string()),
+        if error.is_auth_required() {
+            Self::Invalid(format!("{error}. The node's etcd user needs the role root"))
+        } else {
+            Self::Home(error.to_string())
         }
     }
 }
@@ -235,7 +236,8 @@ impl Store {
     ) -> Result<(H, Body)> {
         let read = async { self.objects.get(&name.into()).await?.bytes().await };
         let bytes = self.request(name, TIMEOUT, read).await?;
-        let (this, name) = (self.clone(), name.to_owned());
+        let this = self.clone();
+        let name = name.to_owned();
         blocking(move || {
             let (header, end) = this.unseal_header(&name, &bytes)?;
             let body = this.unseal(&name, &bytes, 1, &bytes[end..]);
@@ -247,7 +249,8 @@ impl Store {
 
     /// Returns the contents of an object, for [`Self::create`].
     pub(crate) async fn seal(&self, name: &str, header: &impl Serialize, body: Body) -> Bytes {
-        let (header, mut salt) = (to_json(header), [0; SALT_BYTES]);
+        let header = to_json(header);
+        let mut salt = [0; SALT_BYTES];
         aws_lc_rs::rand::fill(&mut salt).expect("the system has random numbers");
         let len = ((header.len() + TAG_BYTES) as u32).to_be_bytes();
         let prefix = [&MAGIC[..], &[self.has_key.into()], &salt, &len].concat();
@@ -310,10 +313,8 @@ impl Store {
 
     async fn start_of(&self, name: &str) -> Result<Bytes> {
         let read = async {
-            let (path, options) = (
-                name.into(),
-                GetOptions::new().with_range(Some(0..HEADER_BYTES_MAX)),
-            );
+            let path = name.into();
+            let options = GetOptions::new().with_range(Some(0..HEADER_BYTES_MAX));
             match self.objects.get_opts(&path, options).await {
                 Ok(found) => found.bytes().await,
                 Err(error @ Error::NotFound { .. }) => Err(error),
@@ -406,7 +407,7 @@ fn object_key(archive_key: &[u8], name: &str, prefix: &[u8]) -> LessSafeKey {
 
 /// Adds the cause, which the library's message omits for a failed connection.
 fn explain(error: &Error) -> String {
-    let mut text = String::from_iter(error.to_string().chars().take(400));
+    let mut text: String = error.to_string().chars().take(400).collect();
     let causes = std::iter::successors(std::error::Error::source(error), |it| it.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     if !error.to_string().contains(&cause) {

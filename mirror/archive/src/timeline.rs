@@ -21,7 +21,11 @@ pub(crate) struct Timeline<'a> {
 
 impl<'a> Timeline<'a> {
     pub(crate) fn new(store: &'a Store, runs: &'a [Run]) -> Self {
-        let links = Vec::from_iter(runs.iter().flat_map(|run| &run.links).map(|(link, _)| link));
+        let links: Vec<_> = runs
+            .iter()
+            .flat_map(|run| &run.links)
+            .map(|(link, _)| link)
+            .collect();
         // A later step of the bucket's clock may have been its correction.
         let clocks = links.iter().map(|link| link.header.clock);
         let mut last_skews = BTreeMap::new();
@@ -30,8 +34,9 @@ impl<'a> Timeline<'a> {
         let confirmed = links
             .iter()
             .filter(|link| link.header.clock.id != 0 && candidates(&link.header) == [0; 3]);
-        let witnesses =
-            BTreeMap::from_iter(confirmed.map(|link| (link.last, link.header.time_ms as i64)));
+        let witnesses: BTreeMap<_, _> = confirmed
+            .map(|link| (link.last, link.header.time_ms as i64))
+            .collect();
 
         let mut corrections = BTreeMap::new();
         for link in links {

@@ -94,9 +94,10 @@ impl Session<'_> {
         let mut catalog = self.catalog().await?;
         let mut runs = catalog.runs(u64::MAX);
         if let Some(run) = runs.last().filter(|run| self.needs_snapshot(run)) {
-            let snapshot = match run.snapshots.is_empty() {
-                true => self.snapshot(&head, run, None).await?,
-                false => self.next_snapshot().await?,
+            let snapshot = if run.snapshots.is_empty() {
+                self.snapshot(&head, run, None).await?
+            } else {
+                self.next_snapshot().await?
             };
             tracing::info!(
                 revision = snapshot.revision,
@@ -205,7 +206,8 @@ impl Session<'_> {
     /// Copies the home's keys at the end of `head`, and compares them with two restores of that revision: from the
     /// copy, and from the previous snapshot and the log. `settled` has the home's leases then, if they are known.
     async fn snapshot(&self, head: &Link, run: &Run, settled: Option<&Ttls>) -> Result<Snapshot> {
-        let (source, revision) = (&self.cx.source, head.header.last);
+        let source = &self.cx.source;
+        let revision = head.header.last;
         let mut snapshot = Snapshot {
             id: fastrand::u64(..),
             parts: 0,
@@ -225,16 +227,22 @@ impl Session<'_> {
             Some(list) => list.clone(),
             None => self.leases.lock().await.clone(),
         };
-        let mut listed = Vec::from_iter(list.into_iter().map(|(id, ttl)| (revision, id, ttl)));
+        let mut listed: Vec<_> = list
+            .into_iter()
+            .map(|(id, ttl)| (revision, id, ttl))
+            .collect();
         // The parts wait in memory, because a slow upload must not keep the scan open until a compaction ends it.
         let mut parts = Vec::new();
         let mut scan = source.home.scan(&KeyRange::all(), Revision::new(revision));
-        let (mut home, mut ttls, mut records, mut bytes) =
-            (Summary::new(), Ttls::new(), Vec::new(), 0);
+        let mut home = Summary::new();
+        let mut ttls = Ttls::new();
+        let mut records = Vec::new();
+        let mut bytes = 0;
         loop {
             let page = timeout(PAGE_TIMEOUT, scan.next_page()).await;
             let page = page.map_err(|_| ArchiveError::Home("it does not respond".to_owned()))??;
-            let (is_last, page) = (page.is_none(), page.unwrap_or_default());
+            let is_last = page.is_none();
+            let page = page.unwrap_or_default();
             source.add_ttls(leases(&page).collect(), &mut ttls).await?;
             page.iter().for_each(|record| home.add(record));
             bytes += size(&page);
@@ -246,7 +254,8 @@ impl Session<'_> {
                     key[..key.len().min(HEADER_KEY_BYTES)].to_vec()
                 };
                 let bounds = (start(records.first()), start(records.last()));
-                let used = BTreeSet::from_iter(leases(&records))
+                let used = leases(&records)
+                    .collect::<BTreeSet<_>>()
                     .into_iter()
                     .map(|id| (revision, id, ttls[&id]));
                 let leases = used.filter(|(_, _, ttl)| *ttl > 0).collect();
@@ -304,7 +313,8 @@ impl Session<'_> {
         home: &Summary,
         leases: Option<&Ttls>,
     ) -> Result {
-        let (store, mut restored) = (&self.cx.archive.store, Summary::new());
+        let store = &self.cx.archive.store;
+        let mut restored = Summary::new();
         let mut add = |record: Record| {
             restored.add(&record);
             Ok::<_, ArchiveError>(())
@@ -319,12 +329,13 @@ impl Session<'_> {
                 leases.len()
             )));
         }
-        match restored.0.finish().as_ref() == home.0.clone().finish().as_ref() {
-            true => Ok(()),
-            false => Err(ArchiveError::Invalid(format!(
+        if restored.0.finish().as_ref() == home.0.clone().finish().as_ref() {
+            Ok(())
+        } else {
+            Err(ArchiveError::Invalid(format!(
                 "its {} keys differ from the home's {}",
                 restored.1, home.1
-            ))),
+            )))
         }
     }
 
@@ -359,7 +370,8 @@ impl Session<'_> {
     /// Writes one object for each complete group of small ones. All archivers form the same groups.
     async fn merge(&self, catalog: &Catalog) -> Result {
         let span = self.cx.upkeep_interval().as_millis() as u64;
-        let (mut group, mut bytes) = (&catalog.chain[..0], 0);
+        let mut group = &catalog.chain[..0];
+        let mut bytes = 0;
         for (index, link) in catalog.chain.iter().enumerate() {
             let header = &link.header;
             let joins = group
@@ -389,12 +401,15 @@ impl Session<'_> {
     }
 
     async fn merge_group(&self, group: &[Link]) -> Result {
-        let (store, first, last) = (&self.cx.archive.store, &group[0], &group[group.len() - 1]);
+        let store = &self.cx.archive.store;
+        let first = &group[0];
+        let last = &group[group.len() - 1];
         let read = |link: Link| async move { store.body(&link).await };
         let mut bodies = stream::iter(group.to_vec())
             .map(read)
             .buffered(CONCURRENT_REQUESTS);
-        let (mut merged, mut ttls) = (Body::default(), Ttls::new());
+        let mut merged = Body::default();
+        let mut ttls = Ttls::new();
         while let Some(body) = bodies.try_next().await? {
             merged.stamps.extend(body.stamps);
             merged.leases.extend(
@@ -431,13 +446,12 @@ impl Session<'_> {
         let mut snapshots = runs.iter().flat_map(|run| &run.snapshots);
         let base = snapshots.rfind(|snapshot| self.age(snapshot) >= self.cx.retention);
         let start = base.map_or(0, |base| base.sequence);
-        let expired = Vec::from_iter(
-            catalog
-                .listed
-                .iter()
-                .filter(|(_, (_, last))| *last < start)
-                .map(|(name, _)| name.clone()),
-        );
+        let expired: Vec<_> = catalog
+            .listed
+            .iter()
+            .filter(|(_, (_, last))| *last < start)
+            .map(|(name, _)| name.clone())
+            .collect();
         for names in expired.chunks(CONCURRENT_REQUESTS) {
             // A listing in between would show holes in the chain.
             let _listing = self.cx.checked.lock().await;
@@ -452,7 +466,7 @@ impl Session<'_> {
                 .range(log_name(link.first, 0)..=log_name(link.last, link.last));
             let within =
                 within.filter(|(_, (first, last))| first == last && link.first < link.last);
-            let parts = Vec::from_iter(within.map(|(name, _)| name.clone()));
+            let parts: Vec<_> = within.map(|(name, _)| name.clone()).collect();
             if !parts.is_empty() && self.note_damage(store.body(link).await)?.is_some() {
                 store.delete(parts).await?;
             }

@@ -70,7 +70,8 @@ impl Past for EtcdPast {
             WatchError::Call(error) => unavailable(error),
         };
         let watch = self.cluster.home().watch_range(range.clone(), after.next());
-        let (mut watch, mut reached) = (watch.await.map_err(failed)?, after);
+        let mut watch = watch.await.map_err(failed)?;
+        let mut reached = after;
         while reached < until {
             let progress = timeout(WATCH_TIMEOUT, watch.next()).await.ok().flatten();
             let progress = progress
@@ -94,9 +95,12 @@ impl Past for EtcdPast {
         revision: Revision,
         visit: Visitor<'_, Record>,
     ) -> Result<(), PastError> {
-        let failed = |error| match is_compacted(&error) {
-            true => PastError::OutOfReach(revision),
-            false => unavailable(error),
+        let failed = |error| {
+            if is_compacted(&error) {
+                PastError::OutOfReach(revision)
+            } else {
+                unavailable(error)
+            }
         };
         let mut scan = self.cluster.scan(range, revision);
         while let Some(page) = scan.next_page().await.map_err(failed)? {
@@ -163,7 +167,7 @@ impl Space for EtcdKeys {
         let leases = edits
             .iter()
             .filter_map(|edit| Some(edit.after.as_ref()?.lease));
-        let leases = BTreeSet::from_iter(leases.filter(|lease| !lease.is_none()));
+        let leases: BTreeSet<_> = leases.filter(|lease| !lease.is_none()).collect();
         let look_up = |lease| async move {
             Ok::<_, CallError>(
                 cluster
@@ -205,28 +209,29 @@ pub async fn write_guarded(
     edits: &[Edit],
     target: &(dyn Fn(&Edit) -> Target + Sync),
 ) -> Result<Written, Error> {
-    let writes = Vec::from_iter(edits.iter().map(|edit| {
-        let (key, content) = target(edit);
-        let (key, version) = (
-            bytes::Bytes::from(key),
-            edit.before.as_ref().map_or(0, |item| item.version),
-        );
-        let guard = Guard::ModifiedAt {
-            key: key.clone(),
-            revision: Revision::new(version),
-        };
-        match content {
-            Some((value, lease)) => (
-                guard,
-                WriteOp::Put {
-                    key,
-                    value: value.into(),
-                    lease,
-                },
-            ),
-            None => (guard, WriteOp::Delete { key }),
-        }
-    }));
+    let writes: Vec<_> = edits
+        .iter()
+        .map(|edit| {
+            let (key, content) = target(edit);
+            let key = bytes::Bytes::from(key);
+            let version = edit.before.as_ref().map_or(0, |item| item.version);
+            let guard = Guard::ModifiedAt {
+                key: key.clone(),
+                revision: Revision::new(version),
+            };
+            match content {
+                Some((value, lease)) => (
+                    guard,
+                    WriteOp::Put {
+                        key,
+                        value: value.into(),
+                        lease,
+                    },
+                ),
+                None => (guard, WriteOp::Delete { key }),
+            }
+        })
+        .collect();
     let mut waiting = runs(edits, TXN_OPS_MAX, TXN_BYTES).into_iter();
     let mut commits = stream::FuturesOrdered::new();
     let mut all = Written::default();
@@ -250,7 +255,8 @@ pub async fn write_guarded(
 
 /// Commits a run of writes. Halves it until those that cannot be made stand alone.
 async fn commit(cluster: &Cluster, writes: &[(Guard, WriteOp)], run: Range<usize>) -> Written {
-    let (mut pending, mut written) = (vec![run], Written::default());
+    let mut pending = vec![run];
+    let mut written = Written::default();
     while let Some(run) = pending.pop() {
         let (guards, operations): (Vec<_>, Vec<_>) = writes[run.clone()].iter().cloned().unzip();
         let limits = [

@@ -87,7 +87,12 @@ impl Coverage<'_> {
                 source.name()
             )
         });
-        Vec::from_iter(oldest.iter().chain(&self.problems).map(String::as_str)).join(" ")
+        oldest
+            .iter()
+            .chain(&self.problems)
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     pub(crate) fn missing(&self, revision: Revision) -> Error {
@@ -233,11 +238,11 @@ impl Job<'_> {
             let lacking = stamps
                 .iter()
                 .filter(|(_, stamp)| index == 0 || !complete(stamp));
-            let mut revisions = Vec::from_iter(lacking.map(|(revision, _)| *revision));
+            let mut revisions: Vec<_> = lacking.map(|(revision, _)| *revision).collect();
             revisions.dedup();
             let limit = REACH_TIMEOUT * (1 + revisions.len() as u32 / 10_000);
             let found = timeout(limit, source.stamps(&revisions)).await;
-            let found = BTreeMap::from_iter(revisions.iter().zip(found.unwrap_or_default()));
+            let found: BTreeMap<_, _> = revisions.iter().zip(found.unwrap_or_default()).collect();
             for (revision, stamp) in &mut *stamps {
                 let known = found.get(&*revision).cloned().unwrap_or_default();
                 stamp.time_ms = stamp.time_ms.or(known.time_ms);
@@ -263,20 +268,20 @@ impl Job<'_> {
             .iter()
             .find(|(_, reach)| (reach.first..=reach.last).contains(&revision));
         let (source, _) = found.ok_or_else(|| coverage.missing(revision))?;
-        let (is_shared, mut own) = (source.name() == self.sources[0].name(), STATE_BYTES_MAX);
+        let is_shared = source.name() == self.sources[0].name();
+        let mut own = STATE_BYTES_MAX;
         let room = if is_shared { &mut own } else { room };
-        let (records, mut items) = (
-            records(*source, ranges, revision, room).await?,
-            Items::new(),
-        );
+        let records = records(*source, ranges, revision, room).await?;
+        let mut items = Items::new();
         self.space.items(revision, records, &mut |name, item| {
             if items.len() <= ITEMS_MAX && self.selects(&name) {
                 items.insert(name, item);
             }
         });
-        match items.len() > ITEMS_MAX {
-            true => Err(PastError::TooLarge.into()),
-            false => Ok(items),
+        if items.len() > ITEMS_MAX {
+            Err(PastError::TooLarge.into())
+        } else {
+            Ok(items)
         }
     }
 
@@ -287,24 +292,22 @@ impl Job<'_> {
         parts: &[(&dyn Past, Reach)],
         visit: &mut (dyn FnMut(Revision, Stamp, Edit) -> Result<(), PastError> + Send),
     ) -> Result<(), Error> {
-        let (mut decode, mut after) = (None, Revision::ZERO);
+        let mut decode = None;
+        let mut after = Revision::ZERO;
         for (source, part) in parts {
             let decode = match &mut decode {
                 Some(decode) if after == part.first => decode,
-                other => other.insert(
-                    self.space.decoder(
-                        part.first,
-                        match self.space.needs_all_keys() {
-                            true => {
-                                records(*source, std::slice::from_ref(range), part.first, &mut {
-                                    STATE_BYTES_MAX
-                                })
-                                .await?
-                            }
-                            false => Vec::new(),
-                        },
-                    ),
-                ),
+                other => other.insert(self.space.decoder(
+                    part.first,
+                    if self.space.needs_all_keys() {
+                        records(*source, std::slice::from_ref(range), part.first, &mut {
+                            STATE_BYTES_MAX
+                        })
+                        .await?
+                    } else {
+                        Vec::new()
+                    },
+                )),
             };
             let mut each = |(change, stamp): (Change, Stamp)| {
                 // A compaction has overtaken the read. The key would seem to be new, and an undo would delete it.

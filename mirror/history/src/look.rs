@@ -18,8 +18,10 @@ const HISTORY_BYTES_MAX: usize = 256 << 20;
 
 /// Sends the first names after `after`. All names that continue with the same text and a slash are one folder.
 pub(crate) async fn list(job: &Job<'_>, after: &str) -> Result<Line, Error> {
-    let (prefix, after) = (&job.selection.name, unescape(after));
-    let (mut entries, mut more) = (BTreeMap::<Vec<u8>, (u64, Option<Item>)>::new(), false);
+    let prefix = &job.selection.name;
+    let after = unescape(after);
+    let mut entries = BTreeMap::<Vec<u8>, (u64, Option<Item>)>::new();
+    let mut more = false;
     // Returns whether the name is beyond the page.
     let mut add = |mut name: Vec<u8>, item| {
         let Some(rest) = name
@@ -38,7 +40,8 @@ pub(crate) async fn list(job: &Job<'_>, after: &str) -> Result<Line, Error> {
         more |= dropped.is_some();
         dropped.flatten().is_some_and(|(last, _)| last == name)
     };
-    let (replica, ranges) = (&*job.sources[0], job.space.ranges(&job.selection));
+    let replica = &*job.sources[0];
+    let ranges = job.space.ranges(&job.selection);
     if job.space.needs_all_keys() {
         let records = records(replica, &ranges, job.now, &mut { usize::MAX }).await?;
         job.space
@@ -90,8 +93,9 @@ pub(crate) async fn history(
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
 
-    let (mut newest, mut bytes, mut count) =
-        (BTreeMap::<(Revision, usize), (Stamp, Edit)>::new(), 0, 0);
+    let mut newest = BTreeMap::<(Revision, usize), (Stamp, Edit)>::new();
+    let mut bytes = 0;
+    let mut count = 0;
     // Older parts come from slower sources, and are read only while the newer ones have too few changes.
     let mut unread = parts.len();
     while unread > 0 && count == newest.len() {
@@ -122,7 +126,10 @@ pub(crate) async fn history(
         .skip(1)
         .map(|(_, part)| part.first)
         .chain([until]);
-    let gaps = Vec::from_iter(ends.zip(starts).filter(|(end, start)| end < start));
+    let gaps: Vec<_> = ends
+        .zip(starts)
+        .filter(|(end, start)| end < start)
+        .collect();
     for (end, start) in gaps {
         job.note(format!(
             "The changes of revisions {} to {start} are not available.",

@@ -71,9 +71,10 @@ fn parse_time(text: &str) -> Option<Duration> {
         .or(offset[1..].split_at_checked(2))?;
     let minutes =
         u64::from(hours.parse::<u8>().ok()?) * 60 + u64::from(minutes.parse::<u8>().ok()?);
-    match offset.starts_with('+') {
-        true => time.checked_sub(Duration::from_mins(minutes)),
-        false => time.checked_add(Duration::from_mins(minutes)),
+    if offset.starts_with('+') {
+        time.checked_sub(Duration::from_mins(minutes))
+    } else {
+        time.checked_add(Duration::from_mins(minutes))
     }
 }
 
@@ -86,7 +87,8 @@ pub(crate) fn format_time(time_ms: u64) -> String {
 pub(crate) fn parse_revisions(text: &str) -> Result<Vec<RangeInclusive<Revision>>, String> {
     let parse = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (i64, i64) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+        let first: i64 = first.trim().parse().ok()?;
+        let last: i64 = last.trim().parse().ok()?;
         (2..=last)
             .contains(&first)
             .then(|| Revision::new(first)..=Revision::new(last))
@@ -103,7 +105,7 @@ pub(crate) fn format_revisions(mut revisions: Vec<Revision>) -> String {
             [first, .., last] => format!("{first}-{last}"),
             _ => run[0].to_string(),
         });
-    Vec::from_iter(runs).join(",")
+    runs.collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -38,9 +38,10 @@ impl Selection {
     /// Returns the etcd keys, if each is `root` followed by a name.
     pub fn range(&self, root: &[u8]) -> KeyRange {
         let key = [root, &self.name].concat();
-        match self.is_prefix {
-            true => KeyRange::prefix(&key),
-            false => KeyRange::single(&key),
+        if self.is_prefix {
+            KeyRange::prefix(&key)
+        } else {
+            KeyRange::single(&key)
         }
     }
 }
@@ -184,7 +185,8 @@ pub trait Space: Send + Sync {
 
 /// Splits edits into runs of at most `count` edits and `bytes` bytes. A larger edit is a run of its own.
 pub(crate) fn runs(edits: &[Edit], count: usize, bytes: usize) -> Vec<std::ops::Range<usize>> {
-    let (mut runs, mut sum) = (Vec::<std::ops::Range<usize>>::new(), 0);
+    let mut runs = Vec::<std::ops::Range<usize>>::new();
+    let mut sum = 0;
     for (index, edit) in edits.iter().enumerate() {
         // A key is in the guard too.
         let size = 2 * edit.name.len() + edit.after.as_ref().map_or(0, |item| item.value.len());

@@ -51,7 +51,9 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
             ));
         }
     };
-    let (mut edits, mut skipped, mut hasher) = (Vec::new(), Vec::new(), DefaultHasher::new());
+    let mut edits = Vec::new();
+    let mut skipped = Vec::new();
+    let mut hasher = DefaultHasher::new();
     for (edit, reason) in difference {
         let is_owned = !request.leased
             && edit
@@ -129,11 +131,14 @@ async fn return_to(
     let ranges = job.space.ranges(&job.selection);
     let mut past = job.items(&ranges, to, room).await?;
     let present = job.items(&ranges, at, room).await?;
-    let mut edits = Vec::from_iter(present.into_iter().map(|(name, item)| Edit {
-        after: past.remove(&name),
-        name,
-        before: Some(item),
-    }));
+    let mut edits: Vec<_> = present
+        .into_iter()
+        .map(|(name, item)| Edit {
+            after: past.remove(&name),
+            name,
+            before: Some(item),
+        })
+        .collect();
     edits.extend(past.into_iter().map(|(name, item)| Edit {
         name,
         before: None,
@@ -206,18 +211,18 @@ async fn revert(
             is_prefix: false,
         })),
     }
-    let ranges = HashSet::<KeyRange>::from_iter(
-        selections
-            .iter()
-            .flat_map(|selection| job.space.ranges(selection)),
-    );
+    let ranges: HashSet<KeyRange> = selections
+        .iter()
+        .flat_map(|selection| job.space.ranges(selection))
+        .collect();
     let ranges = Vec::from_iter(ranges);
     let mut present = job.items(&ranges, at, room).await?;
     let edits = made.into_values().filter_map(|(made, is_mixed)| {
         let now = present.remove(&made.name);
         let [old, new, current] =
             [&made.before, &made.after, &now].map(|item| content(item.as_ref()));
-        let (is_needed, is_changed) = (old != new && old != current, is_mixed || current != new);
+        let is_needed = old != new && old != current;
+        let is_changed = is_mixed || current != new;
         let reason = is_changed.then_some("changed again by a later revision");
         is_needed.then_some((
             Edit {
@@ -243,16 +248,16 @@ async fn apply(
         |edit: &Edit| version(present.get(&edit.name)) == version(edit.before.as_ref());
     let (edits, changed): (Vec<_>, Vec<_>) = edits.into_iter().partition(is_unchanged);
     drop(present);
-    let mut skipped = Vec::from_iter(
-        changed
-            .into_iter()
-            .map(|edit| (edit.name, CHANGED_MEANWHILE.to_owned())),
-    );
+    let mut skipped: Vec<_> = changed
+        .into_iter()
+        .map(|edit| (edit.name, CHANGED_MEANWHILE.to_owned()))
+        .collect();
     // In a tree, children are deleted before their parents, and created after them.
     let (puts, deletes): (Vec<_>, Vec<_>) =
         edits.into_iter().partition(|edit| edit.after.is_some());
-    let edits = Vec::from_iter(deletes.into_iter().rev().chain(puts));
-    let (mut revisions, mut changed) = (Vec::new(), 0);
+    let edits: Vec<_> = deletes.into_iter().rev().chain(puts).collect();
+    let mut revisions = Vec::new();
+    let mut changed = 0;
     for run in runs(&edits, STEP_EDITS, STEP_BYTES) {
         job.send(Line::Progress {
             done: run.start,

@@ -139,7 +139,8 @@ async fn follow(
     writer: &mut Writer<'_>,
     max_age: Duration,
 ) -> Result<String, Stop> {
-    let (source, tracker) = (&context.source, &context.tracker);
+    let source = &context.source;
+    let tracker = &context.tracker;
     let position = writer.checkpoint.position();
     let epoch = Some(writer.checkpoint.epoch.unwrap_or_default());
     let from = position.revision.next();

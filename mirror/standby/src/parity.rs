@@ -28,7 +28,8 @@ use crate::{
 
 /// Replays the log, and restarts after failures, until `context.drain` is cancelled.
 pub(crate) async fn run(context: Context) {
-    let (tracker, leases) = (&context.tracker, &context.leases);
+    let tracker = &context.tracker;
+    let leases = &context.leases;
     let mut backoff = Retry::OUTAGE.backoff();
     while !context.drain.is_cancelled() {
         let started = Instant::now();
@@ -72,7 +73,8 @@ pub(crate) async fn run(context: Context) {
 }
 
 async fn session(context: &Context) -> Result<Infallible, Stop> {
-    let (source, tracker) = (&context.source, &context.tracker);
+    let source = &context.source;
+    let tracker = &context.tracker;
     let check = check_standby(source, &context.standby);
     let state = context.unless_draining(check).await??;
     if context.leases.was_promoted() {

@@ -277,7 +277,8 @@ impl<'a> Promotion<'a> {
         state: PromotionState,
         expected: Revision,
     ) -> Result<(PromotionState, Revision)> {
-        let (key, value) = (self.key.clone(), to_json(&state));
+        let key = self.key.clone();
+        let value = to_json(&state);
         let marker = match expected {
             Revision::ZERO => MoveMarker::Put { key, value },
             written => MoveMarker::Replace {
@@ -428,8 +429,10 @@ impl<'a> Promotion<'a> {
         ids.retain(|id| *id != MARKER && (*id != LOGICAL_MARKER || self.options.logical.is_none()));
         let all: HashSet<LeaseId> = ids.iter().copied().collect();
         let mut number = self.next_number().await?;
-        let (mut builder, mut overrides) = (JournalBuilder::default(), Vec::new());
-        let (mut done, mut skipped) = (0, 0);
+        let mut builder = JournalBuilder::default();
+        let mut overrides = Vec::new();
+        let mut done = 0;
+        let mut skipped = 0;
         let mut leases = stream::iter(ids)
             .map(|id| self.read_lease(id, &all))
             .buffered(CONCURRENT_READS);
@@ -572,7 +575,8 @@ impl<'a> Promotion<'a> {
             while let Some(is_changed) = grants.try_next().await? {
                 promoted.leases += u64::from(is_changed);
             }
-            let (key, written) = (stored.key().to_vec(), stored.mod_revision());
+            let key = stored.key().to_vec();
+            let written = stored.mod_revision();
             let changes = entry.changes(|id| (KeyCondition::ModifiedAt(written), id));
             let keys = changes.len();
             match move_keys(
@@ -601,7 +605,8 @@ impl<'a> Promotion<'a> {
 
     /// Grants a lease again with its original TTL. Returns `false` if that was already done.
     async fn restore_ttl(&self, lease: &DetachedLease, hold: Hold) -> Result<bool> {
-        let (standby, id) = (self.standby, lease.id);
+        let standby = self.standby;
+        let id = lease.id;
         let extended_ttl = lease.standby_ttl.unwrap_or(standby_ttl(lease.ttl, hold));
         let regrant = || async {
             match with_retries(|| standby.lease_time_to_live(id, true)).await? {

@@ -55,7 +55,8 @@ impl Retry {
         mut operation: impl FnMut() -> F,
         mut should_repeat: impl FnMut(&T) -> bool,
     ) -> T {
-        let (started, mut backoff) = (Instant::now(), self.backoff());
+        let started = Instant::now();
+        let mut backoff = self.backoff();
         for _ in 1..self.attempts {
             let result = operation().await;
             if started.elapsed() >= self.timeout || !should_repeat(&result) {

@@ -107,7 +107,8 @@ impl Mirror {
         tasks: &TaskGroup,
     ) -> Self {
         let tasks = tasks.child("mirror");
-        let (home, copy) = (source.home.clone(), standby.cluster.clone());
+        let home = source.home.clone();
+        let copy = standby.cluster.clone();
         let (mode, logical_name) = match &config.mode {
             MirrorMode::Parity => (Mode::Parity, None),
             MirrorMode::Logical(logical) => (Mode::Logical, Some(logical.name.as_str())),
@@ -126,7 +127,8 @@ impl Mirror {
             probe(home.clone(), leases.clone(), tracker.clone()),
         );
         mirror.spawn("compaction", track_compactions(tracker.clone(), home, copy));
-        let (drain, drained) = (mirror.drain.clone(), mirror.drained.clone());
+        let drain = mirror.drain.clone();
+        let drained = mirror.drained.clone();
         match config.mode {
             MirrorMode::Parity => mirror.spawn("parity", async move {
                 let _drained = drained.drop_guard();

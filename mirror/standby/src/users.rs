@@ -112,7 +112,8 @@ impl UserStore {
         (version, home): (AuthVersion, &Users),
         is_standby: impl Fn() -> bool,
     ) -> Result<(), UsersError> {
-        let (cluster, mut problem) = (&self.cluster, None);
+        let cluster = &self.cluster;
+        let mut problem = None;
         let mut changes = self.read().await?.1.changes_to(home);
         let is_risky = |change: &UserChange| change.can_lock_out(cluster.user());
         if version.enabled && changes.iter().any(is_risky) && !cluster.is_root_among(home).await {
@@ -164,7 +165,8 @@ impl UserStore {
 
 /// Returns the auth revision and the users in a snapshot. Nothing is written to disk.
 async fn download(cluster: &Cluster) -> Result<(u64, Users), UsersError> {
-    let (mut parts, mut pages) = (cluster.snapshot().await?, PagesWithoutKeys::default());
+    let mut parts = cluster.snapshot().await?;
+    let mut pages = PagesWithoutKeys::default();
     while let Some(part) = parts.next().await? {
         pages.push(&part.bytes)?;
     }
@@ -192,7 +194,8 @@ async fn download(cluster: &Cluster) -> Result<(u64, Users), UsersError> {
 
 /// Keeps the users of a mirror's standby equal to the home's, while the mirror follows. Never returns.
 pub(crate) async fn mirror(home: Cluster, standby: Cluster, tracker: StatusTracker) {
-    let (home, standby) = (UserStore::new(home), UserStore::new(standby));
+    let home = UserStore::new(home);
+    let standby = UserStore::new(standby);
     let follows = || tracker.status().state == State::Following;
     loop {
         if follows() {

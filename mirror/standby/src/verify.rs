@@ -130,7 +130,8 @@ async fn compare_keys(
     progress: OnProgress<'_>,
 ) -> Result<VerifyReport, VerifyError> {
     let current = || Revisions::read(home, standby, &options.subject);
-    let (mut revisions, mut restarts) = (current().await?, 0);
+    let mut revisions = current().await?;
+    let mut restarts = 0;
     loop {
         match compare_at(home, standby, options, revisions, progress).await {
             Err(VerifyError::Compacted { side, revision }) if restarts + 1 < ATTEMPTS_MAX => {

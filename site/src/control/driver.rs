@@ -195,7 +195,8 @@ impl Driver {
     }
 
     fn apply(&mut self, event: Event) {
-        let (stage, record) = (self.machine.stage(), self.machine.record().cloned());
+        let stage = self.machine.stage();
+        let record = self.machine.record().cloned();
         let commands = self.machine.apply(event);
         self.cx.arbiter.set_role(&self.machine);
         for command in commands {
@@ -264,7 +265,8 @@ impl Driver {
     }
 
     fn start_move(&mut self, mut checked: Move) {
-        let (to, id) = (checked.status.to.clone(), checked.status.id.clone());
+        let to = checked.status.to.clone();
+        let id = checked.status.id.clone();
         let (required, event) = match checked.status.kind {
             MoveKind::Switchover => (Stage::Leading, Event::Switchover { to, id }),
             MoveKind::Failover => (
@@ -317,7 +319,8 @@ impl Driver {
         let (Stage::Promoting, Some(record)) = (self.machine.stage(), self.machine.record()) else {
             return;
         };
-        let (state, epoch) = (self.cx.state.clone(), record.epoch);
+        let state = self.cx.state.clone();
+        let epoch = record.epoch;
         let is_new = *self.cx.started_epoch.lock() == Some(epoch);
         self.cx.tasks.spawn("persist", async move {
             if let Err(error) = state
@@ -349,7 +352,8 @@ impl Driver {
         // A fence or hand-over that has not been sent by the end of the pause is never sent.
         let deadline = self.pause_ends().filter(|_| !is_open);
         self.cx.tasks.spawn("write", async move {
-            let (cluster, config) = (&cx.local.cluster, &cx.parts.config);
+            let cluster = &cx.local.cluster;
+            let config = &cx.parts.config;
             let signed = tokio::select! {
                 biased;
                 () = sleep_until_deadline(deadline) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
@@ -430,7 +434,8 @@ impl Driver {
     }
 
     fn publish(&self) {
-        let (stage, epoch) = (self.machine.stage(), self.machine.epoch());
+        let stage = self.machine.stage();
+        let epoch = self.machine.epoch();
         let is_unknown = self.cx.role() == Role::Unknown;
         let mut driver_state = self.cx.driver_state.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());

@@ -81,11 +81,13 @@ impl SiteHandle {
         peer_wait: Duration,
         tasks: &TaskGroup,
     ) -> Result<Self, StateError> {
-        let (config, arbiter) = (&parts.config, parts.arbiter.lock().clone());
+        let config = &parts.config;
+        let arbiter = parts.arbiter.lock().clone();
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
         // The driver's own writes stop with the tenure, as those of clients do.
-        let (elected, grace) = (tenure.clone(), config.timeouts.send_grace);
+        let elected = tenure.clone();
+        let grace = config.timeouts.send_grace;
         let send_by: Arc<dyn Fn() -> Deadline + Send + Sync> =
             Arc::new(move || elected.read(|tenure| tenure.valid_until.extended_by(grace)));
         let limit = |cluster: &Cluster| cluster.with_send_by(send_by.clone());
@@ -128,8 +130,10 @@ impl SiteHandle {
             state,
             inputs,
         });
-        let ((jobs, job), parts) = (watch::channel(worker::Job::Idle), cx.parts.clone());
-        let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
+        let (jobs, job) = watch::channel(worker::Job::Idle);
+        let parts = cx.parts.clone();
+        let driver = driver::Driver::new(cx.clone(), jobs);
+        let shared = cx.clone();
         for (name, tasks, task) in [
             (
                 "monitor",
@@ -208,7 +212,8 @@ impl SiteHandle {
             MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.parts.config.region),
         };
         self.cx.spawn("move", async move {
-            let (mut pause, epoch) = (None, cx.arbiter.highest_epoch());
+            let mut pause = None;
+            let epoch = cx.arbiter.highest_epoch();
             let checked = match request {
                 MoveRequest::Switchover {
                     max_pause,
@@ -291,10 +296,8 @@ impl SiteHandle {
                 epoch,
                 revision,
             } => {
-                let ((change, at), leases) = (
-                    PeerRequest::lease(id, ttl, epoch, revision),
-                    cx.mirror.lock().leases.clone()?,
-                );
+                let (change, at) = PeerRequest::lease(id, ttl, epoch, revision);
+                let leases = cx.mirror.lock().leases.clone()?;
                 leases
                     .apply_change(change, at)
                     .await

@@ -135,12 +135,11 @@ impl Siblings {
     /// a running hub has the same name.
     pub(crate) async fn connect(self: &Arc<Self>, recorded: Vec<String>) -> Result<(), String> {
         let tasks = &self.parts.threads.replication;
-        let all = BTreeSet::from_iter(
-            recorded
-                .into_iter()
-                .take(RECORDED_ADDRESSES_MAX)
-                .chain(self.configured().to_vec()),
-        );
+        let all: BTreeSet<_> = recorded
+            .into_iter()
+            .take(RECORDED_ADDRESSES_MAX)
+            .chain(self.configured().to_vec())
+            .collect();
         for address in &all {
             tasks.spawn_until_stopped("sibling", self.clone().monitor(address.clone()));
         }
@@ -245,12 +244,13 @@ impl Siblings {
 
     pub(crate) fn status(&self) -> ElectionStatus {
         let name = &self.parts.config.name;
-        let (role, elected) = match self.driver().is_some() {
-            true => (ElectionRole::Elected, Some(name.clone())),
-            false => (
+        let (role, elected) = if self.driver().is_some() {
+            (ElectionRole::Elected, Some(name.clone()))
+        } else {
+            (
                 ElectionRole::Waiting,
                 self.elected().map(|(hub, _)| hub.name().name.clone()),
-            ),
+            )
         };
         let others = self.responding(|sibling, _| Some(sibling.name().name.clone()));
         ElectionStatus {
@@ -352,9 +352,10 @@ impl Siblings {
             let line = line.ok_or(StreamError::Ended)??;
             let mut report: Box<SiblingReport> =
                 serde_json::from_str(&line).map_err(|_| StreamError::Ended)?;
-            match report.hub.is_stopping {
-                true => self.stopping.lock().insert(address.to_owned()),
-                false => self.stopping.lock().remove(address),
+            if report.hub.is_stopping {
+                self.stopping.lock().insert(address.to_owned())
+            } else {
+                self.stopping.lock().remove(address)
             };
             elected_at = report.site.is_some().then(Instant::now);
             // Other nodes identify a hub by its name, so the one that started later exits.
@@ -420,7 +421,8 @@ impl Reporter {
             if self.last.is_some() {
                 tick(CHECK_INTERVAL).await;
             }
-            let (hub, driver) = (*own.lock(), self.siblings.driver());
+            let hub = *own.lock();
+            let driver = self.siblings.driver();
             let is_elected = driver.is_some();
             let mut state = None;
             if !is_elected {

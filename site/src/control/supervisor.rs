@@ -70,7 +70,8 @@ impl Supervisor {
     }
 
     async fn take_part(&mut self) -> Result<(), StateError> {
-        let (stop, mut last_read) = (self.tasks.token(), Instant::now());
+        let stop = self.tasks.token();
+        let mut last_read = Instant::now();
         loop {
             self.apply_next_config().await;
             let others = self.siblings.instances();
@@ -202,7 +203,8 @@ impl Supervisor {
 
     /// Extends the tenure, or begins one and starts the driver.
     async fn lead(&mut self, valid_until: Deadline) -> Result<(), StateError> {
-        let (parts, siblings) = (&self.parts, &self.siblings);
+        let parts = &self.parts;
+        let siblings = &self.siblings;
         // The driver waits `peer_wait` for the other sites before it leads. This process has been contacting
         // them since it started, so that time counts towards the wait.
         let mut peer_wait = self
@@ -231,7 +233,8 @@ impl Supervisor {
         tracing::info!("hub elected");
         // Earlier hubs wrote the revisions up to here.
         parts.audit.restart(self.election.revision());
-        let (tenure, tasks) = (parts.authority.elect(), self.tasks.child("driver"));
+        let tenure = parts.authority.elect();
+        let tasks = self.tasks.child("driver");
         extend(&tenure);
         self.driver = Some((tenure.clone(), tasks.clone(), lock));
         siblings.set_driver(Some(SiteHandle::start(

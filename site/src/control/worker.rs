@@ -239,7 +239,8 @@ fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool 
 /// only after the new home has responded. An expired lease would delete its keys only here, and the cluster would
 /// diverge.
 async fn renew_until_mirrored(cluster: &Cluster) {
-    let (mut left, mut known) = (OVERLAPPING_RENEWALS, None::<Vec<(LeaseId, i64)>>);
+    let mut left = OVERLAPPING_RENEWALS;
+    let mut known = None::<Vec<(LeaseId, i64)>>;
     while left > 0 {
         let renewal = async {
             match &known {

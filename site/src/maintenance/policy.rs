@@ -30,9 +30,10 @@ pub(super) struct Space {
 
 impl Space {
     pub(super) fn new(file: i64, in_use: i64, quota: Option<i64>, has_alarm: bool) -> Self {
-        let assumed = match file > DEFAULT_QUOTA + DEFAULT_QUOTA / 8 {
-            true => LARGE_QUOTA,
-            false => DEFAULT_QUOTA,
+        let assumed = if file > DEFAULT_QUOTA + DEFAULT_QUOTA / 8 {
+            LARGE_QUOTA
+        } else {
+            DEFAULT_QUOTA
         };
         Self {
             file,
@@ -99,7 +100,8 @@ impl Compactor {
             self.samples.push_back((now, revision));
         }
         let expired = self.samples.pop_front_if(|(at, _)| now - *at >= RETENTION);
-        let (used, room) = (space.in_use - self.floor, space.quota - self.floor);
+        let used = space.in_use - self.floor;
+        let room = space.quota - self.floor;
         // A mirror repeats only a compaction below its position.
         let needed_after = needed_after.min(revision).previous();
         let due = if space.has_alarm && !space.has_room() {
@@ -169,13 +171,13 @@ mod tests {
     /// Runs a cluster that holds `live` bytes and writes `rate` revisions of one byte per minute, for three days.
     /// Returns the compactions, each with the revision at its time.
     fn run(live: i64, rate: i64, reader: Option<i64>, is_kubernetes: bool) -> Vec<(i64, i64)> {
-        let (start, mut compactor) = (Instant::now(), Compactor::default());
-        let (mut compacted, mut all) = (0, Vec::new());
+        let start = Instant::now();
+        let mut compactor = Compactor::default();
+        let mut compacted = 0;
+        let mut all = Vec::new();
         for minute in 1..3 * 24 * 60 {
-            let (now, revision) = (
-                start + Duration::from_secs(minute * 60),
-                minute as i64 * rate,
-            );
+            let now = start + Duration::from_secs(minute * 60);
+            let revision = minute as i64 * rate;
             let in_use = live + revision - compacted;
             assert!(in_use < QUOTA, "full after {minute} minutes");
             let space = Space::new(in_use, in_use, Some(QUOTA), false);
@@ -218,7 +220,8 @@ mod tests {
 
     #[test]
     fn another_clients_compaction_defers_those_by_age() {
-        let (now, mut compactor) = (Instant::now(), Compactor::default());
+        let now = Instant::now();
+        let mut compactor = Compactor::default();
         let mut target = |limit, compacted| {
             let due = Due::Age(Revision::new(limit));
             compactor.target(now, due, Revision::new(compacted), false)

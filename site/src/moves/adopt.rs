@@ -26,7 +26,8 @@ pub(crate) const RESTORE_GAP: i64 = 500_000_000;
 /// whatever clients have written since. Without that option, the last compaction precedes the backup.
 pub(crate) async fn last_shared_revision(cluster: &Cluster) -> Result<Revision, CallError> {
     let compacted = cluster.compacted_revision().await?.max(EMPTY);
-    let (mut scan, mut newest) = (cluster.scan(&KeySpan::ALL.to_owned(), compacted), EMPTY);
+    let mut scan = cluster.scan(&KeySpan::ALL.to_owned(), compacted);
+    let mut newest = EMPTY;
     while let Some(page) = with_timeout(scan.next_page()).await? {
         newest = page.iter().map(Record::mod_revision).fold(newest, Ord::max);
     }

@@ -24,7 +24,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: Arc<Context>) {
-    let (cx, config) = (&*cx, cx.parts.config.failover);
+    let config = cx.parts.config.failover;
+    let cx = &*cx;
     let position = |region: &str| {
         let position = cx.parts.standbys.position(region);
         position
@@ -37,14 +38,16 @@ pub(crate) async fn run(cx: Arc<Context>) {
         cx.continuity.lock().blocking.is_none()
     };
     let stopping = || cx.parts.standbys.stopping();
-    let (members, load) = (&cx.local.members, &cx.parts.gate.load);
+    let members = &cx.local.members;
+    let load = &cx.parts.gate.load;
     let probes = cx
         .arbiter
         .run_probes(members, load, position, stopping, is_intact);
     if !config.has_arbiter {
-        return match config.continue_without_standby {
-            true => probes.await,
-            false => std::future::pending().await,
+        return if config.continue_without_standby {
+            probes.await
+        } else {
+            std::future::pending().await
         };
     }
     let mut heartbeats = Vec::new();

@@ -48,14 +48,15 @@ pub(crate) async fn switchover(
     max_pause: Duration,
     allow_direct_writes: bool,
 ) -> Result<(), Refusal> {
-    let (region, to) = (&cx.parts.config.region, &report.status.to.clone());
+    let region = &cx.parts.config.region;
+    let to = &report.status.to.clone();
     let record = leading_record(cx)?;
     report.add_check(format!("{region} is the home (epoch {})", record.epoch));
     if to == region {
         return refuse(format!("{to} is already the home"), "Choose another site");
     }
     if !record.sites.contains_key(to) {
-        let sites = Vec::from_iter(record.sites.into_keys()).join(", ");
+        let sites = record.sites.into_keys().collect::<Vec<_>>().join(", ");
         return refuse(
             format!("{to} is not a configured site"),
             format!("The sites are {sites}"),
@@ -105,7 +106,8 @@ pub(crate) async fn switchover(
 }
 
 fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
-    let (driver_state, region) = (cx.driver_state.lock().clone(), &cx.parts.config.region);
+    let driver_state = cx.driver_state.lock().clone();
+    let region = &cx.parts.config.region;
     match (driver_state.stage, cx.role()) {
         (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
         (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
@@ -174,7 +176,11 @@ async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
     let mut writes = cx.parts.audit.report().await;
     writes.retain(|write| write.revision.get() >= base);
     let known = &cx.observed.lock().deletes.clone();
-    let deletes = Vec::from_iter(writes.iter().filter(|write| write.is_delete).cloned());
+    let deletes: Vec<_> = writes
+        .iter()
+        .filter(|write| write.is_delete)
+        .cloned()
+        .collect();
     let deletes: std::collections::BTreeMap<Revision, bool> = stream::iter(deletes)
         .map(|write| async move {
             let is_by_client = match known.get(&write.revision) {
@@ -193,7 +199,8 @@ async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
 
 async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refusal> {
     let writes = find_direct_writes(cx, base).await;
-    let (region, minutes) = (&cx.parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
+    let region = &cx.parts.config.region;
+    let minutes = DIRECT_WRITE_WINDOW.as_secs() / 60;
     let Some(last) = writes.last() else {
         return Ok(format!(
             "all writes came through the hub (the check covers at most the last {minutes} minutes)"
@@ -255,7 +262,8 @@ pub(crate) async fn failover(
     let (local, _) = takeover::check(cx).await?;
     let role = cx.role();
     let newest = role.record().unwrap_or(&local);
-    let (home, epoch) = (&newest.home, cx.arbiter.highest_epoch().max(newest.epoch));
+    let home = &newest.home;
+    let epoch = cx.arbiter.highest_epoch().max(newest.epoch);
     report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
     let health = cx.health();
     if let Some(error) = cx.arbiter.error() {
@@ -281,9 +289,10 @@ pub(crate) async fn failover(
     }
     // Only a dry run queries the members' health. A real failover has no time to wait for members that are down.
     if dry_run {
-        let home = match is_reachable {
-            true => monitor::member_health(&cx.parts.source().home).await.ok(),
-            false => None,
+        let home = if is_reachable {
+            monitor::member_health(&cx.parts.source().home).await.ok()
+        } else {
+            None
         };
         for line in monitor::refresh(cx).await.describe(region, home.as_ref()) {
             report.add_check(line);

@@ -50,7 +50,7 @@ pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
             .succession
             .iter()
             .filter(|entry| entry.epoch > epoch && entry.base <= divergence.last);
-        let later = Vec::from_iter(later.map(|entry| entry.synchronous));
+        let later: Vec<_> = later.map(|entry| entry.synchronous).collect();
         return Ok(Comparison::Diverged(LostWrites {
             divergence,
             epoch,
@@ -74,8 +74,9 @@ pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
 
 /// What the state of the mirror alone shows.
 pub(crate) fn of_mirror(state: Option<State>) -> Comparison {
-    match state == Some(State::Following) {
-        true => Comparison::Following,
-        false => Comparison::Unknown,
+    if state == Some(State::Following) {
+        Comparison::Following
+    } else {
+        Comparison::Unknown
     }
 }

@@ -52,8 +52,10 @@ pub(crate) async fn preserve(
     epoch: Epoch,
     needs_review: bool,
 ) -> Result<(), LostTailError> {
-    let (base, mut next) = (Revision::new(divergence.base), divergence.base);
-    let (saved, copy) = (Cursor::start(dir, base).path, dir.join("lost-writes.new"));
+    let base = Revision::new(divergence.base);
+    let mut next = divergence.base;
+    let saved = Cursor::start(dir, base).path;
+    let copy = dir.join("lost-writes.new");
     let failed = |error| LostTailError::Disk(copy.clone(), error);
     if !saved.exists() {
         return Err(LostTailError::NotSaved(next));
@@ -70,9 +72,10 @@ pub(crate) async fn preserve(
     }
     if next <= divergence.last {
         let _ = fs::remove_file(&copy).await;
-        return Err(match bytes >= FILE_BYTES_MAX {
-            true => LostTailError::TooLarge(saved),
-            false => LostTailError::NotSaved(next),
+        return Err(if bytes >= FILE_BYTES_MAX {
+            LostTailError::TooLarge(saved)
+        } else {
+            LostTailError::NotSaved(next)
         });
     }
     let mut preserved = dir.join(format!("lost-writes-{epoch}-{base}.jsonl"));
@@ -93,10 +96,10 @@ pub(crate) async fn archive(dir: &Path, divergence: &Divergence) {
 /// The files of [`preserve`] that no operator has acknowledged. Blocks.
 pub(crate) fn unacknowledged(dir: &Path) -> Vec<PathBuf> {
     let all = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths = Vec::from_iter(
-        all.map(|file| file.path())
-            .filter(|path| preserved_base(path).is_some()),
-    );
+    let mut paths: Vec<_> = all
+        .map(|file| file.path())
+        .filter(|path| preserved_base(path).is_some())
+        .collect();
     paths.sort_by_key(|path| preserved_base(path));
     paths
 }
@@ -176,7 +179,8 @@ impl LostTail {
     /// Returns the next page. Returns `None` only if every lost revision has been listed.
     pub async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
         let mut page = self.read_page().await?;
-        let (home, base) = (&self.home, self.base);
+        let home = &self.home;
+        let base = self.base;
         for lost in page.iter_mut().flatten() {
             stream::iter(&mut lost.keys)
                 .for_each_concurrent(CONCURRENCY, |key| async move {

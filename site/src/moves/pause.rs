@@ -83,12 +83,13 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
         what_to_do: fix.to_owned(),
         elapsed_ms,
     };
-    let warning = match parts.arbiter.lock().is_empty() && !silent.is_empty() {
-        true => format!(
+    let warning = if parts.arbiter.lock().is_empty() && !silent.is_empty() {
+        format!(
             ". Warning: {} did not confirm this. Check `meridian status` there, or repeat the command there",
             silent.join(", ")
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     match (saved, arbiter) {
         (Err(error), _) => failed(
@@ -103,9 +104,10 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
             "Repeat the command on a machine of each of those sites",
         ),
         _ => MoveProgress::Done {
-            text: match is_paused {
-                true => "automatic failover and repair are paused until `meridian move resume`",
-                false => "automatic failover and repair are resumed",
+            text: if is_paused {
+                "automatic failover and repair are paused until `meridian move resume`"
+            } else {
+                "automatic failover and repair are resumed"
             }
             .to_owned()
                 + &warning,

@@ -171,7 +171,8 @@ fn is_home_or_taking_over(stage: Stage) -> bool {
 
 /// The checks without I/O.
 fn check_state(cx: &Context) -> Result<(), Refusal> {
-    let (stage, region) = (cx.driver_state.lock().stage, &cx.parts.config.region);
+    let stage = cx.driver_state.lock().stage;
+    let region = &cx.parts.config.region;
     if let Some(divergence) = cx.divergence() {
         let reason = format!("{region}'s etcd diverged at revision {}", divergence.base);
         return refuse(reason, USE_OTHER_SITE);
@@ -193,19 +194,21 @@ fn check_state(cx: &Context) -> Result<(), Refusal> {
     }
     let health = cx.health();
     health.check_writable(region)?;
-    match health.is_different() {
-        true => refuse(
+    if health.is_different() {
+        refuse(
             health.describe_verification(region),
             "Fail over to another site, or run `meridian recover` to continue with this data",
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }
 
 /// Checks that the cluster responds, and that its history is a prefix of the home's. Otherwise the loss cannot
 /// be determined.
 async fn check_copy(cx: &Context) -> Result<(Topology, Revision), Refusal> {
-    let (cluster, stored) = (&cx.local.cluster, cx.driver_state.lock().record.clone());
+    let cluster = &cx.local.cluster;
+    let stored = cx.driver_state.lock().record.clone();
     let revision = record::revision(cluster).await?;
     // A zero position means that the mirror has not checked this cluster since the process started.
     let is_checked = cx.position() > Revision::ZERO;
@@ -255,12 +258,13 @@ fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Res
             "Recover the home, or enable authentication there",
         );
     }
-    match revision < required {
-        true => not_a_copy(
+    if revision < required {
+        not_a_copy(
             cx,
             &format!("it went back from revision {required} to {revision}"),
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }
 

@@ -100,11 +100,9 @@ pub(crate) struct ArbiterClient {
 
 impl ArbiterClient {
     pub(crate) fn new(site: &SiteConfig, members: Vec<Cluster>, tenure: TenureHandle) -> Self {
-        let (config, timeouts, others) = (
-            site.failover,
-            site.timeouts,
-            site.others().cloned().collect(),
-        );
+        let config = site.failover;
+        let timeouts = site.timeouts;
+        let others = site.others().cloned().collect();
         let machine = Machine::new(
             (config, timeouts),
             site.region.clone(),
@@ -161,7 +159,8 @@ impl ArbiterClient {
 
     /// Applies the site's role.
     pub(crate) fn set_role(&self, site: &crate::role::machine::Machine) {
-        let (cluster_id, home) = (site.installation_id(), site.own_epoch_record());
+        let cluster_id = site.installation_id();
+        let home = site.own_epoch_record();
         if cluster_id.is_some() {
             self.state.lock().cluster_id = cluster_id;
         }
@@ -197,7 +196,8 @@ impl ArbiterClient {
 
     /// Reads and writes the arbiter's record. Never returns.
     pub(crate) async fn run_requests(&self, is_elected: impl Fn() -> bool) {
-        let (mut wake, mut member) = (self.wake.subscribe(), None);
+        let mut wake = self.wake.subscribe();
+        let mut member = None;
         let mut next_read = Instant::now();
         loop {
             let sent = Instant::now();
@@ -260,9 +260,10 @@ impl ArbiterClient {
             self.lacks_member
                 .store(!is_complete && !was_complete, Ordering::Relaxed);
             was_complete = is_complete;
-            match is_complete {
-                true => tick(self.lease()).await,
-                false => sleep(self.lease() / 2).await,
+            if is_complete {
+                tick(self.lease()).await
+            } else {
+                sleep(self.lease() / 2).await
             }
         }
     }
@@ -323,7 +324,8 @@ impl ArbiterClient {
     ) {
         let mut wake = self.wake.subscribe();
         loop {
-            let (sent, mut pause) = (Instant::now(), self.timeouts.arbiter_interval);
+            let sent = Instant::now();
+            let mut pause = self.timeouts.arbiter_interval;
             let heartbeat = self.state.lock().machine.heartbeat(sent);
             if let Some(heartbeat) = heartbeat {
                 let answer = timeout(self.request_timeout(), send(heartbeat))
@@ -365,7 +367,7 @@ impl ArbiterClient {
     /// Makes one call to each hub of the home's site, and notes each answer as it arrives.
     async fn call_hubs(&self, calls: impl Iterator<Item = impl Future<Output = bool>>) {
         let limit = self.timeouts.silent_after;
-        let mut answers = FuturesUnordered::from_iter(calls.map(|call| timeout(limit, call)));
+        let mut answers: FuturesUnordered<_> = calls.map(|call| timeout(limit, call)).collect();
         let hubs = answers.len();
         let mut running = 0;
         while let Some(answer) = answers.next().await {
@@ -384,7 +386,8 @@ impl ArbiterClient {
     }
 
     pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.last_heartbeat = Some(now);
         state.machine.promise(now, heartbeat)
     }
@@ -434,7 +437,9 @@ impl ArbiterClient {
             Revision::new(i64::MAX),
             WriteOp::Delete { key },
         );
-        let (probe, mut member, mut shedding) = (&probe, None::<usize>, None);
+        let probe = &probe;
+        let mut member = None::<usize>;
+        let mut shedding = None;
         let is_busy = || self.note_busy();
         loop {
             tick(self.timeouts.arbiter_interval).await;

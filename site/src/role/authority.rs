@@ -290,7 +290,8 @@ mod tests {
     use super::*;
 
     fn lets_clients_write(publisher: &Publisher) -> bool {
-        let (authority, now) = (publisher.state().authority.clone(), Instant::now());
+        let authority = publisher.state().authority.clone();
+        let now = Instant::now();
         let Validity {
             election,
             lease,
@@ -368,7 +369,8 @@ mod tests {
     #[test]
     fn driver_of_an_earlier_tenure_changes_nothing() {
         let publisher = Publisher::new(|| 0);
-        let (earlier, _current) = (publisher.elect(), publisher.elect());
+        let earlier = publisher.elect();
+        let _current = publisher.elect();
         steps(Epoch::FIRST)
             .iter()
             .for_each(|step| earlier.update(step));

@@ -156,13 +156,16 @@ impl Election {
         let member = &self.members[self.member];
         loop {
             command = match command {
-                Command::TakeToken(ticket) => match member
-                    .lease_revoke(LeaseId::for_hub_election(ticket))
-                    .await?
-                {
-                    true => self.machine.inherit(new_ticket()),
-                    false => return Ok(()),
-                },
+                Command::TakeToken(ticket) => {
+                    if member
+                        .lease_revoke(LeaseId::for_hub_election(ticket))
+                        .await?
+                    {
+                        self.machine.inherit(new_ticket())
+                    } else {
+                        return Ok(());
+                    }
+                }
                 Command::Replace(ticket) => member
                     .lease_revoke(id)
                     .await
@@ -179,7 +182,9 @@ impl Election {
 
     /// Returns the first response. Earlier attempts continue, because the cluster may only be slow.
     async fn read_from_any(&self) -> Result<LeaseRead, CallError> {
-        let (mut attempts, mut member, mut failures) = (FuturesUnordered::new(), self.member, 0);
+        let mut attempts = FuturesUnordered::new();
+        let mut member = self.member;
+        let mut failures = 0;
         loop {
             attempts.push(self.read(member));
             member = (member + 1) % self.members.len();
@@ -199,7 +204,8 @@ impl Election {
     /// etcd's leader answers lease lookups from its memory. The read of a key makes the lookup linearizable:
     /// it proves that this leader was still current after `sent`.
     async fn read(&self, member: usize) -> Result<LeaseRead, CallError> {
-        let (cluster, sent) = (&self.members[member], Instant::now());
+        let cluster = &self.members[member];
+        let sent = Instant::now();
         let (index, _) = cluster.get(&[0]).await?;
         let id = lease_id(&self.region, index.cluster_id);
         if self.renews_at(sent) {

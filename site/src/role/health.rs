@@ -154,12 +154,13 @@ impl SiteHealth {
 
     /// Checks that a member has reported a leader.
     pub(crate) fn check_leader(&self, region: &str) -> Result<(), Refusal> {
-        match self.has_leader() {
-            true => Ok(()),
-            false => refuse(
+        if self.has_leader() {
+            Ok(())
+        } else {
+            refuse(
                 format!("{region}'s etcd is down or has no leader"),
                 "Restore its quorum",
-            ),
+            )
         }
     }
 
@@ -229,7 +230,8 @@ impl SiteHealth {
 
     /// Returns a summary of the members, followed by warnings.
     pub(crate) fn describe(&self, region: &str, home: Option<&MemberHealth>) -> Vec<String> {
-        let (up, all) = (self.responding().count(), self.members.len());
+        let up = self.responding().count();
+        let all = self.members.len();
         let summary = self.oldest_member().map(|MemberHealth { version, .. }| {
             format!("{up} of {all} members of {region}'s etcd respond (oldest version: {version})")
         });
@@ -242,7 +244,7 @@ impl SiteHealth {
             .chain(self.version_problem(region, home))
             .chain(self.quota_warning(region, home))
             .map(|warning| format!("warning: {warning}"));
-        let mut lines = Vec::from_iter(summary.into_iter().chain(warnings));
+        let mut lines: Vec<_> = summary.into_iter().chain(warnings).collect();
         lines.dedup();
         lines
     }
@@ -258,7 +260,8 @@ impl SiteHealth {
             0 => format!("{hours} h ago"),
             days => format!("{days} days ago"),
         };
-        let (revision, result) = (last.revision, &last.result);
+        let revision = last.revision;
+        let result = &last.result;
         if last.is_different() {
             format!("{region} differed from the home when it was verified {ago} ({result})")
         } else if revision == 0 {
@@ -321,8 +324,10 @@ impl SiteHealth {
     }
 
     fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
-        let (own, home) = (self.oldest_member()?, home?);
-        let (old, new) = (&own.version, &home.version);
+        let own = self.oldest_member()?;
+        let home = home?;
+        let old = &own.version;
+        let new = &home.version;
         (own.major_minor() < home.major_minor())
             .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
     }
@@ -347,7 +352,8 @@ impl SiteHealth {
                 _ => member.db_bytes,
             };
             (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| {
-                let (needed, quota) = (needed >> 20, quota >> 20);
+                let needed = needed >> 20;
+                let quota = quota >> 20;
                 format!("{region}'s etcd needs {needed} MiB and has a quota of {quota} MiB")
             })
         })
@@ -439,7 +445,8 @@ mod tests {
             members[0].as_mut().unwrap().errors.push(error.to_owned());
             members
         };
-        let (down, mut health) = (vec![Err("timed out".to_owned())], SiteHealth::default());
+        let down = vec![Err("timed out".to_owned())];
+        let mut health = SiteHealth::default();
         for members in [
             down,
             member("no leader"),

@@ -438,7 +438,8 @@ impl Machine {
         local: Option<(Topology, Revision)>,
         at: Revision,
     ) -> Vec<Command> {
-        let (missed, written) = (self.missed_write.take(), self.written_at());
+        let missed = self.missed_write.take();
+        let written = self.written_at();
         if local == self.local {
             return Vec::new();
         }
@@ -566,7 +567,8 @@ impl Machine {
         let is_fenced = self.is_fencing() && record.epoch >= self.epoch;
         self.local = Some((record, at));
         if is_fenced {
-            let (drained, mirrored) = (None, Revision::ZERO);
+            let drained = None;
+            let mirrored = Revision::ZERO;
             return self.enter(State::Draining { drained, mirrored }, [Command::Drain]);
         }
         self.decide()
@@ -615,9 +617,10 @@ impl Machine {
         commands.extend(unsaved.cloned().map(Command::Persist));
         // Drain first. A write that completed after the mirror had started would cause an undetected
         // divergence.
-        commands.extend(match self.writes_in_flight {
-            true => self.enter(State::SteppingDown, [Command::Drain]),
-            false => self.enter(State::Following, [Command::StartMirror]),
+        commands.extend(if self.writes_in_flight {
+            self.enter(State::SteppingDown, [Command::Drain])
+        } else {
+            self.enter(State::Following, [Command::StartMirror])
         });
         commands
     }
@@ -706,7 +709,8 @@ impl Machine {
         else {
             return self.follow();
         };
-        let (region, is_current) = (&self.config.region, record.epoch >= self.epoch);
+        let region = &self.config.region;
+        let is_current = record.epoch >= self.epoch;
         // An earlier attempt with an unknown outcome was applied after all.
         if is_current && record.leads(region) && !matches!(cause, Takeover::Adopt(..)) {
             return self.decide();

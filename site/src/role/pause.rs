@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn no_serial_outranks_a_later_command() {
         for serial in [unix_ms() + 60_000, i64::MAX] {
-            let (pause, paused_since) = (Pause::open(Path::new("absent")), Some(1));
+            let pause = Pause::open(Path::new("absent"));
+            let paused_since = Some(1);
             let forged = Setting {
                 serial,
                 paused_since,

@@ -212,7 +212,8 @@ pub(crate) async fn sign(
 }
 
 fn replace_record(value: Bytes, expect: Revision) -> Step {
-    let (key, guard) = (Bytes::from_static(KEY), Bytes::from_static(GUARD));
+    let key = Bytes::from_static(KEY);
+    let guard = Bytes::from_static(GUARD);
     let lease = LeaseId::NONE;
     Step {
         expect: vec![ExpectedKey {
@@ -368,7 +369,8 @@ mod tests {
         assert_eq!(refused, WriteOutcome::Conflict);
         let local = read(&site.cluster).await.unwrap();
         assert_eq!((local.record, local.revision), (Some((first(), at)), at));
-        let (to, id) = ("eu".to_owned(), "m1".to_owned());
+        let to = "eu".to_owned();
+        let id = "m1".to_owned();
         let fenced = first().with_phase(Phase::Fenced { to, id });
         let after = site.write(&fenced, at, None).await;
         assert_eq!(after, WriteOutcome::Applied(at.next()));

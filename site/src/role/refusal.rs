@@ -22,6 +22,7 @@ impl From<meridian_home::CallError> for Refusal {
 }
 
 pub(crate) fn refuse<T>(reason: impl Into<String>, fix: impl Into<String>) -> Result<T, Refusal> {
-    let (reason, fix) = (reason.into(), fix.into());
+    let reason = reason.into();
+    let fix = fix.into();
     Err(Refusal { reason, fix })
 }

@@ -73,7 +73,8 @@ impl StateDir {
 
     /// Stores the elected hub's state. The epoch changes only with an authentic record, and never decreases.
     pub(crate) async fn import(&self, copy: StateCopy) -> Result<(), StateError> {
-        let (file, site) = (self.open().await?, copy.site);
+        let file = self.open().await?;
+        let site = copy.site;
         if let Some(record) = site.record.and_then(|record| self.trust.read_state(record)) {
             file.save_record(record).await?;
         }

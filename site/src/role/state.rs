@@ -149,7 +149,8 @@ impl StateFile {
         change: impl FnOnce(&mut Contents) + Send + 'static,
     ) -> Result<(), StateError> {
         let dir = self.dir.clone();
-        let (file, path) = (self.clone(), dir.join(FILE));
+        let file = self.clone();
+        let path = dir.join(FILE);
         let changing = meridian_runtime::spawn_blocking(move || {
             let _writing = file.write_lock.lock();
             let mut next = file.get();
@@ -288,7 +289,8 @@ mod tests {
     async fn a_hand_over_survives_a_restart() {
         let dir = TempDir::new().unwrap();
         let state = StateFile::open(dir.path()).unwrap();
-        let (to, id) = ("eu".to_owned(), "1".to_owned());
+        let to = "eu".to_owned();
+        let id = "1".to_owned();
         let handed = record(Epoch::FIRST).with_phase(Phase::HandedOver { to, id });
         for seen in [record(Epoch::FIRST), handed.clone(), record(Epoch::FIRST)] {
             state.save_record(seen).await.unwrap();

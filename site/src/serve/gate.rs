@@ -168,9 +168,10 @@ impl Gate {
 
     /// The cluster that calls currently go to.
     fn target(&self) -> &dyn Home {
-        match self.forwards() {
-            true => &*self.uplink.home,
-            false => &*self.etcd,
+        if self.forwards() {
+            &*self.uplink.home
+        } else {
+            &*self.etcd
         }
     }
 
@@ -198,9 +199,10 @@ impl Gate {
             return Err(EtcdError::PERMISSION_DENIED.into());
         }
         let is_write = class.is_write() && call.method != Method::AuthAuthenticate;
-        let checks = match !is_for_client && !is_write && class != CallClass::Maintenance {
-            true => Checks::REPLICATION,
-            false => Checks::of(call.method),
+        let checks = if !is_for_client && !is_write && class != CallClass::Maintenance {
+            Checks::REPLICATION
+        } else {
+            Checks::of(call.method)
         };
         let request = AdmissionRequest {
             class,
@@ -253,13 +255,14 @@ impl Gate {
             Err(error) if error.outcome == Outcome::NotSent => return Err(error),
             Err(_) => return Err(CallError::not_checked()),
         };
-        match lease
+        if lease
             .keys
             .iter()
             .any(|key| key.starts_with(RESERVED_PREFIX))
         {
-            true => Err(CallError::not_checked()),
-            false => Ok(()),
+            Err(CallError::not_checked())
+        } else {
+            Ok(())
         }
     }
 
@@ -347,7 +350,8 @@ impl Home for Gate {
             if !self.standbys.offers_floors() {
                 return Ok(Floors::default());
             }
-            let (started, epoch) = (Instant::now(), permit.cluster.epoch);
+            let started = Instant::now();
+            let epoch = permit.cluster.epoch;
             let revision = self.etcd.read_index(kind).await?.revision;
             let floors = self.standbys.floors(started, Position { epoch, revision });
             let floors = timeout(QUERY_TIMEOUT, floors).await;
@@ -366,7 +370,8 @@ impl Home for Gate {
         let Route::Local(permit, _) = self.admit_stream(CallClass::Reads).await? else {
             return self.uplink.home.watch_range(range, from).await;
         };
-        let (changes, gate) = (self.etcd.watch_range(range, from).await?, self.this());
+        let changes = self.etcd.watch_range(range, from).await?;
+        let gate = self.this();
         Ok(release_each(permit, changes, move |permit, progress, _| {
             let gate = gate.clone();
             async move {

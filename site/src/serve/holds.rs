@@ -60,7 +60,8 @@ impl LocalReads {
         wait_ms: u32,
     ) -> Result<(), CallError> {
         let invalid = |text| CallError::new(Code::InvalidArgument, text, Outcome::Rejected);
-        let (key, (_, old)) = (Bytes::from_static(Self::KEY), home.get(Self::KEY).await?);
+        let key = Bytes::from_static(Self::KEY);
+        let (_, old) = home.get(Self::KEY).await?;
         let setting = Self {
             wait_ms: if prefixes.is_empty() { 0 } else { wait_ms },
             previous_wait_ms: Self::of(old.as_ref()).wait_ms,

@@ -66,7 +66,8 @@ pub(crate) struct Lockout {
 impl Lockout {
     /// Without a cluster, lockout is disabled and every method succeeds at once.
     pub(crate) fn new(cluster: Option<Cluster>) -> Self {
-        let (number, target) = (0, LockState::Unchanged);
+        let number = 0;
+        let target = LockState::Unchanged;
         Self {
             cluster,
             requested: watch::Sender::new(LockRequest {

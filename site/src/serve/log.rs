@@ -55,7 +55,8 @@ impl Log for ClusterLog {
     }
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
-        let (commits, this) = (self.log.follow(from, epoch).await?, Arc::new(self.clone()));
+        let commits = self.log.follow(from, epoch).await?;
+        let this = Arc::new(self.clone());
         let confirmed = commits.and_then(move |commits| {
             let this = this.clone();
             async move {

@@ -174,7 +174,8 @@ impl Standbys {
 
     /// Releases the hub's log as it grows and as the authority changes. Never returns.
     pub(crate) async fn run(self: Arc<Self>, hub: Arc<Hub>) {
-        let (mut log, mut states) = (hub.log_changes(), self.authority.subscribe());
+        let mut log = hub.log_changes();
+        let mut states = self.authority.subscribe();
         loop {
             let changed = async {
                 tokio::select! {
@@ -209,11 +210,10 @@ impl Standbys {
 
     /// Notes commits of this hub's own cluster, before they enter the log.
     pub(crate) fn observe(&self, commits: &[Commit]) {
-        let checksums = Vec::from_iter(
-            commits
-                .iter()
-                .map(|commit| (commit.revision, checksum(commit))),
-        );
+        let checksums: Vec<_> = commits
+            .iter()
+            .map(|commit| (commit.revision, checksum(commit)))
+            .collect();
         let state = &mut *self.state.lock();
         if state.epoch.is_none() {
             self.clear_outdated_trail(state);
@@ -406,9 +406,10 @@ impl Standbys {
 
     /// Returns the highest revision that clients may see, if the hub's authority covers it.
     fn releasable(&self, state: &State, required: &RequiredStandbys) -> Revision {
-        match self.is_synchronous {
-            true => self.stored(state, required).min(state.limit()),
-            false => state.limit(),
+        if self.is_synchronous {
+            self.stored(state, required).min(state.limit())
+        } else {
+            state.limit()
         }
     }
 
@@ -428,7 +429,8 @@ impl Standbys {
     pub(crate) fn vouch(&self, region: &str, received: Position) -> Option<Position> {
         let state = self.state.lock();
         // Read before the authority: a standby that becomes required later must get these revisions first.
-        let (epoch, end) = (state.epoch?, self.hub.get()?.log_end());
+        let epoch = state.epoch?;
+        let end = self.hub.get()?.log_end();
         let report = state
             .reports
             .get(region)
@@ -456,7 +458,8 @@ impl Standbys {
             return;
         };
         // Read before the authority: a standby that becomes required later needs only later revisions.
-        let (end, now) = (hub.log_end(), Instant::now());
+        let end = hub.log_end();
+        let now = Instant::now();
         let Authority::Serve {
             cluster,
             validity,
@@ -466,9 +469,10 @@ impl Standbys {
         else {
             return;
         };
-        let releasable = match self.is_gated() {
-            true => self.releasable(state, &required),
-            false => self.stored(state, &required),
+        let releasable = if self.is_gated() {
+            self.releasable(state, &required)
+        } else {
+            self.stored(state, &required)
         };
         if self.is_gated() {
             let before = state.released;
@@ -581,7 +585,8 @@ impl Standbys {
             }
             sleep(CHECK_INTERVAL).await;
         };
-        let (mut requests, mut stored) = (FuturesUnordered::new(), Vec::<String>::new());
+        let mut requests = FuturesUnordered::new();
+        let mut stored = Vec::<String>::new();
         for region in self.config.others() {
             requests.push(store(region));
         }

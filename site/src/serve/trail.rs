@@ -49,10 +49,8 @@ impl Tail {
             let first = (revision.get() - TAIL_COMMITS as i64 + 1)
                 .max(FIRST_COMMIT)
                 .max(compacted.get() + 1);
-            let (count, mut checksums) = (
-                usize::try_from(revision.get() - first + 1).unwrap_or(0),
-                Vec::new(),
-            );
+            let count = usize::try_from(revision.get() - first + 1).unwrap_or(0);
+            let mut checksums = Vec::new();
             if count > 0 {
                 let mut log = cluster
                     .follow(Revision::new(first), None)
@@ -125,8 +123,9 @@ impl Trail {
     /// Returns what this trail has of the tail that ends at `revision`.
     pub(crate) fn tail(&self, revision: Revision) -> Tail {
         let revisions = (1..=revision.get()).rev().take(TAIL_COMMITS);
-        let mut checksums =
-            Vec::from_iter(revisions.map_while(|at| self.0.get(&Revision::new(at)).copied()));
+        let mut checksums: Vec<_> = revisions
+            .map_while(|at| self.0.get(&Revision::new(at)).copied())
+            .collect();
         checksums.reverse();
         Tail {
             revision,

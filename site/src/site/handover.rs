@@ -141,7 +141,8 @@ impl Site {
     async fn ask_siblings(&self) -> Vec<Intention> {
         self.siblings.note_stopping();
         self.parts.node.mirror_advanced();
-        let (config, hub) = (self.config(), &self.parts.hub);
+        let config = self.config();
+        let hub = &self.parts.hub;
         let addresses = config.sites.get(&config.region).into_iter().flatten();
         let questions = addresses.map(|address| {
             timeout(PROBE_TIMEOUT, async move {
@@ -273,9 +274,10 @@ async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     if cx.parts.pause.is_paused() {
         return Err(Outcome::Impossible("automatic moves are paused".to_owned()));
     }
-    let (standbys, in_sync) = (&cx.parts.standbys, cx.arbiter.status().in_sync);
+    let standbys = &cx.parts.standbys;
+    let in_sync = cx.arbiter.status().in_sync;
     let stopping = standbys.stopping();
-    let mut targets = Vec::from_iter(cx.parts.config.others());
+    let mut targets: Vec<_> = cx.parts.config.others().collect();
     targets.retain(|region| !stopping.contains(*region));
     let since = cx.driver_state.lock().stage_since;
     let may_get_positions =
@@ -283,9 +285,10 @@ async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     targets.retain(|region| standbys.position(region) > Some(Revision::ZERO));
     targets.sort_by_key(|region| Some(*region) != in_sync.as_ref());
     let reason = "no standby can take it".to_owned();
-    let mut failure = match may_get_positions {
-        true => Outcome::Failed(reason),
-        false => Outcome::Impossible(reason),
+    let mut failure = if may_get_positions {
+        Outcome::Failed(reason)
+    } else {
+        Outcome::Impossible(reason)
     };
     for to in targets {
         tracing::info!(to, "handing the home over, because this site is stopping");

@@ -129,16 +129,17 @@ pub(crate) struct Findings {
 
 impl Findings {
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        self.ahead.iter().map(|region| match self.blocking.as_ref() == Some(region) {
-            true => format!(
+        self.ahead.iter().map(|region| if self.blocking.as_ref() == Some(region) {
+            format!(
                 "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
                  with `meridian move failover` unless it does so by itself. To keep this site's data instead, run \
                  `meridian recover`"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
                  of {region}'s etcd before you rebuild it"
-            ),
+            )
         })
     }
 }

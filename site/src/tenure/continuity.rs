@@ -70,7 +70,8 @@ pub(crate) async fn run(cx: Arc<Context>) {
 
 /// Returns if the cluster has lost revisions, so that all state which refers to them starts again.
 async fn check_home(cx: &Context, epoch: Epoch) {
-    let (standbys, failover) = (&cx.parts.standbys, cx.parts.config.failover);
+    let standbys = &cx.parts.standbys;
+    let failover = cx.parts.config.failover;
     // An asynchronous home without an arbiter promises nothing about its standbys.
     let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter);
     // No standby can be ahead in an epoch that this hub has only just started.
@@ -97,8 +98,9 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 continue;
             }
         }
-        let (mut findings, mut consistent, mut is_pending) =
-            (Findings::default(), Vec::new(), false);
+        let mut findings = Findings::default();
+        let mut consistent = Vec::new();
+        let mut is_pending = false;
         for (region, comparison, tail) in standbys.comparisons() {
             match comparison {
                 Comparison::Unknown => {}
@@ -232,13 +234,16 @@ impl Log for ChecksumLog {
     }
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
-        let (commits, cx) = (self.log.follow(from, epoch).await?, self.cx.clone());
+        let commits = self.log.follow(from, epoch).await?;
+        let cx = self.cx.clone();
         let noted = commits.inspect_ok(move |commits| {
             let Some(cx) = cx.upgrade() else { return };
             // The mirror also reads revisions that the standby has, to compare them. Those may differ.
             let mirrored = cx.position();
             let new = commits.iter().filter(|commit| commit.revision > mirrored);
-            let checksums = Vec::from_iter(new.map(|commit| (commit.revision, checksum(commit))));
+            let checksums: Vec<_> = new
+                .map(|commit| (commit.revision, checksum(commit)))
+                .collect();
             let stored = &mut *cx.stored.lock();
             stored.trail.trim(mirrored, TAIL_COMMITS);
             stored.trail.extend(checksums);
@@ -249,16 +254,18 @@ impl Log for ChecksumLog {
 
 /// Returns what this site's cluster has stored.
 pub(crate) fn position(cx: &Context) -> StandbyPosition {
-    let (mirrored, cannot_take_over) = (cx.mirror_position(), cx.observed.lock().cannot_take_over);
+    let mirrored = cx.mirror_position();
+    let cannot_take_over = cx.observed.lock().cannot_take_over;
     let stored = &mut *cx.stored.lock();
 
     let is_mirrored = mirrored.revision > Revision::ZERO && has_tail(stored, mirrored.revision);
     if !is_mirrored && mirrored.revision > Revision::ZERO {
         cx.position_requests.notify_one();
     }
-    let (epoch, tail) = match is_mirrored {
-        true => (mirrored.epoch, stored.trail.tail(mirrored.revision)),
-        false => stored.read.clone(),
+    let (epoch, tail) = if is_mirrored {
+        (mirrored.epoch, stored.trail.tail(mirrored.revision))
+    } else {
+        stored.read.clone()
     };
     StandbyPosition {
         at: Position {
@@ -317,8 +324,9 @@ async fn read_position(cx: &Context, mut at: Position) -> Result<(Epoch, Tail), 
         };
     }
     let known = cx.stored.lock().read.clone();
-    match (known.0, known.1.revision) == (at.epoch, at.revision) {
-        true => Ok(known),
-        false => Ok((at.epoch, Tail::read(&cx.copy.cluster, at.revision).await?)),
+    if (known.0, known.1.revision) == (at.epoch, at.revision) {
+        Ok(known)
+    } else {
+        Ok((at.epoch, Tail::read(&cx.copy.cluster, at.revision).await?))
     }
 }

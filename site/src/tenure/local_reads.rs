@@ -49,7 +49,8 @@ pub(crate) async fn run(cx: &Context) {
 
 /// Examines the log until local reads are turned off. Returns `None` if it fails first.
 async fn examine_log(cx: &Context) -> Option<()> {
-    let (standbys, log) = (&cx.parts.standbys, cx.parts.hub.unreleased_log());
+    let standbys = &cx.parts.standbys;
+    let log = cx.parts.hub.unreleased_log();
     let from = standbys.holds(|holds| holds.examined)?.next();
     let mut commits = log.follow(from, None).await.ok()?;
     let mut first_held = standbys.examine(&[])?;

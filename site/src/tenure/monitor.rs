@@ -44,7 +44,8 @@ pub(crate) async fn run(cx: Arc<Context>, peer_wait: Duration) {
 async fn read_on_request(cx: &Context) {
     loop {
         cx.read_requests.notified().await;
-        let (mut backoff, audited) = (record::backoff(), cx.parts.audit.position());
+        let mut backoff = record::backoff();
+        let audited = cx.parts.audit.position();
         let local = loop {
             match cx.read_local().await {
                 Ok(local) => break local,
@@ -56,7 +57,8 @@ async fn read_on_request(cx: &Context) {
         if local.revision < audited {
             cx.parts.audit.restart(local.revision);
         }
-        let (cluster, trust) = (&cx.local.cluster, &cx.parts.config.trust);
+        let cluster = &cx.local.cluster;
+        let trust = &cx.parts.config.trust;
         if local.record.is_none()
             && let Some(saved) = cx.state.get().record
             && saved.leads(&cx.parts.config.region)
@@ -76,12 +78,12 @@ async fn read_on_request(cx: &Context) {
 /// After damage to the state file, `peer_wait` applies only if the arbiter prevents a second home, or if another
 /// site has responded as the home.
 async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
-    let (mut records, mut responded) = (
-        cx.parts.host.topologies(),
-        cx.parts.node.confirmed_regions(),
-    );
+    let mut records = cx.parts.host.topologies();
+    let mut responded = cx.parts.node.confirmed_regions();
     let others: Vec<&String> = cx.parts.config.others().collect();
-    let (mut is_reported, mut timed_out, mut forwarded) = (false, false, None);
+    let mut is_reported = false;
+    let mut timed_out = false;
+    let mut forwarded = None;
     let mut peer_timeout = std::pin::pin!(sleep(peer_wait));
     let mut was_damaged = cx.state.get().was_damaged;
     if was_damaged {
@@ -223,7 +225,8 @@ pub(crate) async fn check_auth(cx: &Context) -> Option<bool> {
 
 /// Finds etcd's request limits at all sites, and makes the gate reject the writes that a standby could not store.
 async fn poll_limits(cx: &Context) {
-    let (members, mut probed) = (&cx.local.members, None);
+    let members = &cx.local.members;
+    let mut probed = None;
     loop {
         // A member's flags change only when it restarts.
         let connections: u64 = members
@@ -235,7 +238,8 @@ async fn poll_limits(cx: &Context) {
         {
             (cx.health.lock().limits, probed) = (Some(limits), Some(connections));
         }
-        let (mut lowest, mut has_all) = (None, true);
+        let mut lowest = None;
+        let mut has_all = true;
         for region in cx.parts.config.others() {
             let reported = peers::health(&cx.parts.hub, region)
                 .await

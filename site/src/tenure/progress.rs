@@ -264,7 +264,8 @@ impl Move {
         machine: &Machine,
         role: &Role,
     ) {
-        let (stage, to) = (machine.stage(), self.status.to.clone());
+        let stage = machine.stage();
+        let to = self.status.to.clone();
         match (before, stage, role) {
             (Stage::Leading, Stage::Writing, _) => {
                 self.paused_since = Some(Instant::now());
@@ -290,9 +291,10 @@ impl Move {
             self.deadline = Instant::now() + ROLLBACK_TIMEOUT;
         }
         match (stage, role) {
-            (Stage::Following | Stage::SteppingDown | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => match new.home == to {
-                true => self.succeed(Some(new)),
-                false => self.fail(format!("{} became the home instead (epoch {})", new.home, new.epoch), "Repeat the command against its hub"),
+            (Stage::Following | Stage::SteppingDown | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => if new.home == to {
+                self.succeed(Some(new))
+            } else {
+                self.fail(format!("{} became the home instead (epoch {})", new.home, new.epoch), "Repeat the command against its hub")
             },
             (Stage::Leading, _) if before != Stage::Leading => self.fail(rollback, "The home has not moved and nothing was lost. Fix the cause or raise --max-pause, then retry"),
             _ => {}

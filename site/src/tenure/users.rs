@@ -31,7 +31,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never returns.
 pub(crate) async fn run(cx: Arc<Context>) {
-    let (cx, mut states) = (&*cx, cx.parts.authority.subscribe());
+    let mut states = cx.parts.authority.subscribe();
+    let cx = &*cx;
     loop {
         let epoch = states.borrow_and_update().authority.epoch();
         cx.parts.users.restart();
@@ -70,7 +71,9 @@ async fn lead(cx: &Context, epoch: Epoch) {
 }
 
 async fn read_users(cx: &Context) {
-    let (state, mut unchanged_at, mut was_enabled) = (&cx.parts.users, Instant::now(), false);
+    let state = &cx.parts.users;
+    let mut unchanged_at = Instant::now();
+    let mut was_enabled = false;
     let mut changes = state.cache.subscribe();
     loop {
         let started = Instant::now();
@@ -92,9 +95,10 @@ async fn read_users(cx: &Context) {
             unchanged_at = started;
         }
         // Each poll is a write to etcd's disk, and clients cannot reach a managed cluster.
-        let interval = match is_read && cx.parts.config.is_managed {
-            true => REFRESH_INTERVAL,
-            false => POLL_INTERVAL,
+        let interval = if is_read && cx.parts.config.is_managed {
+            REFRESH_INTERVAL
+        } else {
+            POLL_INTERVAL
         };
         let is_unsupported = matches!(read, Err(UsersError::Unsupported));
         state.home.send_if_modified(|home| {
@@ -171,13 +175,15 @@ fn may_send(cx: &Context, region: &str) -> bool {
 }
 
 async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
-    let (state, mut changes) = (&cx.parts.users, cx.parts.users.cache.subscribe());
+    let state = &cx.parts.users;
+    let mut changes = cx.parts.users.cache.subscribe();
     loop {
         if !state.home.borrow().has_observed || !may_send(cx, region) {
             sleep(RETRY_DELAY / 2).await;
             continue;
         }
-        let (known, sent) = (changes.borrow_and_update().clone(), Instant::now());
+        let known = changes.borrow_and_update().clone();
+        let sent = Instant::now();
         let theirs = state
             .home
             .borrow()
@@ -213,13 +219,16 @@ async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
 
 /// Sends logins to a standby, and fetches those that it has from this site's earlier hubs.
 async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
-    let (state, mut added) = (&cx.parts.users, cx.parts.users.logins.added.subscribe());
-    let (mut sent, mut received) = (Cursor::default(), Cursor::default());
+    let state = &cx.parts.users;
+    let mut added = cx.parts.users.logins.added.subscribe();
+    let mut sent = Cursor::default();
+    let mut received = Cursor::default();
     loop {
         added.mark_unchanged();
         if state.cache.known().version.enabled {
             let batch = state.logins.changes(sent);
-            let (end, is_full) = (batch.end, batch.is_full());
+            let end = batch.end;
+            let is_full = batch.is_full();
             let request = PeerRequest::Logins {
                 epoch,
                 batch,
@@ -244,7 +253,8 @@ async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
 
 async fn copy_users(cx: &Context) {
     // With this tenure's client, whose writes end with the tenure.
-    let (state, store) = (&cx.parts.users, UserStore::new(cx.copy.cluster.clone()));
+    let state = &cx.parts.users;
+    let store = UserStore::new(cx.copy.cluster.clone());
     let is_standby = || {
         let stage = cx.driver_state.lock().stage;
         stage == Stage::Following && cx.divergence().is_none() && cx.mismatch().is_none()

@@ -48,7 +48,8 @@ fn gate(world: &World, site: usize) -> Arc<dyn Home> {
 }
 
 fn put(bytes: usize) -> Call {
-    let (key, value) = ("key".into(), vec![0; bytes].into());
+    let key = "key".into();
+    let value = vec![0; bytes].into();
     Call::encode(
         Method::KvPut,
         &PutRequest {
@@ -81,21 +82,23 @@ fn kind<T>(result: Result<T, CallError>) -> Option<(Code, Outcome)> {
 #[test]
 fn calls_wait_for_a_long_pause_within_their_deadline_and_the_limits() {
     scenario(SMALL, async |world| {
-        let (gate, _stalled) = (gate(world, US), world.stall_at_fence(EU));
+        let gate = gate(world, US);
+        let _stalled = world.stall_at_fence(EU);
         let calls = async {
             world
                 .until_site(US, "pauses", |status| status.stage == Stage::Draining)
                 .await
                 .unwrap();
-            let (started, deadline) = (Instant::now(), Some(Instant::now() + ms(300)));
+            let started = Instant::now();
+            let deadline = Some(Instant::now() + ms(300));
             assert_eq!(
                 kind(gate.unary(Call { deadline, ..put(0) }).await),
                 Some((Code::DeadlineExceeded, Outcome::NotSent))
             );
             for (count, call) in [(10_001, put(0)), (64, put(1 << 20))] {
-                let calls = FuturesUnordered::from_iter(
-                    (0..count).map(|_| gate.unary(call.clone()).map(kind)),
-                );
+                let calls: FuturesUnordered<_> = (0..count)
+                    .map(|_| gate.unary(call.clone()).map(kind))
+                    .collect();
                 let refused: Vec<_> = calls.take_until(sleep(ms(1))).collect().await;
                 // The probes of other nodes wait too.
                 assert!((1..20).contains(&refused.len()), "{refused:?}");
@@ -133,7 +136,8 @@ fn synchronous_writes_do_not_run_far_ahead_of_the_standby() {
             ..SMALL
         };
         scenario(setup, async move |world| {
-            let (gate, sent) = (gate(world, US), Arc::new(AtomicUsize::new(0)));
+            let gate = gate(world, US);
+            let sent = Arc::new(AtomicUsize::new(0));
             let counter = sent.clone();
             let _counting = world.etcd[US].intercept(move |call| {
                 counter.fetch_add(call.message.len() >> 20, Relaxed);
@@ -147,7 +151,10 @@ fn synchronous_writes_do_not_run_far_ahead_of_the_standby() {
                     .await
                     .map(kind)
             };
-            let writes = FuturesUnordered::from_iter((0..64).map(write)).collect::<Vec<_>>();
+            let writes = (0..64)
+                .map(write)
+                .collect::<FuturesUnordered<_>>()
+                .collect::<Vec<_>>();
             let (results, ahead) = tokio::join!(writes, async {
                 sleep(ms(500)).await;
                 drop(stalled);
@@ -202,7 +209,8 @@ fn lock_request_does_not_delay_a_switchover_and_continues_at_the_new_home() {
 #[test]
 fn keepalives_stay_in_order_across_moves_and_watches_of_the_history_fail() {
     scenario(SMALL, async |world| {
-        let (gate, client) = (gate(world, US), world.client(world.gateway(SA)));
+        let gate = gate(world, US);
+        let client = world.client(world.gateway(SA));
         let mut leases = Vec::new();
         for ttl in [700, 800, 900] {
             leases.push((
@@ -256,13 +264,15 @@ fn demoted_hub_repeats_reads_and_unsent_writes_but_no_write_that_it_has_sent() {
         },
         async |world| {
             *world.rebuilds.lock() = true;
-            let (gate, count) = (gate(world, US), || History::of(world, EU).last());
+            let gate = gate(world, US);
+            let count = || History::of(world, EU).last();
             let _slow = world.etcd[US].intercept(|call| {
                 call.message
                     .ends_with(b"key")
                     .then_some(Interference::Delay(ms(9_000)))
             });
-            let (mut sent, mut read) = (gate.unary(put(0)), gate.unary(get()));
+            let mut sent = gate.unary(put(0));
+            let mut read = gate.unary(get());
             assert!(
                 timeout(ms(10), async { tokio::join!(&mut sent, &mut read) })
                     .await
@@ -272,7 +282,8 @@ fn demoted_hub_repeats_reads_and_unsent_writes_but_no_write_that_it_has_sent() {
             world
                 .until("eu takes over", || world.home() == Some(EU))
                 .await?;
-            let (mut unsent, before) = (gate.unary(put(1)), count());
+            let mut unsent = gate.unary(put(1));
+            let before = count();
             assert!(timeout(ms(10), &mut unsent).await.is_err());
             drop(isolated);
             let outcomes = tokio::join!(sent.map(kind), read.map(kind), unsent.map(kind));
@@ -420,7 +431,8 @@ impl SiteService for Liar {
     fn observe_epoch(&self, _: Epoch) {}
 
     fn position(&self) -> Option<StandbyPosition> {
-        let (epoch, revision) = (self.1, History::of(&*self.0.upgrade()?, US).last());
+        let epoch = self.1;
+        let revision = History::of(&*self.0.upgrade()?, US).last();
         Some(StandbyPosition {
             at: Position { epoch, revision }.into(),
             checksums: Vec::new(),
@@ -456,7 +468,8 @@ fn only_a_hub_of_a_listed_site_can_confirm_a_write_and_no_node_can_forge_a_recor
             ..SMALL
         },
         async |world| {
-            let (client, _down) = (world.client(world.gateway(US)), world.hub(EU).crash());
+            let client = world.client(world.gateway(US));
+            let _down = world.hub(EU).crash();
             let cases = [
                 ("eu", false, 1, false),
                 ("sa", true, 1, false),
@@ -468,10 +481,8 @@ fn only_a_hub_of_a_listed_site_can_confirm_a_write_and_no_node_can_forge_a_recor
                     region: region.to_owned(),
                     name: format!("liar{number}"),
                 };
-                let (process, tasks) = (
-                    Process::new(me.name.clone(), address(EU, number)),
-                    TaskGroup::root("liar"),
-                );
+                let process = Process::new(me.name.clone(), address(EU, number));
+                let tasks = TaskGroup::root("liar");
                 let config = NodeConfig {
                     link: world.installer.install(&me, is_hub).1,
                     me,

@@ -102,7 +102,8 @@ impl Client {
         key: &str,
         value: &str,
     ) {
-        let (epoch, state) = (Epoch::FIRST, Some((revision, value.into())));
+        let epoch = Epoch::FIRST;
+        let state = Some((revision, value.into()));
         self.record(
             Kind::Write,
             started,
@@ -149,13 +150,12 @@ impl Client {
         lease: LeaseId,
         adjust: impl FnOnce(&mut Call),
     ) -> Result<Position, CallError> {
-        let (started, value) = (
-            Instant::now(),
-            self.observations
-                .last_value
-                .fetch_add(1, Relaxed)
-                .to_string(),
-        );
+        let started = Instant::now();
+        let value = self
+            .observations
+            .last_value
+            .fetch_add(1, Relaxed)
+            .to_string();
         let request = PutRequest {
             key: key.to_owned().into(),
             value: value.clone().into(),
@@ -189,7 +189,9 @@ impl Client {
 
     /// Reads linearizably: from the replica, or sometimes at the home.
     pub(super) async fn get(&self, key: &str) -> Result<Position, CallError> {
-        let (engine, started, key) = (self.engine(), Instant::now(), key.as_bytes());
+        let engine = self.engine();
+        let started = Instant::now();
+        let key = key.as_bytes();
         let mut kind = Kind::LinearizableRead;
         let admission = match fastrand::u8(..4) {
             0 => Ok(Admission::Forward),
@@ -204,7 +206,8 @@ impl Client {
         };
         let (position, state) = match admission.map_err(|_| CallError::no_connection())? {
             Admission::Local(view) => {
-                let (mut state, epoch) = (None, view.epoch);
+                let mut state = None;
+                let epoch = view.epoch;
                 let revision = view
                     .keyspace
                     .get_into(key, |record| state = record.and_then(state_of));
@@ -248,7 +251,8 @@ impl DerivedState for Client {
     fn rebuild(&self, _: &Arc<SharedKeyspace>) {}
 
     fn apply(&self, change: &Arc<Change>) {
-        let (epoch, revision) = (self.engine().replica_epoch(), change.revision);
+        let epoch = self.engine().replica_epoch();
+        let revision = change.revision;
         let mut records = change.events.iter().map(|event| &event.record);
         if let Some(record) = records.rfind(|record| !record.key().starts_with(reserved::PREFIX)) {
             self.record(

@@ -112,10 +112,8 @@ impl Etcd {
 
     /// Starts, stops or freezes the server, as the faults require.
     fn update(&self) {
-        let (is_down, running) = (
-            self.outages.find(|()| Some(())).is_some(),
-            self.server.borrow().clone(),
-        );
+        let is_down = self.outages.find(|()| Some(())).is_some();
+        let running = self.server.borrow().clone();
         match running {
             Some(server) if is_down => {
                 server.process.kill();
@@ -125,10 +123,8 @@ impl Etcd {
             Some(server) => server.process.set_frozen(self.is_stalled()),
             None if is_down => {}
             None => {
-                let (process, tasks) = (
-                    Process::new(self.name.clone(), self.address.ip()),
-                    TaskGroup::root("etcd"),
-                );
+                let process = Process::new(self.name.clone(), self.address.ip());
+                let tasks = TaskGroup::root("etcd");
                 process.set_frozen(self.is_stalled());
                 let home =
                     process.enter(|| EmbeddedHome::open(&self.disk.lock(), Vec::new(), &tasks));
@@ -246,7 +242,9 @@ impl Client {
 
     /// Waits until messages can pass in both directions. Fails if the server stops.
     async fn wait_until_open(&self, server: &Server) -> Result<(), CallError> {
-        let (network, own, other) = (&self.etcd.network, self.address, self.etcd.address);
+        let network = &self.etcd.network;
+        let own = self.address;
+        let other = self.etcd.address;
         while !server.stopped.is_cancelled() {
             if !(network.is_cut(own, other) || network.is_cut(other, own) || self.etcd.is_stalled())
             {
@@ -309,8 +307,10 @@ impl Client {
 
     async fn send(&self, server: Arc<Server>, mut call: Call) -> Result<Reply, CallError> {
         self.etcd.before_sending.find(|hook| hook(&call));
-        let ((mut sender, response), send_by) = (oneshot::channel(), call.send_by.take());
-        let (client, target) = (self.this(), server.clone());
+        let (mut sender, response) = oneshot::channel();
+        let send_by = call.send_by.take();
+        let client = self.this();
+        let target = server.clone();
         // This runs in the server's process, and does not depend on the hub any more.
         let execute = move |arrival: Instant| async move {
             let in_order = client.order.lock().await;
@@ -331,10 +331,8 @@ impl Client {
             }
             let home = &target.home;
             let revision = async || Some(home.read_index(ReadIndex::Node).await.ok()?.revision);
-            let (is_delayed, may_block) = (
-                Instant::now() > arrival,
-                call.method.latency() == Latency::Blocking,
-            );
+            let is_delayed = Instant::now() > arrival;
+            let may_block = call.method.latency() == Latency::Blocking;
             let before = revision().await;
             let result = tokio::select! {
                 result = home.unary(Call { deadline: None, ..call }) => result,
@@ -351,7 +349,8 @@ impl Client {
         };
         // The connection's own task writes to the socket. The process can freeze before that, and the caller cannot
         // take the write back.
-        let (target, latency) = (server.clone(), self.latency());
+        let target = server.clone();
+        let latency = self.latency();
         self.tasks.spawn("socket", async move {
             if send_by.is_none_or(|send_by| Instant::now() <= send_by + SEND_DELAY_MAX) {
                 target.process.enter(|| {

@@ -156,8 +156,12 @@ impl Fault {
 
     /// Returns when the fault is in effect. A command has then ended.
     pub(super) async fn inject(self, world: &World, site: usize) -> Heal {
-        let (hub, etcd, network) = (world.hub(site), &world.etcd[site], &world.network);
-        let (ip, etcd_address, name) = (hub.ip, etcd.address, hub.name.name.clone());
+        let hub = world.hub(site);
+        let etcd = &world.etcd[site];
+        let network = &world.network;
+        let ip = hub.ip;
+        let etcd_address = etcd.address;
+        let name = hub.name.name.clone();
         tracing::info!("{self:?} at {name}");
         let log_outcome = |outcome: Checked| {
             tracing::info!("{self:?} at {name}: {outcome:?}");
@@ -225,7 +229,8 @@ impl EtcdFault {
 
 async fn freeze_with_write(world: &World, hub: &Arc<Node>, to: usize) -> Checked {
     let frozen = Arc::new(Mutex::new(None));
-    let (slot, target) = (frozen.clone(), hub.clone());
+    let slot = frozen.clone();
+    let target = hub.clone();
     let trap = world.etcd[hub.region]
         .before_sending
         .add(Arc::new(move |call| {
@@ -238,7 +243,8 @@ async fn freeze_with_write(world: &World, hub: &Arc<Node>, to: usize) -> Checked
         .await
         .is_ok();
     drop(trap);
-    let (_frozen, end) = (frozen.lock().take(), Instant::now() + ms(6_000));
+    let _frozen = frozen.lock().take();
+    let end = Instant::now() + ms(6_000);
     while is_frozen && Instant::now() < end {
         let handed_over = || {
             History::of(world, hub.region)
@@ -256,7 +262,8 @@ async fn freeze_with_write(world: &World, hub: &Arc<Node>, to: usize) -> Checked
 
 impl Rollback {
     async fn inject(self, world: &World, site: usize) -> Checked {
-        let (etcd, client) = (&world.etcd[site], world.client(world.gateway(SA)));
+        let etcd = &world.etcd[site];
+        let client = world.client(world.gateway(SA));
         // The contract assumes that only one copy is lost.
         if std::mem::replace(&mut world.excuses.lock().disk_rolled_back, true) {
             return Err("a disk has been rolled back before".to_owned());
@@ -267,22 +274,20 @@ impl Rollback {
             let _ = timeout(ms(100), direct.lease_grant(lease, 2)).await;
             let _ = timeout(ms(1_000), client.attach("expiring", lease)).await;
         }
-        let (kept, disk) = (History::of(world, site).last(), etcd.disk.lock().clone());
+        let kept = History::of(world, site).last();
+        let disk = etcd.disk.lock().clone();
         let index = disk.index();
         let _ = timeout(ms(1_000), client.put(&key(0))).await;
         if world.home() != Some(site) {
             return Err("the site is not the home".to_owned());
         }
-        let hubs = Heal::from_iter(
-            world
-                .hubs_of(site)
-                .filter(|_| self.restarts_hubs)
-                .map(Node::crash),
-        );
-        let (down, lost) = (
-            etcd.crash(),
-            History::of(world, site).last().get() - kept.get(),
-        );
+        let hubs: Heal = world
+            .hubs_of(site)
+            .filter(|_| self.restarts_hubs)
+            .map(Node::crash)
+            .collect();
+        let down = etcd.crash();
+        let lost = History::of(world, site).last().get() - kept.get();
         disk.roll_back(index);
         if world.setup.mode != Mode::Wait {
             world.excuses.lock().lost_by_disk = Some(kept.next());
@@ -301,8 +306,9 @@ impl Rollback {
                 world.excuses.lock().wrote_directly = true;
                 // Twice as many as there are keys, by putting each again.
                 for number in (0..KEYS * 2).take(lost as usize) {
-                    let (key, value, lease) =
-                        (key(number % KEYS).into(), "direct".into(), LeaseId::NONE);
+                    let key = key(number % KEYS).into();
+                    let value = "direct".into();
+                    let lease = LeaseId::NONE;
                     let op = if number < KEYS {
                         WriteOp::Delete { key }
                     } else {
@@ -320,14 +326,18 @@ impl Rollback {
 
 /// Injects one fault into a healthy installation, and checks that the others recover while it lasts.
 pub(super) async fn tolerate(world: &World, fault: Fault, site: usize) -> Checked {
-    let (hub, started) = (world.hub(site).ip, Instant::now());
+    let hub = world.hub(site).ip;
+    let started = Instant::now();
     let _heal = fault.inject(world, site).await;
     let is_site_lost = matches!(fault, Fault::Isolate);
     // Long enough for a lease to run out.
     sleep(world.setup.home_lease.saturating_sub(started.elapsed())).await;
-    let unaffected = |node: &Node| match node.region == site {
-        true => !is_site_lost && !node.is_hub && node.ip != hub,
-        false => true,
+    let unaffected = |node: &Node| {
+        if node.region == site {
+            !is_site_lost && !node.is_hub && node.ip != hub
+        } else {
+            true
+        }
     };
     world
         .resumes(unaffected)
@@ -414,7 +424,8 @@ pub(super) async fn storm(
     lasting: f64,
 ) -> Vec<Lasting> {
     let setup = world.setup;
-    let (mut storm, mut start) = (Vec::new(), 0);
+    let mut storm = Vec::new();
+    let mut start = 0;
     for _ in 0..random.usize(3..10) {
         // Some faults start together, or in the middle of a move.
         start += [random.u64(..50), random.u64(..500), random.u64(..6_000)][random.usize(..3)];

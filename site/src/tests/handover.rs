@@ -42,7 +42,8 @@ async fn write_during<T>(world: &World, event: impl Future<Output = T>) -> (T, W
         result
     };
     let writing = async {
-        let (mut writes, mut last) = (Writes::default(), Instant::now());
+        let mut writes = Writes::default();
+        let mut last = Instant::now();
         while !is_over.get() {
             let result = client.put("key").await;
             writes.longest = writes.longest.max(last.elapsed());
@@ -72,7 +73,7 @@ async fn stop(world: &World, hubs: &[&Arc<Node>], gap: Duration) -> Heal {
 
 /// Returns the hubs of `site`, the elected one first.
 fn hubs_of(world: &World, site: usize) -> Vec<&Arc<Node>> {
-    let mut hubs = Vec::from_iter(world.hubs_of(site));
+    let mut hubs: Vec<_> = world.hubs_of(site).collect();
     hubs.sort_by_key(|hub| hub.driver().is_none());
     hubs
 }
@@ -93,18 +94,18 @@ fn stop_of_any_hubs_of_a_site_fails_no_write_and_moves_the_home_only_if_needed()
         for site in [US, EU] {
             scenario(Setup { hubs, ..AUTOMATIC }, async |world| {
                 let all = hubs_of(world, site);
-                let chosen = Vec::from_iter(stopping.iter().map(|index| all[*index]));
+                let chosen: Vec<_> = stopping.iter().map(|index| all[*index]).collect();
                 let (_stopped, writes) =
                     write_during(world, stop(world, &chosen, ms(gap_ms))).await;
                 let has_majority = stopping.len() * 2 < hubs.into();
                 let home = if site == US && !has_majority { EU } else { US };
-                match writes.failed == 0 && writes.longest < PAUSE_MAX && world.home() == Some(home)
-                {
-                    true => Ok(()),
-                    false => Err(format!(
+                if writes.failed == 0 && writes.longest < PAUSE_MAX && world.home() == Some(home) {
+                    Ok(())
+                } else {
+                    Err(format!(
                         "{stopping:?} of {hubs} in site {site}, {gap_ms} ms apart: {writes:?}, and the home is {:?}",
                         world.home()
-                    )),
+                    ))
                 }
             });
         }
@@ -131,9 +132,10 @@ fn stop_of_a_site_fails_no_write_in_any_mode() {
             scenario(setup, async |world| {
                 let hubs = hubs_of(world, site);
                 let (_stopped, writes) = write_during(world, stop(world, &hubs, ms(0))).await;
-                match writes.failed == 0 && writes.longest < PAUSE_MAX {
-                    true => Ok(()),
-                    false => Err(format!("site {site} of {setup:?}: {writes:?}")),
+                if writes.failed == 0 && writes.longest < PAUSE_MAX {
+                    Ok(())
+                } else {
+                    Err(format!("site {site} of {setup:?}: {writes:?}"))
                 }
             });
         }
@@ -188,9 +190,10 @@ fn crashed_hub_is_replaced_soon_after_etcd_has_a_leader_again() {
                 crashed
             };
             let (_crashed, writes) = write_during(world, crash).await;
-            match writes.longest < ELECTION + ms(1_000) && world.home() == Some(US) {
-                true => Ok(()),
-                false => Err(format!("site {site}: {writes:?}")),
+            if writes.longest < ELECTION + ms(1_000) && world.home() == Some(US) {
+                Ok(())
+            } else {
+                Err(format!("site {site}: {writes:?}"))
             }
         });
     }

@@ -86,7 +86,8 @@ fn topology_in(change: &Change) -> Option<Topology> {
 pub(super) async fn monitor(world: &World) -> Checked {
     loop {
         sleep(ms(25)).await;
-        let (now, mut serving) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut serving = Vec::new();
         for node in &world.nodes {
             if let Some(failure) = node.failure() {
                 return Err(format!("{}: {failure}", node.name));
@@ -116,7 +117,8 @@ pub(super) async fn monitor(world: &World) -> Checked {
 /// Checks that `site` has a reason to ask for a rebuild.
 pub(super) fn check_rebuild(world: &World, site: usize, home: usize) -> Checked {
     check_hand_overs(world, site)?;
-    let (history, excuses) = (History::of(world, site), world.excuses.lock());
+    let history = History::of(world, site);
+    let excuses = world.excuses.lock();
     match history.first_missing_in(&History::of(world, home)) {
         None if !excuses.disk_rolled_back => Err(format!(
             "{} is a copy of the home, but asks to be rebuilt",
@@ -184,21 +186,22 @@ pub(super) fn check_end(world: &World) -> Checked {
         ));
     }
 
-    let (setup, excuses) = (world.setup, world.excuses.lock().clone());
+    let setup = world.setup;
+    let excuses = world.excuses.lock().clone();
     let engine = world.gateway(SA).engine().ok_or("the gateway is down")?;
-    let failovers = Vec::from_iter(
-        history
-            .records()
-            .filter(Topology::is_lossy)
-            .map(|record| record.epoch()),
-    );
+    let failovers: Vec<_> = history
+        .records()
+        .filter(Topology::is_lossy)
+        .map(|record| record.epoch())
+        .collect();
     // The only standby of a home that waits has all released revisions, whoever promotes it.
     let may_lose = setup.mode == Mode::Asynchronous
         || excuses.operator_failed_over && (setup.mode == Mode::Continue || setup.sites > 2);
     let mut calls = Vec::new();
     let observations = world.observations.all.lock();
     for seen in observations.iter() {
-        let (epoch, revision) = (seen.position.epoch, seen.position.revision);
+        let epoch = seen.position.epoch;
+        let revision = seen.position.revision;
         if excuses.lost_by_disk.is_some_and(|first| revision >= first) {
             continue;
         }
@@ -219,13 +222,14 @@ pub(super) fn check_end(world: &World) -> Checked {
     let of_prefix = versions
         .iter()
         .filter(|(key, _)| key.starts_with(LOCAL_PREFIX.as_bytes()));
-    let changes = BTreeSet::from_iter(of_prefix.flat_map(|(_, states)| states).map(|(at, _)| *at));
+    let changes: BTreeSet<_> = of_prefix
+        .flat_map(|(_, states)| states)
+        .map(|(at, _)| *at)
+        .collect();
     let last_covered = |call: &Observation| match call.kind {
         Kind::LocalRead => {
-            let (epoch, next) = (
-                call.position.epoch,
-                changes.range(call.position.revision.next()..).next(),
-            );
+            let epoch = call.position.epoch;
+            let next = changes.range(call.position.revision.next()..).next();
             let next = next.filter(|at| {
                 engine
                     .find_lost(Position {
@@ -256,16 +260,20 @@ fn check_order(
 ) -> Checked {
     let mut by_start = calls.to_vec();
     by_start.sort_by_key(|call| call.started);
-    let (mut ended, mut newest) = (calls.iter().peekable(), BTreeMap::new());
+    let mut ended = calls.iter().peekable();
+    let mut newest = BTreeMap::new();
     for call in by_start {
         while let Some(earlier) = ended.next_if(|earlier| earlier.ended < call.started) {
             let known = newest.entry(earlier.position.epoch).or_insert(earlier);
             *known = std::cmp::max_by_key(*known, earlier, |call| call.position.revision);
         }
         let epoch = call.position.epoch;
-        let is_later = |earlier: &&&&Observation| match earlier.position.epoch == epoch {
-            true => earlier.position.revision > last_covered(call),
-            false => is_fenced,
+        let is_later = |earlier: &&&&Observation| {
+            if earlier.position.epoch == epoch {
+                earlier.position.revision > last_covered(call)
+            } else {
+                is_fenced
+            }
         };
         if let Some(earlier) = newest
             .range(epoch..)

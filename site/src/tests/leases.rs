@@ -70,7 +70,8 @@ async fn expires(world: &World, key: &str, earliest: Instant, latest: Instant) -
 #[test]
 fn lease_has_its_own_ttl_for_clients_and_ends_on_time() {
     scenario(AUTOMATIC, async |world| {
-        let (client, granted) = (world.client(world.gateway(US)), Instant::now());
+        let client = world.client(world.gateway(US));
+        let granted = Instant::now();
         let lease = client.put_with_lease("left", 10).await.unwrap();
         sleep(ms(4_500)).await;
         let cluster = client.engine().cluster();
@@ -85,7 +86,8 @@ fn lease_has_its_own_ttl_for_clients_and_ends_on_time() {
         // A renewal that bypasses the hub counts too.
         let lease = client.put_with_lease("renewed", 10).await.unwrap();
         sleep(ms(6_000)).await;
-        let (direct, renewed) = (world.etcd[US].direct().unwrap(), Instant::now());
+        let direct = world.etcd[US].direct().unwrap();
+        let renewed = Instant::now();
         direct.lease_keep_alive(&[lease]).await.unwrap();
         expires(world, "renewed", renewed + TTL, renewed + TTL + ms(1_500)).await
     });
@@ -104,7 +106,8 @@ fn no_move_or_election_changes_a_key_or_ends_a_lease_early() {
             let client = world.client(world.gateway(SA));
             let kept = client.put_with_lease("kept", 10).await.unwrap();
             client.put_with_lease("left", 10).await.unwrap();
-            let (granted, before) = (Instant::now() - ms(500), History::of(world, US).last());
+            let granted = Instant::now() - ms(500);
+            let before = History::of(world, US).last();
             let checks = async {
                 sleep(ms(5_000)).await;
                 let heal = fault.inject(world, US).await;
@@ -136,7 +139,8 @@ fn new_home_applies_an_override_and_then_removes_it() {
     scenario(SMALL, async |world| {
         let client = world.client(world.gateway(SA));
         // The standby still has an earlier lease with the same id.
-        let (lease, standby) = (LeaseId::new(7), world.etcd[EU].direct().unwrap());
+        let lease = LeaseId::new(7);
+        let standby = world.etcd[EU].direct().unwrap();
         standby
             .lease_grant(lease, extension::extend(900))
             .await
@@ -180,7 +184,8 @@ fn new_home_applies_an_override_and_then_removes_it() {
 #[test]
 fn reused_id_has_its_new_ttl_after_an_immediate_failover() {
     scenario(AUTOMATIC, async |world| {
-        let (client, lease) = (world.client(world.gateway(SA)), LeaseId::new(7));
+        let client = world.client(world.gateway(SA));
+        let lease = LeaseId::new(7);
         let cluster = client.engine().cluster();
         cluster.lease_grant(lease, 2).await.unwrap();
         client.attach("first", lease).await.unwrap();
@@ -208,7 +213,8 @@ fn silent_region_is_replaced_within_three_seconds() {
             let ops: Vec<_> = (0..100).map(put).collect();
             writer.engine().cluster().transact(&[], &ops).await.unwrap();
         }
-        let (_down, killed) = (Fault::CrashSite.inject(world, US).await, Instant::now());
+        let _down = Fault::CrashSite.inject(world, US).await;
+        let killed = Instant::now();
         let client = world.client(world.hub(EU));
         while timeout(ms(200), client.put("after")).await.is_err() || world.home() != Some(EU) {
             sleep(ms(10)).await;

@@ -173,17 +173,19 @@ async fn lose_all_but(survivors: Survivors, world: &World, random: &mut Rng) -> 
     let needed = survivors.regions(setup, home, lost);
     let losses = (0..setup.sites).chain([ARBITER]).map(|region| {
         // A home that outlives its standby's machine could record that no standby is in sync.
-        let start = match Some(region) == lost {
-            true => 0,
-            false => [0, random.u64(..3_000)][random.usize(..2)],
+        let start = if Some(region) == lost {
+            0
+        } else {
+            [0, random.u64(..3_000)][random.usize(..2)]
         };
         let mut random = random.fork();
         let is_needed = needed.contains(&region);
         async move {
             sleep(ms(start)).await;
-            match is_needed {
-                true => lose_minority(world, region, &mut random).await,
-                false => lose_majority(world, region, &mut random).await,
+            if is_needed {
+                lose_minority(world, region, &mut random).await
+            } else {
+                lose_majority(world, region, &mut random).await
             }
         }
     });
@@ -227,7 +229,10 @@ async fn heal_only(survivors: Survivors, world: &World, mut lasting: Vec<Lasting
         let needed = survivors.regions(world.setup, home, None);
         let mut weakened = Vec::new();
         lasting.retain(|fault| spares(fault, world.setup, &needed, &mut weakened));
-        let kept = Vec::from_iter(lasting.iter().map(|kept| (kept.fault, REGIONS[kept.site])));
+        let kept: Vec<_> = lasting
+            .iter()
+            .map(|kept| (kept.fault, REGIONS[kept.site]))
+            .collect();
         tracing::info!(
             "the home is {}, and these faults last: {kept:?}",
             REGIONS[home]
@@ -326,9 +331,10 @@ pub(super) async fn stays_home(world: &World, home: usize) -> Checked {
     // Long enough for a lease to run out, and for a restarted hub to appear.
     sleep(world.setup.home_lease).await;
     let result = world.resumes(is_running).await;
-    match newest_home(world).await == home {
-        true => result,
-        false => Err("the home has moved".to_owned()),
+    if newest_home(world).await == home {
+        result
+    } else {
+        Err("the home has moved".to_owned())
     }
 }
 

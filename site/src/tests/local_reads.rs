@@ -35,10 +35,8 @@ async fn while_reading(
     world.set_local_reads(wait_ms).await?;
     let nodes = [world.gateway(US), world.gateway(SA), world.hub(EU)];
     let readers = nodes.map(async |node| {
-        let (times, client) = (
-            stream::repeat(()).then(|()| sleep(ms(7))),
-            world.client(node),
-        );
+        let times = stream::repeat(()).then(|()| sleep(ms(7)));
+        let client = world.client(node);
         times
             .for_each_concurrent(None, |()| client.get(LOCAL_PREFIX).map(drop))
             .await
@@ -88,7 +86,9 @@ pub(super) async fn provoke(bug: Bug, world: &World) -> Checked {
             Bug::OffersFloorsToBypassedHome => {
                 world.excuses.lock().wrote_directly = true;
                 for key in ["noticed", LOCAL_PREFIX] {
-                    let (started, value, lease) = (Instant::now(), "direct".into(), LeaseId::NONE);
+                    let started = Instant::now();
+                    let value = "direct".into();
+                    let lease = LeaseId::NONE;
                     let put = [WriteOp::Put {
                         key: key.into(),
                         value,

@@ -166,14 +166,10 @@ fn switchover_needs_authentication_at_both_sites() {
 
 #[tokio::test]
 async fn etcd_rejects_direct_writes_exactly_while_they_are_locked_out() {
-    let (etcd, tasks) = (
-        Etcd::single(Release::newest().unwrap()).await.unwrap(),
-        TaskGroup::root("test"),
-    );
-    let (add_role, grant_role) = (
-        format!("role add {DIRECT_ROLE}"),
-        format!("user grant-role app {DIRECT_ROLE}"),
-    );
+    let etcd = Etcd::single(Release::newest().unwrap()).await.unwrap();
+    let tasks = TaskGroup::root("test");
+    let add_role = format!("role add {DIRECT_ROLE}");
+    let grant_role = format!("user grant-role app {DIRECT_ROLE}");
     for command in [
         "user add root:secret",
         "user add app:secret",
@@ -182,14 +178,17 @@ async fn etcd_rejects_direct_writes_exactly_while_they_are_locked_out() {
         &grant_role,
         "auth enable",
     ] {
-        etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
+        etcd.etcdctl(&command.split(' ').collect::<Vec<_>>())
+            .unwrap();
     }
     let home = RemoteHome::connect(RemoteConfig::of(etcd.endpoints()), &tasks).unwrap();
     let [root, app] = ["root", "app"]
         .map(|user| Cluster::new(home.clone(), Some(Credentials::new(user, "secret"))));
     let lockout = Lockout::new(Some(root));
     let write = async || {
-        let (key, value, lease) = ("key".into(), Bytes::new(), LeaseId::NONE);
+        let key = "key".into();
+        let value = Bytes::new();
+        let lease = LeaseId::NONE;
         app.transact(&[], &[WriteOp::Put { key, value, lease }])
             .await
             .map(drop)

@@ -36,7 +36,8 @@ pub(super) async fn write_directly(world: &World, site: usize, op: WriteOp) {
 }
 
 fn put(key: &'static str, value: &'static str, lease: LeaseId) -> WriteOp {
-    let (key, value) = (key.into(), value.into());
+    let key = key.into();
+    let value = value.into();
     WriteOp::Put { key, value, lease }
 }
 
@@ -134,12 +135,11 @@ fn switchovers_keep_replicas_leases_and_the_cluster_id() {
         let client = world.client(world.gateway(SA));
         let lease = client.put_with_lease("leased", 900).await.unwrap();
         let replicas = || {
-            Vec::from_iter(
-                world
-                    .nodes
-                    .iter()
-                    .map(|node| node.engine().unwrap().replica().unwrap()),
-            )
+            world
+                .nodes
+                .iter()
+                .map(|node| node.engine().unwrap().replica().unwrap())
+                .collect::<Vec<_>>()
         };
         let header = async || {
             client
@@ -149,7 +149,8 @@ fn switchovers_keep_replicas_leases_and_the_cluster_id() {
                 .await
                 .unwrap()
         };
-        let (before, mut last) = (replicas(), header().await);
+        let before = replicas();
+        let mut last = header().await;
         for (epoch, (from, to)) in (2..).zip([(US, EU), (EU, AP), (AP, US)]) {
             world.switch_over(from, to).await?;
             world.settle().await?;
@@ -231,16 +232,22 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
             // The fence, the hand-over, and the first record of the next epoch: each before and after it is stored.
             for (step, is_target) in (0..6).flat_map(|step| [(step, false), (step, true)]) {
                 let from = world.home().unwrap();
-                let (to, (sent, mut records)) = (1 - from, tokio::sync::mpsc::unbounded_channel());
-                let _hooks = Heal::from_iter(world.etcd.iter().map(|etcd| {
-                    let sent = sent.clone();
-                    etcd.before_sending.add(Arc::new(move |call| {
-                        let is_record = call.message.windows(10).any(|word| word == b"succession");
-                        let process = meridian_runtime::simulation::Process::current()?;
+                let to = 1 - from;
+                let (sent, mut records) = tokio::sync::mpsc::unbounded_channel();
+                let _hooks: Heal = world
+                    .etcd
+                    .iter()
+                    .map(|etcd| {
+                        let sent = sent.clone();
+                        etcd.before_sending.add(Arc::new(move |call| {
+                            let is_record =
+                                call.message.windows(10).any(|word| word == b"succession");
+                            let process = meridian_runtime::simulation::Process::current()?;
 
-                        is_record.then(|| sent.send(process.ip)).and(None)
-                    }))
-                }));
+                            is_record.then(|| sent.send(process.ip)).and(None)
+                        }))
+                    })
+                    .collect();
                 let reached = async {
                     // The target's mirror writes the hand-over too.
                     for writer in [from, from, to, to].into_iter().take([1, 2, 4][step / 2]) {
@@ -279,7 +286,8 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
 #[test]
 fn switchover_is_rolled_back_if_the_target_does_not_catch_up() {
     scenario(SMALL, async |world| {
-        let (client, stalled) = (world.client(world.gateway(SA)), world.stall_at_fence(EU));
+        let client = world.client(world.gateway(SA));
+        let stalled = world.stall_at_fence(EU);
         let write = async {
             world
                 .until_site(US, "pauses", |status| status.stage == Stage::Draining)
@@ -352,7 +360,8 @@ fn deleted_record_is_rewritten_whether_or_not_the_hub_is_running() {
 #[test]
 fn former_home_keeps_a_direct_lease_until_its_successor_has_restarted() {
     scenario(SMALL, async |world| {
-        let (lease, direct) = (LeaseId::new(7), world.etcd[US].direct().unwrap());
+        let lease = LeaseId::new(7);
+        let direct = world.etcd[US].direct().unwrap();
         direct.lease_grant(lease, 3).await.unwrap();
         world
             .client(world.gateway(SA))
@@ -438,10 +447,8 @@ async fn lost_keys(world: &World, site: usize) -> Vec<String> {
         .until_site(site, "has diverged", |status| status.divergence.is_some())
         .await
         .unwrap();
-    let (mut tail, mut lines) = (
-        world.hub(site).driver().unwrap().lost_tail().await.unwrap(),
-        Vec::new(),
-    );
+    let mut tail = world.hub(site).driver().unwrap().lost_tail().await.unwrap();
+    let mut lines = Vec::new();
     let text =
         |blob: Option<Blob>| blob.map_or("-".to_owned(), |blob| String::from_utf8(blob.0).unwrap());
     while let Some(page) = tail.next().await.unwrap() {
@@ -471,10 +478,8 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
             write_directly(world, US, put(key, "old", lease)).await;
         }
         catches_up(world, EU, US).await?;
-        let (isolated, base) = (
-            Fault::Isolate.inject(world, US).await,
-            History::of(world, US).last().next(),
-        );
+        let isolated = Fault::Isolate.inject(world, US).await;
+        let base = History::of(world, US).last().next();
         for op in [
             put("idle", "lost", lease),
             put("busy", "lost", lease),
@@ -500,7 +505,8 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
         assert_refused(world.fail_over(US).await, "diverged");
 
         // The list survives a compaction, and the other site's answer replaces a lost state file.
-        let (dir, last) = (world.hub(US).state_dir(), History::of(world, US).last());
+        let dir = world.hub(US).state_dir();
+        let last = History::of(world, US).last();
         let is_saved = || {
             std::fs::read_to_string(dir.join(format!("lost-tail-{base}.jsonl")))
                 .is_ok_and(|text| text.lines().count() == 3)
@@ -640,7 +646,8 @@ fn standby_with_a_foreign_write_cannot_become_the_home() {
 fn standby_behind_the_compaction_can_take_over() {
     scenario(SMALL, async |world| {
         catches_up(world, EU, US).await?;
-        let (down, had) = (world.hub(EU).crash(), History::of(world, EU).last());
+        let down = world.hub(EU).crash();
+        let had = History::of(world, EU).last();
         let mut last = Revision::ZERO;
         for key in ["a", "b", "c"] {
             last = world
@@ -688,14 +695,10 @@ fn mirror_does_not_continue_after_an_unreleased_revision_that_the_home_has_lost(
             ..SMALL
         },
         async |world| {
-            let (client, disk) = (
-                world.client(world.gateway(US)),
-                world.etcd[US].disk.lock().clone(),
-            );
-            let (index, unconfirmed) = (
-                disk.index(),
-                Fault::PartitionOneWay(US).inject(world, EU).await,
-            );
+            let client = world.client(world.gateway(US));
+            let disk = world.etcd[US].disk.lock().clone();
+            let index = disk.index();
+            let unconfirmed = Fault::PartitionOneWay(US).inject(world, EU).await;
             // The standby stores the write only after its subscription has ended, so it cannot release it either.
             let stalled = world.etcd[EU].stall();
             assert!(timeout(ms(100), client.put("lost")).await.is_err());
@@ -880,7 +883,8 @@ fn node_reports_no_leader_when_no_failover_can_help_it() {
                 ..AUTOMATIC
             },
             async |world| {
-                let (engine, mut cuts) = (world.gateway(SA).engine().unwrap(), Vec::new());
+                let engine = world.gateway(SA).engine().unwrap();
+                let mut cuts = Vec::new();
                 for &region in isolated {
                     let cut = move |from, to| from != to && (from == region || to == region);
                     cuts.push(
@@ -939,17 +943,17 @@ fn a_pause_works_without_the_home_and_outlasts_restarts() {
         };
         // The hubs that get the command are not elected, and have no link to another site.
         let _etcd = world.etcd[US].crash();
-        drop(Vec::from_iter(world.hubs_of(US).map(|hub| hub.crash())));
+        drop(world.hubs_of(US).map(|hub| hub.crash()).collect::<Vec<_>>());
         let has_started = || world.hub(US).site().is_some();
         world.until("the hub starts", has_started).await?;
         set_paused(US, true).await;
-        let _hubs = Vec::from_iter(world.hubs_of(US).map(|hub| hub.crash()));
+        let _hubs: Vec<_> = world.hubs_of(US).map(|hub| hub.crash()).collect();
         sleep(ms(15_000)).await;
         assert_eq!(world.home(), None);
 
         let standbys = || world.hubs_of(EU).chain(world.hubs_of(AP));
         let arbiter = world.arbiter.crash();
-        drop(Vec::from_iter(standbys().map(|hub| hub.crash())));
+        drop(standbys().map(|hub| hub.crash()).collect::<Vec<_>>());
         sleep(ms(3_000)).await;
         assert!(standbys().all(|hub| hub.site().unwrap().is_paused()));
         drop(arbiter);

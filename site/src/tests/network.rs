@@ -23,10 +23,11 @@ impl Heal {
 
 impl FromIterator<Heal> for Heal {
     fn from_iter<I: IntoIterator<Item = Heal>>(all: I) -> Self {
-        Self(Vec::from_iter(
+        Self(
             all.into_iter()
-                .flat_map(|mut heal| std::mem::take(&mut heal.0)),
-        ))
+                .flat_map(|mut heal| std::mem::take(&mut heal.0))
+                .collect::<Vec<_>>(),
+        )
     }
 }
 
@@ -105,9 +106,10 @@ impl Network {
     }
 
     pub(super) fn latency(&self, from: SocketAddr, to: SocketAddr) -> Duration {
-        match region_of(from) == region_of(to) {
-            true => Duration::from_millis(1),
-            false => self.round_trip / 2,
+        if region_of(from) == region_of(to) {
+            Duration::from_millis(1)
+        } else {
+            self.round_trip / 2
         }
     }
 

@@ -55,7 +55,8 @@ impl Installer {
         params.subject_alt_names.push(SanType::URI(
             format!("meridian://{name}").try_into().unwrap(),
         ));
-        let (key, dir) = (seeded_key(), self.dir.path().join(&name.name));
+        let key = seeded_key();
+        let dir = self.dir.path().join(&name.name);
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         fs::create_dir(&dir).unwrap();
         let write = |file: &str, text: String| {
@@ -126,9 +127,10 @@ impl Node {
         let is_hub = machine <= 3;
         let name = NodeName {
             region: region_name.to_owned(),
-            name: match is_hub {
-                true => format!("{region_name}-hub{machine}"),
-                false => format!("{region_name}-gateway"),
+            name: if is_hub {
+                format!("{region_name}-hub{machine}")
+            } else {
+                format!("{region_name}-gateway")
             },
         };
         let (state_dir, link) = installer.install(&name, is_hub);
@@ -198,7 +200,8 @@ impl Node {
     async fn shut_down(self: &Arc<Self>, hands_over: bool) -> Heal {
         let running = self.running.lock().clone();
         if let Some(running) = running {
-            let ((done, stopped), this) = (tokio::sync::oneshot::channel::<()>(), running.clone());
+            let (done, stopped) = tokio::sync::oneshot::channel::<()>();
+            let this = running.clone();
             let stop = async move {
                 if let Some(site) = this.site.get() {
                     if hands_over {
@@ -320,8 +323,9 @@ async fn attach(engine: Arc<Engine>, host: Arc<Host>, reset_log: Box<dyn Fn() + 
         gateway_urls: None,
         mirror: None,
     });
-    let (mut from_links, mut from_log, mut replaced) =
-        (host.topologies(), engine.topology(), engine.home_replaced());
+    let mut from_links = host.topologies();
+    let mut from_log = engine.topology();
+    let mut replaced = engine.home_replaced();
     from_links.mark_changed();
     loop {
         tokio::select! {

@@ -149,14 +149,12 @@ impl Bug {
 
     /// The installation, and a part of the violation.
     fn setup(self) -> (Setup, &'static str) {
-        let (two_hubs, pace) = (
-            Setup {
-                hubs: 2,
-                round_trip: ms(4),
-                ..SMALL
-            },
-            Some(ms(400)),
-        );
+        let two_hubs = Setup {
+            hubs: 2,
+            round_trip: ms(4),
+            ..SMALL
+        };
+        let pace = Some(ms(400));
         match self {
             Self::PositionIsOnlyANumber | Self::TrustsNewConnection => (
                 Setup {

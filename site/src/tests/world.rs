@@ -90,7 +90,8 @@ pub(super) struct World {
 impl World {
     /// The nodes start when the caller next waits.
     pub(super) fn start(setup: Setup) -> Arc<Self> {
-        let (network, installer) = (Network::new(setup.round_trip), Installer::new());
+        let network = Network::new(setup.round_trip);
+        let installer = Installer::new();
         let routes = network.clone();
         meridian_delegate::link::simulation::install(Box::new(move |from, to| {
             routes.route(from, to)
@@ -103,9 +104,12 @@ impl World {
             setup,
             etcd: (0..setup.sites).map(etcd).collect(),
             arbiter: etcd(ARBITER),
-            nodes: Vec::from_iter(hubs.chain([(US, 9), (SA, 9)]).map(|(region, machine)| {
-                Node::new((region, REGIONS[region]), machine, &installer, this.clone())
-            })),
+            nodes: hubs
+                .chain([(US, 9), (SA, 9)])
+                .map(|(region, machine)| {
+                    Node::new((region, REGIONS[region]), machine, &installer, this.clone())
+                })
+                .collect::<Vec<_>>(),
             network: network.clone(),
             observations: Arc::default(),
             excuses: Mutex::default(),
@@ -223,12 +227,14 @@ impl World {
                 seen.started >= since && seen.kind == kind && *seen.node == node.name.name
             })
         };
-        let nodes = Vec::from_iter(self.nodes.iter().filter(|node| selects(node)));
+        let nodes: Vec<_> = self.nodes.iter().filter(|node| selects(node)).collect();
         loop {
             let calls = nodes
                 .iter()
                 .flat_map(|node| [(node, Kind::Write), (node, Kind::LinearizableRead)]);
-            let missing = Vec::from_iter(calls.filter(|(node, kind)| !has_resumed(node, *kind)));
+            let missing: Vec<_> = calls
+                .filter(|(node, kind)| !has_resumed(node, *kind))
+                .collect();
             match missing.first() {
                 None => return Ok(()),
                 Some((node, kind)) if since.elapsed() > RECOVERY_TIMEOUT => {
@@ -279,10 +285,8 @@ impl World {
         request: MoveRequest,
         dry_run: bool,
     ) -> Checked {
-        let (hub, is_failover) = (
-            self.hub(site),
-            !matches!(request, MoveRequest::Switchover { .. }),
-        );
+        let hub = self.hub(site);
+        let is_failover = !matches!(request, MoveRequest::Switchover { .. });
         let driver = hub
             .driver()
             .filter(|_| !hub.is_frozen())
@@ -365,8 +369,11 @@ impl World {
                     let has_mirror = self
                         .status(site)
                         .is_some_and(|status| status.mirror.is_some());
-                    let _hubs =
-                        Vec::from_iter(self.hubs_of(site).filter(|_| has_mirror).map(Node::crash));
+                    let _hubs: Vec<_> = self
+                        .hubs_of(site)
+                        .filter(|_| has_mirror)
+                        .map(Node::crash)
+                        .collect();
                     let _down = self.etcd[site].crash();
                     *self.etcd[site].disk.lock() = MemoryDisk::with_full_history();
                     self.etcd[site].delayed.lock().clear();
@@ -379,7 +386,8 @@ impl World {
     /// The state of all nodes, for the report of a failed run.
     pub(super) fn describe(&self) -> String {
         let hubs = self.nodes.iter().filter_map(|node| {
-            let (site, name) = (node.site()?, &node.name.name);
+            let site = node.site()?;
+            let name = &node.name.name;
             let report = site.driver().map(|driver| driver.status()).map(|status| {
                 let mirror = status.mirror.map(|mirror| (mirror.state, mirror.reason));
                 format!(
@@ -442,9 +450,9 @@ impl Environment for World {
             name: node.name.name.clone(),
             region: node.name.region.clone(),
             first_home: REGIONS[US].to_owned(),
-            sites: BTreeMap::from_iter(
-                (0..setup.sites).map(|site| (REGIONS[site].to_owned(), addresses(site))),
-            ),
+            sites: (0..setup.sites)
+                .map(|site| (REGIONS[site].to_owned(), addresses(site)))
+                .collect::<BTreeMap<_, _>>(),
             state_dir: node.state_dir().to_owned(),
 
             recovery: None,
@@ -511,7 +519,8 @@ impl Environment for World {
         tasks.spawn_until_stopped("clients", async move {
             loop {
                 sleep(pace.mul_f64(fastrand::f64() * 2.0)).await;
-                let (stop, call) = (calls.token(), client.clone().act());
+                let stop = calls.token();
+                let call = client.clone().act();
                 calls.spawn(
                     "client",
                     async move { _ = stop.run_until_cancelled(call).await },

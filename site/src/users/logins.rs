@@ -357,7 +357,9 @@ impl Logins {
         let entries = &mut table.entries;
         entries.retain(|_, entry| entry.is_valid(IDLE_TTL_DEFAULT));
         let changed = entries.iter().filter(|(_, entry)| entry.sequence > after);
-        let changed = BTreeMap::from_iter(changed.map(|(id, entry)| (entry.sequence, (id, entry))));
+        let changed: BTreeMap<_, _> = changed
+            .map(|(id, entry)| (entry.sequence, (id, entry)))
+            .collect();
         let mut end = table.end;
         if let Some(next) = changed.keys().nth(BATCH_MAX) {
             end.sequence = next - 1;
@@ -430,7 +432,7 @@ fn nonce() -> Nonce {
 }
 
 fn jwt_expiry(token: &[u8]) -> Option<u64> {
-    let [_, claims, _] = Vec::from_iter(token.split(|byte| *byte == b'.'))[..] else {
+    let [_, claims, _] = token.split(|byte| *byte == b'.').collect::<Vec<_>>()[..] else {
         return None;
     };
     let claims: serde_json::Value =

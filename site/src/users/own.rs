@@ -122,11 +122,10 @@ impl OwnUsers {
 }
 
 fn in_use(login: &Credentials) -> String {
-    let fix = match login.is_builtin() {
-        true => "Meridian manages it",
-        false => {
-            "First run `meridian config set home.user=USER home.password_file=FILE` with the new login"
-        }
+    let fix = if login.is_builtin() {
+        "Meridian manages it"
+    } else {
+        "First run `meridian config set home.user=USER home.password_file=FILE` with the new login"
     };
     format!(
         "meridian: the nodes log in as {:?}, and this change would lock them out. {fix}",

@@ -128,7 +128,8 @@ impl UserState {
 
     /// Whether the standby in `region` may be recorded as in sync.
     pub(crate) fn is_in_sync(&self, region: &str) -> bool {
-        let (known, home) = (self.cache.known(), self.home.borrow());
+        let known = self.cache.known();
+        let home = self.home.borrow();
         let keeps_up = home.confirmed.get(region).is_some_and(|(theirs, at)| {
             theirs.version >= home.acknowledged && at.elapsed() < LAG_MAX
         });
@@ -153,7 +154,8 @@ impl UserState {
             }
         };
         self.wake.notify_one();
-        let (mut changes, mut is_stored) = (self.home.subscribe(), false);
+        let mut changes = self.home.subscribe();
+        let mut is_stored = false;
         loop {
             // Under one lock, so that no other standby gets in sync without this version.
             self.home.send_if_modified(|home| {
@@ -161,7 +163,7 @@ impl UserState {
                     .confirmed
                     .keys()
                     .filter(|region| home.has(region, &known));
-                is_stored = enough(&Vec::from_iter(regions.cloned()));
+                is_stored = enough(&regions.cloned().collect::<Vec<_>>());
                 if is_stored {
                     home.acknowledged = home.acknowledged.max(known.version);
                 }

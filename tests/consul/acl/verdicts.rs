@@ -92,10 +92,8 @@ impl Server {
         let token = create(self.consul, "token", links.clone()).await?;
         create(self.consul, &format!("token/{ANONYMOUS}"), links.clone()).await?;
         let secret = token["SecretID"].as_str().context("a secret")?;
-        let (mut verdicts, mut ids) = (
-            Vec::new(),
-            BTreeMap::from([("round", format!("{round:02}"))]),
-        );
+        let mut verdicts = Vec::new();
+        let mut ids = BTreeMap::from([("round", format!("{round:02}"))]);
         for line in STEPS
             .lines()
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -229,14 +227,12 @@ async fn compare(settings: &str) -> Result<()> {
         create(consul, "token", json!({}))
     })
     .await?;
-    let (theirs, (_cluster, _gateway, ours)) = (
-        Server {
-            consul,
-            dns,
-            is_real: true,
-        },
-        start(settings).await?,
-    );
+    let theirs = Server {
+        consul,
+        dns,
+        is_real: true,
+    };
+    let (_cluster, _gateway, ours) = start(settings).await?;
     let (ours, theirs) = tokio::try_join!(ours.run_all(), theirs.run_all())?;
     let mut differing = Vec::new();
     for (round, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
@@ -294,12 +290,14 @@ async fn no_route_shows_or_changes_anything_for_a_token_without_rights() -> Resu
         .split("const ROUTES")
         .nth(1)
         .and_then(|rest| rest.split("};").next());
-    let routes = Vec::from_iter(table.context("the routing table")?.split(';').filter_map(
-        |route| {
+    let routes: Vec<_> = table
+        .context("the routing table")?
+        .split(';')
+        .filter_map(|route| {
             let (pattern, handlers) = route.split_once("\" =>")?;
             Some((pattern.split_once('"')?.1, handlers))
-        },
-    ));
+        })
+        .collect();
     let mut missing = BTreeSet::new();
     for (pattern, handlers) in &routes {
         let methods = ["GET", "PUT", "POST", "DELETE"].into_iter();
@@ -316,10 +314,8 @@ async fn no_route_shows_or_changes_anything_for_a_token_without_rights() -> Resu
     );
     for (line, _) in &verdicts {
         let mut words = line.trim_start_matches('~').split([' ', '?']);
-        let (method, path) = (
-            words.next().unwrap_or_default(),
-            words.next().unwrap_or_default().trim_start_matches("/v1/"),
-        );
+        let method = words.next().unwrap_or_default();
+        let path = words.next().unwrap_or_default().trim_start_matches("/v1/");
         let matches = |pattern: &&str| match pattern.split_once('*') {
             Some((start, end)) => path
                 .strip_prefix(start)

@@ -81,11 +81,14 @@ impl Case {
     }
 
     pub(super) fn shape_name(&self) -> String {
-        let name = |group: &Group| match group.role == Role::Site {
-            true => group.machines.to_string(),
-            false => group.role.to_string(),
+        let name = |group: &Group| {
+            if group.role == Role::Site {
+                group.machines.to_string()
+            } else {
+                group.role.to_string()
+            }
         };
-        Vec::from_iter(self.shape.iter().map(name)).join("+")
+        self.shape.iter().map(name).collect::<Vec<_>>().join("+")
     }
 
     fn sites(&self) -> impl Iterator<Item = usize> {
@@ -162,7 +165,10 @@ fn departures(shape: Shape) -> Vec<Case> {
     let counts = |places: &[Place]| {
         [0, 1, 2].map(|region| places.iter().filter(|it| it.region == region).count())
     };
-    let mut open = BTreeSet::from_iter(subsets(shape, 0).iter().map(|subset| counts(subset)));
+    let mut open: BTreeSet<_> = subsets(shape, 0)
+        .iter()
+        .map(|subset| counts(subset))
+        .collect();
     let mut cases = Vec::new();
     while !open.is_empty() {
         let mut places = Vec::new();

@@ -73,14 +73,19 @@ impl<'a> Trial<'a> {
 
     async fn perform(&mut self) -> Result<()> {
         let mut overview = self.prepare().await?;
-        let mut regions = Vec::from_iter(self.case.shape.iter().map(|group| group.region));
+        let mut regions: Vec<_> = self.case.shape.iter().map(|group| group.region).collect();
         regions[IN_SYNC..].sort_by_key(|region| overview["verdict"]["successor"] != *region);
         let seats = self.seats().await?;
-        let ids = Vec::from_iter(self.case.places.iter().map(|place| {
-            let mut all = Vec::from_iter(self.running_in(regions[place.region]));
-            all.sort_by_key(|machine| !seats.contains(&machine.id));
-            all[place.machine].id.clone()
-        }));
+        let ids: Vec<_> = self
+            .case
+            .places
+            .iter()
+            .map(|place| {
+                let mut all: Vec<_> = self.running_in(regions[place.region]).collect();
+                all.sort_by_key(|machine| !seats.contains(&machine.id));
+                all[place.machine].id.clone()
+            })
+            .collect();
         self.check_writes().await?;
         self.note("ready");
         match self.case.action {
@@ -198,7 +203,7 @@ impl<'a> Trial<'a> {
         self.note(&format!("recover on {id}"));
         let machine = self.installation.machine(id);
         machine
-            .run(&Vec::from_iter(RECOVER.split(' ').skip(1)))
+            .run(&RECOVER.split(' ').skip(1).collect::<Vec<_>>())
             .await?;
         machine.run(&["recover", "--yes"]).await.map(drop)
     }
@@ -299,7 +304,7 @@ impl<'a> Trial<'a> {
 
     /// Writes through every gateway, and reads all acknowledged writes from it.
     async fn check_writes(&mut self) -> Result<()> {
-        for id in Vec::from_iter(self.hubs().map(|hub| hub.id.clone())) {
+        for id in self.hubs().map(|hub| hub.id.clone()).collect::<Vec<_>>() {
             let client = self.installation.client(&id)?;
             // An attempt that has failed may still be applied, so each has its own key.
             let write = async || {
@@ -390,7 +395,10 @@ async fn check_voters(member: &Client, expected: usize) -> Result<()> {
 }
 
 fn count_regions<'a>(machines: impl Iterator<Item = &'a Machine>) -> usize {
-    BTreeSet::from_iter(machines.map(|machine| &machine.region)).len()
+    machines
+        .map(|machine| &machine.region)
+        .collect::<BTreeSet<_>>()
+        .len()
 }
 
 fn findings(overview: &Value) -> impl Iterator<Item = &Value> {
@@ -408,7 +416,7 @@ fn advised_machines(overview: &Value) -> Vec<&str> {
 fn describe(overview: &Value) -> String {
     let critical = findings(overview).filter(|found| found["level"] == "critical");
     let lines = critical.map(|found| format!("{} {}", found["nodes"], found["text"]));
-    let lines = Vec::from_iter(lines).join("\n  ");
+    let lines = lines.collect::<Vec<_>>().join("\n  ");
     format!(
         "{} says {}\n  {lines}",
         overview["node"], overview["verdict"]

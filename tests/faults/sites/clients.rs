@@ -86,7 +86,7 @@ impl Clients {
         rng.shuffle(&mut regional);
         regional.sort_by_key(|n| &world.machine(*n).region);
         regional.dedup_by_key(|n| &world.machine(*n).region);
-        let regional = Vec::from_iter(regional.iter().map(|n| &world.ports[*n]));
+        let regional: Vec<_> = regional.iter().map(|n| &world.ports[*n]).collect();
         let consul = regional
             .iter()
             .map(|ports| format!("consul://{}", ports.consul.address));

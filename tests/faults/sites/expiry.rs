@@ -25,7 +25,8 @@ pub(super) async fn run(
 ) -> Result<usize> {
     let mut expiries = 0;
     for n in (0..).take_while(|_| !registers.is_stopped()) {
-        let (key, writer) = (format!("{prefix}expiring/{n}"), &clients[n % clients.len()]);
+        let key = format!("{prefix}expiring/{n}");
+        let writer = &clients[n % clients.len()];
         let write = async {
             let lease = writer.grant(2).await?;
             anyhow::Ok(

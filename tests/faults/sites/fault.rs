@@ -75,9 +75,10 @@ impl Fault {
         rng: &mut fastrand::Rng,
     ) -> Self {
         let machine = candidates[rng.usize(..candidates.len())];
-        match rng.bool() || kind == Kind::CutFromHome {
-            true => Self::new(kind, world.region(&world.machine(machine).region)),
-            false => Self::new(kind, [machine]),
+        if rng.bool() || kind == Kind::CutFromHome {
+            Self::new(kind, world.region(&world.machine(machine).region))
+        } else {
+            Self::new(kind, [machine])
         }
     }
 

@@ -87,7 +87,8 @@ impl Run<'_> {
         let mut all = Vec::new();
         for n in self.world.alive(|_| true) {
             let client = self.world.ports[if n == gateway { 0 } else { gateway }].root()?;
-            let (machine, started) = (self.world.machine_mut(n), Instant::now());
+            let machine = self.world.machine_mut(n);
+            let started = Instant::now();
             let event = async {
                 match kind {
                     Kind::Restart => {

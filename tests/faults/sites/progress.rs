@@ -29,9 +29,11 @@ pub(super) fn predict(world: &World, roles: &Roles, available: &[usize]) -> Outc
     let has_most =
         |group: &[usize]| 2 * group.iter().filter(|n| available.contains(n)).count() > group.len();
     let has_site = |region: &str| {
-        has_most(&Vec::from_iter(
-            (0..machines.len()).filter(|n| machines[*n].region == region),
-        ))
+        has_most(
+            &(0..machines.len())
+                .filter(|n| machines[*n].region == region)
+                .collect::<Vec<_>>(),
+        )
     };
     let has_all_sites = machines
         .iter()
@@ -93,7 +95,7 @@ pub(super) async fn follow_advice(world: &World, observer: &Machine) -> Result<(
     for command in [advised, &advised.replace("--dry-run", "--yes")] {
         log(&format!("  {}: {command}", machine.id));
         let output = machine
-            .run(&Vec::from_iter(command.split(' ').skip(1)))
+            .run(&command.split(' ').skip(1).collect::<Vec<_>>())
             .await?;
         output.lines().for_each(|line| log(&format!("    {line}")));
     }

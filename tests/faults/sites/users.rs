@@ -104,7 +104,8 @@ async fn change_users(
 ) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for n in (0..).take_while(|_| stopped.try_recv() == Err(oneshot::error::TryRecvError::Empty)) {
-        let (user, mut allowed) = (format!("user-{round}-{n}"), &STEPS[..0]);
+        let user = format!("user-{round}-{n}");
+        let mut allowed = &STEPS[..0];
         for step in 0..=n % STEPS.len() {
             sleep(INTERVAL).await;
             let change = async {

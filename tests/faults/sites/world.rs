@@ -154,11 +154,12 @@ impl World {
     /// The last one is the gateway.
     pub(super) async fn join_others(&mut self) -> Result<()> {
         let has_three_sites = env_number("MERIDIAN_THREE_SITES").unwrap_or(false);
-        let sites: &[&str] = match has_three_sites {
-            true => &["eu", "ap"],
-            false => &["us", "us", "eu", "eu", "eu"],
+        let sites: &[&str] = if has_three_sites {
+            &["eu", "ap"]
+        } else {
+            &["us", "us", "eu", "eu", "eu"]
         };
-        let mut others = Vec::from_iter(sites.iter().map(|region| (Role::Site, *region)));
+        let mut others: Vec<_> = sites.iter().map(|region| (Role::Site, *region)).collect();
         others.extend((!has_three_sites).then_some((Role::Witness, "ap")));
         others.push((Role::Gateway, "sa"));
         for (role, region) in others {
@@ -188,13 +189,17 @@ impl World {
     }
 
     pub(super) fn ids(&self, machines: &[usize]) -> Vec<String> {
-        Vec::from_iter(machines.iter().map(|n| self.machine(*n).id.clone()))
+        machines
+            .iter()
+            .map(|n| self.machine(*n).id.clone())
+            .collect::<Vec<_>>()
     }
 
     /// Returns the machines that meet `condition` and are not lost.
     pub(super) fn alive(&self, condition: impl Fn(&Machine) -> bool) -> Vec<usize> {
         let all = 0..self.installation.machines().len();
-        Vec::from_iter(all.filter(|n| !self.lost.contains(n) && condition(self.machine(*n))))
+        all.filter(|n| !self.lost.contains(n) && condition(self.machine(*n)))
+            .collect::<Vec<_>>()
     }
 
     pub(super) fn region(&self, region: &str) -> Vec<usize> {
@@ -230,9 +235,10 @@ impl World {
             let machine = self.machine_mut(n);
             machine.check_running()?;
             disk::free(machine)?;
-            match machine.is_started() {
-                true => machine.thaw()?,
-                false => machine.start()?,
+            if machine.is_started() {
+                machine.thaw()?
+            } else {
+                machine.start()?
             }
         }
         Ok(())

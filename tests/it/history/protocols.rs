@@ -37,7 +37,8 @@ struct Everything {
 
 impl Everything {
     async fn start(home: &Cluster, mut plan: GatewayPlan, login_lines: &str) -> Result<Self> {
-        let ([zookeeper], dir) = (ports::free()?, home.dir().display());
+        let [zookeeper] = ports::free()?;
+        let dir = home.dir().display();
         fs::write(home.dir().join("tokens"), TOKEN)?;
         plan.env.push((
             "MERIDIAN__ADMIN__TOKEN_FILE".into(),
@@ -48,7 +49,8 @@ impl Everything {
         );
         let lines = format!("tokens = [\"consul-secret-token\"]\n{login_lines}");
         let started = ConsulGateway::start(&plan, &lines).await?;
-        let (gateway, consul) = (started.gateway, started.consul);
+        let gateway = started.gateway;
+        let consul = started.consul;
         Ok(Self {
             gateway,
             consul,
@@ -111,7 +113,8 @@ async fn create(client: &mut ZooKeeper, path: &str, flags: i32) -> Result<String
 async fn consul_keys_and_zookeeper_nodes_return_under_their_own_names() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
     let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
-    let (admin, mut zookeeper) = (all.gateway.admin, all.zookeeper("ann:secret").await?);
+    let admin = all.gateway.admin;
+    let mut zookeeper = all.zookeeper("ann:secret").await?;
     all.consul(Method::PUT, "kv/web/port?flags=7", "80").await?;
     let session = all.consul(Method::PUT, "session/create", "").await?;
     all.consul(
@@ -300,11 +303,10 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
         &login_lines,
     )
     .await?;
-    let (admin, anonymous) = (all.gateway.admin, all.gateway.connect()?);
-    let (root, ann) = (
-        users::login(&anonymous, "root").await?,
-        users::login(&anonymous, "ann").await?,
-    );
+    let admin = all.gateway.admin;
+    let anonymous = all.gateway.connect()?;
+    let root = users::login(&anonymous, "root").await?;
+    let ann = users::login(&anonymous, "ann").await?;
     root.write("b", "secret of b").await?;
     let written = root.write("a", "secret of a").await?;
     users::set_password(&root, "zk", PASSWORD).await?;
@@ -402,7 +404,11 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
     }
     // Reading the tree's keys does not permit to change it.
     let grant = "role grant-permission ann read meridian/v1/zookeeper/ --prefix --user".split(' ');
-    home.etcdctl(&Vec::from_iter(grant.chain([&*format!("root:{PASSWORD}")])))?;
+    home.etcdctl(
+        &grant
+            .chain([&*format!("root:{PASSWORD}")])
+            .collect::<Vec<_>>(),
+    )?;
     run(
         admin,
         &format!("undo --zookeeper /z --to-revision 1 --yes {as_ann}"),
@@ -511,11 +517,10 @@ async fn audit_log_reports_what_it_could_not_write_and_rotates() -> Result<()> {
                     .map(|n| op_put(format!("{n:0>500}"), ""))
                     .collect()))
                 .await?;
-            let files = Vec::from_iter(
-                fs::read_dir(&dir)?
-                    .flatten()
-                    .map(|file| fs::read_to_string(file.path()).unwrap_or_default()),
-            );
+            let files: Vec<_> = fs::read_dir(&dir)?
+                .flatten()
+                .map(|file| fs::read_to_string(file.path()).unwrap_or_default())
+                .collect();
             ensure!(
                 files.len() > 1 && files.concat().contains(r#""event":"dropped""#),
                 "{} files",

@@ -25,7 +25,8 @@ async fn random_revisions_equal_the_home_after_faults() -> Result<()> {
     let Some(program) = require("SeaweedFS", release::seaweedfs())? else {
         return Ok(());
     };
-    let (_permit, dir) = (permit().await, tempfile::tempdir()?);
+    let _permit = permit().await;
+    let dir = tempfile::tempdir()?;
     // The short run shares its machine, so it has users but no logins.
     let start = async {
         if Campaign::from_env().is_timed() {
@@ -42,7 +43,8 @@ async fn random_revisions_equal_the_home_after_faults() -> Result<()> {
         s3::Server::start(&program, Ipv4Addr::LOCALHOST, dir.path()),
         start
     )?;
-    let (key, bucket) = (dir.path().join("key"), TcpWan::start(server.address).await?);
+    let key = dir.path().join("key");
+    let bucket = TcpWan::start(server.address).await?;
     fs::write(&key, KEY)?;
     let result = run(&mut sites, &bucket, &key).await;
     sites.explain(result)
@@ -65,11 +67,10 @@ async fn snapshots(sites: &Installation, region: usize) -> Result<String> {
 }
 
 async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()> {
-    let (campaign, started) = (Campaign::from_env(), Instant::now());
-    let (restores, mut random) = (
-        if campaign.is_timed() { 50 } else { 2 },
-        fastrand::Rng::with_seed(campaign.seed),
-    );
+    let campaign = Campaign::from_env();
+    let started = Instant::now();
+    let restores = if campaign.is_timed() { 50 } else { 2 };
+    let mut random = fastrand::Rng::with_seed(campaign.seed);
     let url = format!("s3://archive/sites?endpoint={}", bucket.endpoint());
     let mut plaintext = Vec::new();
     for site in 0..SITES.len() {
@@ -82,7 +83,8 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
                 .await?,
         );
     }
-    let (mut home, mut id) = (sites.settle().await?.home, 1_000);
+    let mut home = sites.settle().await?.home;
+    let mut id = 1_000;
     let first = archived(sites.hubs[home].admin(), 1).await?.windows[0].first;
     let dry_run = || {
         let key = format!("--key-file={}", key.display());
@@ -117,7 +119,9 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         target(home).fill(Protocol::Etcd, 500).await?;
     }
     // The home compacts its history, so each revision to restore is noted with its round and its keys.
-    let (mut samples, mut sampled, mut choices) = (Vec::new(), first - 1, random.fork());
+    let mut samples = Vec::new();
+    let mut sampled = first - 1;
+    let mut choices = random.fork();
     let mut write = async |sites: &Installation, home: usize| {
         id += 1;
         sites.gateways[home].write("ready", "x").await?;
@@ -128,7 +132,10 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
     {
         // Half of the attacks write.
         let is_wanted = |name| ["small-writes", "locks"].contains(&name) == (round % 2 == 0);
-        let wanted = Vec::from_iter(attacks.iter().filter(|attack| is_wanted(attack.name)));
+        let wanted: Vec<_> = attacks
+            .iter()
+            .filter(|attack| is_wanted(attack.name))
+            .collect();
         let attacker = choices.choice(wanted).cloned().map(|mut attack| {
             println!(
                 "round {round}: the home is {}, attacked with {}",
@@ -205,10 +212,8 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
             "{status:?}"
         );
 
-        let (client, to) = (
-            sites.hubs[home].site_etcd()?,
-            format!("--to-revision={lost}"),
-        );
+        let client = sites.hubs[home].site_etcd()?;
+        let to = format!("--to-revision={lost}");
         ensure!(
             contents(&client, lost).await? != lost_keys,
             "the failover has lost nothing"
@@ -239,10 +244,8 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         }
 
         // The archiver has the users from its hub.
-        let (gateway, before) = (
-            sites.gateways[home].connect()?,
-            snapshots(sites, home).await?,
-        );
+        let gateway = sites.gateways[home].connect()?;
+        let before = snapshots(sites, home).await?;
         let (id, ttl) = keyless(round);
         gateway.lease_grant(LeaseGrantRequest { id, ttl }).await?;
         users::add(&gateway, &format!("user-{round}"), "root").await?;
@@ -264,18 +267,14 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         );
         sampled = client.revision().await?;
     }
-    let (client, gateway) = (
-        sites.hubs[home].site_etcd()?,
-        sites.gateways[home].connect()?,
-    );
+    let client = sites.hubs[home].site_etcd()?;
+    let gateway = sites.gateways[home].connect()?;
     for (round, revision, keys) in &samples {
         let to = format!("--to-revision={revision}");
         let restored = Restored::start(Release::newest()?, (&url, key), &[&to]).await?;
         restored.has(&client, *revision, keys).await?;
-        let (users, leases) = (
-            users::describe(&restored.client).await?.concat(),
-            restored.leases().await?,
-        );
+        let users = users::describe(&restored.client).await?.concat();
+        let leases = restored.leases().await?;
         // What followed the revision's own round may count from an earlier poll.
         for other in (0..round + 2).filter(|other| other != round) {
             let found = [
@@ -303,7 +302,7 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         },
     )
     .await?;
-    let revisions = Vec::from_iter(samples.iter().map(|sample| sample.1));
+    let revisions: Vec<_> = samples.iter().map(|sample| sample.1).collect();
     println!("restored {restores} of the revisions {first} to {sampled}: {revisions:?}");
     Ok(())
 }

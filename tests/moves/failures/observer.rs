@@ -118,10 +118,11 @@ impl Observer {
     ) -> Result<Self> {
         let url = trial.sites.gateways[1].endpoint();
         let watch_start = trial.sites.revision("us").await? + 1;
-        let watch = match loses_writes {
+        let watch = if loses_writes {
             // A gateway can only cancel a watch that is open.
-            true => Watcher::on_one_stream("the watch", &url, PREFIX, watch_start),
-            false => Watcher::start("the watch", &url, PREFIX, watch_start),
+            Watcher::on_one_stream("the watch", &url, PREFIX, watch_start)
+        } else {
+            Watcher::start("the watch", &url, PREFIX, watch_start)
         };
         let mut tasks = JoinSet::new();
         for request in [ProbeKind::Write, ProbeKind::LinearizableRead] {

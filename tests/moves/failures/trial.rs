@@ -78,9 +78,10 @@ impl Trial {
         home.connect(0)?.put(request::put("first", "")).await?;
         let standby = standby::start_from_snapshot(&home, &plan(&[Target::StandbyQuorum])?).await?;
         let leader = home.leader().await?;
-        let direct = match scenario.steps.contains(&Step::Restore(Target::Home)) {
-            true => Some(Gateway::start(&GatewayPlan::new(home.endpoints())).await?),
-            false => None,
+        let direct = if scenario.steps.contains(&Step::Restore(Target::Home)) {
+            Some(Gateway::start(&GatewayPlan::new(home.endpoints())).await?)
+        } else {
+            None
         };
         let groups = [
             Group::site("us", 1),
@@ -166,7 +167,8 @@ impl Trial {
         for url in urls {
             let copy = Client::connect(&url)?;
             poll(&format!("{url} equals the home"), async || {
-                let (expected, actual) = (client_keys(&home).await?, client_keys(&copy).await?);
+                let expected = client_keys(&home).await?;
+                let actual = client_keys(&copy).await?;
                 ensure!(
                     expected == actual,
                     "{} keys at the home, {} here",

@@ -12,7 +12,8 @@ use super::Api;
 /// Deletes a namespace, and restores it with the steps in `docs/undo.md`.
 pub(super) async fn delete_and_restore(sites: &Installation, apis: &[Api]) -> Result<()> {
     const NAMESPACE: &str = "/api/v1/namespaces/shop";
-    let (metadata, labels) = (json!({"name": "web"}), json!({"app": "web"}));
+    let metadata = json!({"name": "web"});
+    let labels = json!({"app": "web"});
     // Without a kubelet, a pod that has a node never ends. No node has these labels.
     let pod = json!({"nodeSelector": labels, "containers": [{"name": "web", "image": "web"}]});
     let template = json!({"metadata": {"labels": labels}, "spec": pod});
@@ -85,17 +86,18 @@ pub(super) async fn delete_and_restore(sites: &Installation, apis: &[Api]) -> Re
     })
     .await?;
 
-    let (admin, started) = (sites.gateways[1].admin(), Instant::now());
+    let admin = sites.gateways[1].admin();
+    let started = Instant::now();
     let meridian = |line: String| {
         let line = format!("{line} --no-values --limit 1000000 --json --admin {admin}");
-        let (status, output) = run_cli(&Vec::from_iter(line.split(' ')), &[])?;
+        let (status, output) = run_cli(&line.split(' ').collect::<Vec<_>>(), &[])?;
         ensure!(status == Some(0), "{line}: {output}");
         let lines = output
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        Ok(Vec::from_iter(
-            lines.filter(|line| line["line"] == "change"),
-        ))
+        Ok(lines
+            .filter(|line| line["line"] == "change")
+            .collect::<Vec<_>>())
     };
     // The first change has created the namespace, and the second has started its deletion.
     let revision = meridian("history /registry/namespaces/shop".to_owned())?[1]["revision"]
@@ -105,10 +107,10 @@ pub(super) async fn delete_and_restore(sites: &Installation, apis: &[Api]) -> Re
     let plan = meridian(format!(
         "undo --prefix /registry/ --to-revision {revision} --dry-run"
     ))?;
-    let kinds = BTreeSet::from_iter(
-        plan.iter()
-            .filter_map(|change| Some(change["key"].as_str()?.rsplit_once("/shop/")?.0)),
-    );
+    let kinds: BTreeSet<_> = plan
+        .iter()
+        .filter_map(|change| Some(change["key"].as_str()?.rsplit_once("/shop/")?.0))
+        .collect();
     for kind in &kinds {
         if ![
             "/pods",

@@ -32,7 +32,8 @@ async fn faults_of_the_archive_fire_their_alerts() -> Result<()> {
     // The check of the series needs a node that is not restarted.
     let other = crate::archive::Archived::start("7days").await?;
     let prometheus = Prometheus::start(vec![archived.gateway.admin, other.gateway.admin]).await?;
-    let (log, away) = (archived.path("archive/log"), archived.path("away"));
+    let log = archived.path("archive/log");
+    let away = archived.path("away");
     fs::rename(&log, &away)?;
     fs::write(&log, "not a directory")?;
     archived.client.write("k", "1").await?;

@@ -36,14 +36,15 @@ impl Prometheus {
     /// Starts scraping `targets`, and waits until no alert is active.
     pub(super) async fn start(targets: Vec<SocketAddr>) -> Result<Self> {
         stdout_of(Command::new("promtool").args(["check", "rules", RULES]))?;
-        let (mut dir, [address]) = (
-            TempDir::with_prefix("meridian-prometheus-")?,
-            ports::free()?,
-        );
+        let mut dir = TempDir::with_prefix("meridian-prometheus-")?;
+        let [address] = ports::free()?;
         dir.disable_cleanup(env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         fs::write(
             dir.path().join("rules.yml"),
-            String::from_iter(fs::read_to_string(RULES)?.lines().map(shorten)),
+            fs::read_to_string(RULES)?
+                .lines()
+                .map(shorten)
+                .collect::<String>(),
         )?;
         let config = json!({
             "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
@@ -80,7 +81,7 @@ impl Prometheus {
     }
 
     async fn query(&self, query: &str) -> Result<Vec<Value>> {
-        let query = String::from_iter(query.bytes().map(|byte| format!("%{byte:02x}")));
+        let query: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let response =
             plain_http::admin_json(self.address, &format!("/api/v1/query?query={query}")).await?;
         response["data"]["result"]
@@ -135,7 +136,10 @@ impl Prometheus {
     /// Checks that each node that was not restarted still has every series that it ever had.
     async fn check_series(&self) -> Result<()> {
         let series = |samples: Vec<Value>| {
-            BTreeSet::from_iter(samples.iter().map(|sample| sample["metric"].to_string()))
+            samples
+                .iter()
+                .map(|sample| sample["metric"].to_string())
+                .collect::<BTreeSet<_>>()
         };
         let running = "and on (instance) changes(process_start_time_seconds[1h]) == 0 and on (instance) up == 1";
         wait("no series is missing", async || {
@@ -174,12 +178,11 @@ impl Prometheus {
     pub(super) async fn check_dashboard(&self) -> Result<()> {
         let dashboard: Value = serde_json::from_slice(&fs::read(DASHBOARD)?)?;
         let panels = dashboard["panels"].as_array().context("no panels")?;
-        let targets = Vec::from_iter(
-            panels
-                .iter()
-                .filter_map(|panel| panel["targets"].as_array())
-                .flatten(),
-        );
+        let targets: Vec<_> = panels
+            .iter()
+            .filter_map(|panel| panel["targets"].as_array())
+            .flatten()
+            .collect();
         ensure!(!targets.is_empty(), "the dashboard has no queries");
         for target in &targets {
             let mut query = target["expr"]

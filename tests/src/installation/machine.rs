@@ -142,7 +142,8 @@ impl Machine {
     /// Puts the machine behind the emulator, as if behind a NAT.
     pub(super) async fn emulate(&mut self, host: Host) -> Result<()> {
         let at = |port| SocketAddr::from((self.address, port));
-        let (private, mut tcp) = (at(PRIVATE_PORT), None);
+        let private = at(PRIVATE_PORT);
+        let mut tcp = None;
         match self.role {
             Role::Site => {
                 host.expose(Port::Hub, at(HUB_PORT), private)?;
@@ -417,9 +418,10 @@ impl Machine {
     }
 
     pub fn signal_node(&self, signal: Signal) -> Result<()> {
-        match self.is_started() {
-            true => self.process.signal(signal),
-            false => Ok(()),
+        if self.is_started() {
+            self.process.signal(signal)
+        } else {
+            Ok(())
         }
     }
 

@@ -117,13 +117,16 @@ impl Network {
         stdout_of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
         fs::create_dir_all("/run/netns")?;
         let ports = Arc::new((0..=TEST).map(create_port).collect::<Result<Vec<_>>>()?);
-        let (network, (queue, in_flight)) = (Self::default(), sync_channel(IN_FLIGHT_PACKETS_MAX));
+        let network = Self::default();
+        let (queue, in_flight) = sync_channel(IN_FLIGHT_PACKETS_MAX);
         for from in 0..=TEST {
-            let (ports, queue, loss) = (ports.clone(), queue.clone(), network.loss_percent.clone());
+            let ports = ports.clone();
+            let queue = queue.clone();
+            let loss = network.loss_percent.clone();
             let blocked = network.is_hub_blocked.clone();
             thread::spawn(move || {
-                let (mut rng, mut packet) =
-                    (fastrand::Rng::with_seed(seed ^ from as u64), [0; MTU]);
+                let mut rng = fastrand::Rng::with_seed(seed ^ from as u64);
+                let mut packet = [0; MTU];
                 while let Ok(length) = ports[from].recv(&mut packet) {
                     let to = usize::from(packet[17].wrapping_sub(100));
                     if to > TEST || packet[16..20] != address(to).octets() {

@@ -76,7 +76,8 @@ impl Installation {
             SETTLE_TIMEOUT,
             &format!("{region} receives one copy per hub"),
             || async {
-                let (mut copies, mut hubs) = (0, BTreeSet::new());
+                let mut copies = 0;
+                let mut hubs = BTreeSet::new();
                 for n in self.gateways_in(region) {
                     let link = self.gateways[n].process.link().await?;
                     hubs.insert(link.hub()?.to_owned());

@@ -137,7 +137,8 @@ impl Installation {
     /// Waits until the checks of a switchover pass, makes one that must succeed, and waits until the sites have settled.
     pub async fn switch_over(&self, from: &str, to: &str, options: &[&str]) -> Result<()> {
         let command = [&["move", "switchover", "--to", to], options].concat();
-        let (home, dry_run) = (self.site(from), [&command[..], &["--dry-run"]].concat());
+        let home = self.site(from);
+        let dry_run = [&command[..], &["--dry-run"]].concat();
         poll("the checks pass", || home.run(&dry_run)).await?;
         println!("{}", self.explain(home.run(&command).await)?);
         self.wait_settled(to).await
@@ -159,7 +160,8 @@ impl Installation {
 
     /// Returns the roles, or a site that needs a rebuild. Fails in any other state.
     async fn roles(&self, revision: i64) -> Result<Result<Roles, usize>> {
-        let (sites, mut statuses) = (self.sites(), Vec::new());
+        let sites = self.sites();
+        let mut statuses = Vec::new();
         for region in &sites {
             statuses.push(self.site(region).site_status().await?);
         }
@@ -169,7 +171,8 @@ impl Installation {
             .iter()
             .position(leads)
             .with_context(|| format!("no site leads: {}", Value::from(&statuses[..])))?;
-        let (leader, mut in_sync) = (&statuses[home], None);
+        let leader = &statuses[home];
+        let mut in_sync = None;
         for (site, status) in statuses
             .iter()
             .enumerate()
@@ -202,9 +205,11 @@ impl Installation {
     /// Rebuilds an external cluster of one member, as the runbook describes. Its hubs keep running.
     pub async fn rebuild(&mut self, region: &str) -> Result<()> {
         println!("rebuilding {region}");
-        let (hub, cluster) = (self.site(region), self.cluster(region));
+        let hub = self.site(region);
+        let cluster = self.cluster(region);
         let scratch = TempDir::new_in(cluster.dir())?;
-        let (old, new) = (cluster.data_dir(0), scratch.path().join("new"));
+        let old = cluster.data_dir(0);
+        let new = scratch.path().join("new");
         let (name, peer) = &cluster.members()[0];
         let command = [
             "mirror",

@@ -100,7 +100,8 @@ impl Host {
     /// Forwards the datagrams for `public` to `private`, where the process listens.
     pub fn expose(&self, port: Port, public: SocketAddr, private: SocketAddr) -> Result<()> {
         let listener = Arc::new(Socket::bind_to(public)?);
-        let (state, to) = (Arc::downgrade(&self.state), self.index);
+        let state = Arc::downgrade(&self.state);
+        let to = self.index;
         spawn("wan-in", move || {
             dispatch(&state, &listener, (to, port), private)
         })
@@ -135,9 +136,12 @@ impl Host {
     /// Sets whether its datagrams to `other` are dropped.
     pub fn cut_towards(&self, other: &Self, is_cut: bool) {
         let pair = (self.index, other.index);
-        self.change(|state| match is_cut {
-            true => _ = state.cuts.insert(pair),
-            false => _ = state.cuts.remove(&pair),
+        self.change(|state| {
+            if is_cut {
+                _ = state.cuts.insert(pair);
+            } else {
+                _ = state.cuts.remove(&pair);
+            }
         });
     }
 

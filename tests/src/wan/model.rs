@@ -187,7 +187,8 @@ mod tests {
     use super::*;
 
     fn deliveries(seed: u64, conditions: Conditions) -> Vec<Delivery> {
-        let (mut path, start) = (PathModel::new(seed), Instant::now());
+        let mut path = PathModel::new(seed);
+        let start = Instant::now();
         (0..10_000u64)
             .map(|n| path.schedule(start + Duration::from_micros(n * 100), 1_200, &conditions))
             .collect()
@@ -247,7 +248,8 @@ mod tests {
             jitter: Duration::from_millis(5),
             ..Conditions::default()
         };
-        let (mut path, start) = (PathModel::new(1), Instant::now());
+        let mut path = PathModel::new(1);
+        let start = Instant::now();
         let mut before = start;
         for n in 0..1_000u64 {
             let now = start + Duration::from_micros(n * 50);
@@ -290,7 +292,8 @@ mod tests {
             bytes_per_second: Some(125_000),
             ..Conditions::default()
         };
-        let (mut path, now) = (PathModel::new(1), Instant::now());
+        let mut path = PathModel::new(1);
+        let now = Instant::now();
         let deliveries: Vec<Delivery> = (0..100)
             .map(|_| path.schedule(now, 1_250, &conditions))
             .collect();

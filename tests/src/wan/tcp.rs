@@ -144,10 +144,8 @@ impl Proxy {
         drop((client.set_nodelay(true), server.set_nodelay(true)));
         let (client_in, client_out) = client.into_split();
         let (server_in, server_out) = server.into_split();
-        let (forward, reverse) = (
-            self.pump(FORWARD, seeds[FORWARD], client_in, server_out),
-            self.pump(REVERSE, seeds[REVERSE], server_in, client_out),
-        );
+        let forward = self.pump(FORWARD, seeds[FORWARD], client_in, server_out);
+        let reverse = self.pump(REVERSE, seeds[REVERSE], server_in, client_out);
         let mut directions = self.directions.clone();
         tokio::select! {
             ((), ()) = async { tokio::join!(forward, reverse) } => {}
@@ -269,10 +267,8 @@ fn rate(direction: usize, directions: &Directions) -> Option<f64> {
     let path = directions[direction]
         .bytes_per_second
         .map(|rate| rate.max(1) as f64);
-    let (loss, seconds) = (
-        directions[direction].loss,
-        round_trip(directions).as_secs_f64(),
-    );
+    let loss = directions[direction].loss;
+    let seconds = round_trip(directions).as_secs_f64();
     if loss <= 0.0 || seconds <= 0.0 {
         return path;
     }

@@ -175,7 +175,8 @@ impl Shared {
             return None;
         }
         let socket = Arc::new(Socket::bind().ok()?);
-        let (shared, reader) = (self.clone(), socket.clone());
+        let shared = self.clone();
+        let reader = socket.clone();
         spawn("wan-reply", move || shared.reply_loop(client, &reader)).ok()?;
         sessions.insert(client, (socket.clone(), Instant::now()));
         Some(socket)

@@ -207,7 +207,8 @@ impl Etcd {
     /// Kills member `n` if it is running, and starts it with its existing data. Does not wait for it.
     pub fn restart(&mut self, n: usize) -> Result<()> {
         self.kill(n);
-        let (member, release) = (&self.members[n], self.release());
+        let member = &self.members[n];
+        let release = self.release();
         let mut command = member.command(&release.etcd, &self.members);
         command.args(["--logger=zap", "--log-outputs=stderr"]);
         if let Some(tls) = &self.config.tls {

@@ -109,7 +109,8 @@ impl Process {
         mut probe: impl FnMut() -> F,
     ) -> Result<()> {
         let result = eventually(TIMEOUT, &format!("{} is ready", self.name), || {
-            let (status, probe) = (self.exit_status(), probe());
+            let status = self.exit_status();
+            let probe = probe();
             async move {
                 match status? {
                     Some(status) => Ok(Err(anyhow!("the process ended with {status}"))),

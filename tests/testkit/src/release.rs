@@ -154,7 +154,8 @@ fn find() -> Vec<Release> {
 
 /// Returns the release whose `etcd` and `etcdctl` are in `dir`.
 pub fn inspect(dir: &Path) -> Option<Release> {
-    let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
+    let etcd = dir.join("etcd");
+    let etcdctl = dir.join("etcdctl");
     if !etcdctl.is_file() {
         return None;
     }

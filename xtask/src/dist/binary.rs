@@ -25,11 +25,10 @@ pub(super) fn build(workspace: &Workspace, arch: Arch) -> Result<PathBuf> {
 
     let paths = path_replacements(workspace, &libraries)?;
     let flags = |flag: &str| {
-        Vec::from_iter(
-            paths
-                .iter()
-                .map(|(from, to)| format!("{flag}={}={to}", from.display())),
-        )
+        paths
+            .iter()
+            .map(|(from, to)| format!("{flag}={}={to}", from.display()))
+            .collect::<Vec<_>>()
     };
     let variable = target.replace('-', "_");
     let mut cargo = workspace.cargo(["rustc", "--locked", "--profile=dist", "--target", &target]);

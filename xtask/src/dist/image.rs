@@ -111,7 +111,8 @@ struct Blobs(PathBuf);
 
 impl Blobs {
     fn add_file(&self, media_type: &str, file: &Path) -> Result<Value> {
-        let (digest, size) = (sha256(file)?, file.metadata()?.len());
+        let digest = sha256(file)?;
+        let size = file.metadata()?.len();
         fs::rename(file, self.0.join(&digest))?;
         Ok(json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size }))
     }

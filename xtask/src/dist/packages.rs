@@ -117,7 +117,7 @@ fn deb(release: &Release<'_>, arch: Arch, version: &str, root: &Path) -> Result<
     )?;
     let mut find = release.tool("find");
     let files = process::output(find.current_dir(root).args(["usr", "-type", "f"]))?;
-    let mut files = Vec::from_iter(files.lines());
+    let mut files: Vec<_> = files.lines().collect();
     files.sort_unstable();
     let mut kibibytes = 0;
     for file in &files {

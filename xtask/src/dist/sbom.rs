@@ -27,10 +27,12 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
 
     let lock: toml::Table = fs::read_to_string(release.source("Cargo.lock"))?.parse()?;
     let locked = lock["package"].as_array().into_iter().flatten();
-    let checksums = BTreeMap::from_iter(locked.filter_map(|package| {
-        let field = |name: &str| package.get(name)?.as_str();
-        Some(((field("name")?, field("version")?), field("checksum")?))
-    }));
+    let checksums: BTreeMap<_, _> = locked
+        .filter_map(|package| {
+            let field = |name: &str| package.get(name)?.as_str();
+            Some(((field("name")?, field("version")?), field("checksum")?))
+        })
+        .collect();
 
     let rustc = process::output(release.workspace.program("rustc").arg("--version"))?;
     let mut components = vec![json!({

@@ -40,7 +40,8 @@ pub(super) fn of_nodes(
     local: Option<(&str, &HostReport)>,
     hides_outage: bool,
 ) -> Vec<Finding> {
-    let (observation, mut all) = (installation.observation, Vec::new());
+    let observation = installation.observation;
+    let mut all = Vec::new();
     let mut nodes = Vec::from_iter(&observation.nodes);
     nodes.sort_by_key(|node| node.site().is_none());
     for node in nodes {
@@ -58,11 +59,14 @@ pub(super) fn of_nodes(
         .unobserved()
         .filter(|(machine, _)| machine.has_started)
     {
-        let found = runs.map(|runs| match runs {
-            true => Check::Health.ok("ready"),
-            false => Check::Health
-                .found(Level::Warning, format!("no status: {NOT_CONNECTED}"))
-                .advise(Some("meridian doctor"), FAILURES),
+        let found = runs.map(|runs| {
+            if runs {
+                Check::Health.ok("ready")
+            } else {
+                Check::Health
+                    .found(Level::Warning, format!("no status: {NOT_CONNECTED}"))
+                    .advise(Some("meridian doctor"), FAILURES)
+            }
         });
         all.extend(found.map(|finding| finding.about(&machine.name)));
     }
@@ -92,11 +96,11 @@ pub(super) fn of_nodes(
         .responding()
         .filter(|node| node.site().is_some());
     let hosts = hubs.map(|hub| (&*hub.name, &hub.status.host)).chain(local);
-    for key in BTreeSet::from_iter(
-        hosts
-            .clone()
-            .flat_map(|(_, host)| host.shared_settings.keys().take(FINDINGS_MAX)),
-    ) {
+    for key in hosts
+        .clone()
+        .flat_map(|(_, host)| host.shared_settings.keys().take(FINDINGS_MAX))
+        .collect::<BTreeSet<_>>()
+    {
         let values = hosts
             .clone()
             .filter_map(|(name, host)| Some((&**host.shared_settings.get(key)?, name)));
@@ -148,12 +152,16 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     {
         problems.push(format!("not ready: {why}"));
     }
-    let mut all = Vec::from_iter(problems.into_iter().take(FINDINGS_MAX).map(|text| {
-        let command = (!text.contains("`meridian ")).then_some("meridian status --details");
-        Check::Health
-            .found(Level::Critical, text)
-            .advise(command, FAILURES)
-    }));
+    let mut all: Vec<_> = problems
+        .into_iter()
+        .take(FINDINGS_MAX)
+        .map(|text| {
+            let command = (!text.contains("`meridian ")).then_some("meridian status --details");
+            Check::Health
+                .found(Level::Critical, text)
+                .advise(command, FAILURES)
+        })
+        .collect();
     all.extend(
         status
             .not_serving
@@ -230,12 +238,11 @@ fn of_local_reads(site: &SiteStatus) -> Vec<Finding> {
         )),
     ];
     let fix = "Name other prefixes with `meridian config set local_reads.prefixes=PREFIX`, or run `meridian config unset local_reads`.";
-    Vec::from_iter(
-        texts
-            .into_iter()
-            .flatten()
-            .map(|text| Check::Health.warning(text, fix)),
-    )
+    texts
+        .into_iter()
+        .flatten()
+        .map(|text| Check::Health.warning(text, fix))
+        .collect::<Vec<_>>()
 }
 
 /// Checks a standby that can take over from a home that is up.
@@ -305,12 +312,22 @@ fn compare<'a>(
     let describe = |(value, nodes): (&&str, &BTreeSet<&str>)| {
         format!(
             "{value} ({})",
-            Vec::from_iter(nodes.iter().copied().take(FINDINGS_MAX)).join(", ")
+            nodes
+                .iter()
+                .copied()
+                .take(FINDINGS_MAX)
+                .collect::<Vec<_>>()
+                .join(", ")
         )
     };
     let text = format!(
         "{name} is {}",
-        Vec::from_iter(groups.iter().take(FINDINGS_MAX).map(describe)).join(" but ")
+        groups
+            .iter()
+            .take(FINDINGS_MAX)
+            .map(describe)
+            .collect::<Vec<_>>()
+            .join(" but ")
     );
     (!groups.is_empty()).then(|| check.finding(Level::Warning.when(groups.len() > 1), text, fix))
 }

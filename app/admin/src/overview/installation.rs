@@ -60,7 +60,8 @@ pub(super) struct Standby<'a> {
 
 impl<'a> Installation<'a> {
     pub(super) fn new(observation: &'a Observation) -> Self {
-        let (record, trusted) = (observation.newest_record(), observation.trusted());
+        let record = observation.newest_record();
+        let trusted = observation.trusted();
         let is_serving =
             |node: &&ObservedNode| node.elected_site().is_some() && node.status.is_home_hub();
         let home = match record {
@@ -111,9 +112,10 @@ impl<'a> Installation<'a> {
     }
 
     fn standby_of(&self, node: &'a ObservedNode) -> Option<Standby<'a>> {
-        let site = match self.sites.contains(&&*node.region) {
-            true => Some(node.elected_site()?),
-            false => None,
+        let site = if self.sites.contains(&&*node.region) {
+            Some(node.elected_site()?)
+        } else {
+            None
         };
         Some(Standby {
             node,

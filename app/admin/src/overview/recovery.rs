@@ -36,7 +36,9 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
         all.push(advise(text, home_hub));
     }
     for region in &installation.sites {
-        let own = Vec::from_iter(machines(installation).filter(|(node, _)| node.region == *region));
+        let own: Vec<_> = machines(installation)
+            .filter(|(node, _)| node.region == *region)
+            .collect();
         let is_minority = |(_, site): &Machine<'_>| !has_majority(site) && !has_quorum(site);
         // A site that knows where a failover has left it behind repairs itself.
         let differs = |(_, site): &Machine<'_>| has_diverged(site) && site.divergence.is_none();

@@ -18,19 +18,21 @@ pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
         .nodes
         .iter()
         .map(|node| &*node.region);
-    let names = BTreeSet::from_iter(
-        observed
-            .chain(
-                installation
-                    .observation
-                    .machines
-                    .iter()
-                    .map(|one| &*one.region),
-            )
-            .chain(installation.home)
-            .chain(installation.sites.iter().copied()),
-    );
-    let mut regions = Vec::from_iter(names.into_iter().map(|name| region(installation, name)));
+    let names: BTreeSet<_> = observed
+        .chain(
+            installation
+                .observation
+                .machines
+                .iter()
+                .map(|one| &*one.region),
+        )
+        .chain(installation.home)
+        .chain(installation.sites.iter().copied())
+        .collect();
+    let mut regions: Vec<_> = names
+        .into_iter()
+        .map(|name| region(installation, name))
+        .collect();
     regions.sort_by_key(|region| (region.role != "home", region.role != "standby"));
     regions
 }
@@ -41,8 +43,8 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .nodes
         .iter()
         .filter(|node| node.region == name);
-    let responding = Vec::from_iter(all.clone().filter(|node| node.missing.is_none()));
-    let mut nodes = Vec::from_iter(all.map(|one| node(installation, one)));
+    let responding: Vec<_> = all.clone().filter(|node| node.missing.is_none()).collect();
+    let mut nodes: Vec<_> = all.map(|one| node(installation, one)).collect();
     let unobserved = installation
         .observation
         .unobserved()
@@ -60,10 +62,8 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .iter()
         .copied()
         .find(|standby| standby.region() == name);
-    let (is_home, is_site) = (
-        installation.home == Some(name),
-        installation.sites.contains(&name),
-    );
+    let is_home = installation.home == Some(name);
+    let is_site = installation.sites.contains(&name);
     let text = |level, text: &str| (level, text.to_owned());
     let (level, state) = match (installation.state, standby) {
         (HomeState::TakingOver(hub, _), _) if hub.region == name => {
@@ -101,9 +101,10 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
     let if_lost = match installation.successor() {
         _ if !is_home && installation.dependence_on(name).is_none() => "writes continue".to_owned(),
         Some(next) if is_home && !has_one_standby && !installation.lacks_arbiter(next) => {
-            match installation.is_automatic(next) {
-                true => format!("{} takes over", next.region()),
-                false => "manual failover".to_owned(),
+            if installation.is_automatic(next) {
+                format!("{} takes over", next.region())
+            } else {
+                "manual failover".to_owned()
             }
         }
         Some(_) | None => "writes stop".to_owned(),
@@ -156,7 +157,8 @@ fn standby_state(installation: &Installation<'_>, standby: Standby<'_>) -> (Leve
 }
 
 fn standby_details(installation: &Installation<'_>, standby: Standby<'_>) -> StandbyState {
-    let (status, now) = (&standby.node.status, installation.observation.now_unix);
+    let status = &standby.node.status;
+    let now = installation.observation.now_unix;
     StandbyState {
         node: standby.node.name.clone(),
         is_site: standby.site.is_some(),
@@ -197,7 +199,8 @@ fn link(installation: &Installation<'_>, nodes: &[&ObservedNode]) -> Link {
 }
 
 fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
-    let (last, is_hub) = (&node.status, node.site().is_some());
+    let last = &node.status;
+    let is_hub = node.site().is_some();
     let current = node.missing.is_none().then_some(last);
     let (level, state) = match current {
         None if !is_hub && installation.home_hub.is_none() => (Level::Unknown, "no status"),
@@ -235,12 +238,11 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         responds: current.is_some(),
         is_hub,
         is_gateway,
-        role: Vec::from_iter(
-            roles
-                .into_iter()
-                .filter_map(|(has, role)| has.then_some(role)),
-        )
-        .join(", "),
+        role: roles
+            .into_iter()
+            .filter_map(|(has, role)| has.then_some(role))
+            .collect::<Vec<_>>()
+            .join(", "),
         level,
         state: state.to_owned(),
         version: Some(last.version.clone()).filter(|version| !version.is_empty()),
@@ -288,14 +290,12 @@ fn unobserved_node(machine: &ListedMachine, runs: Option<bool>) -> Node {
 /// The host comes from the signed topology record, so a report cannot send operators to another machine.
 fn page_url(node: &ObservedNode) -> Option<String> {
     let hub: meridian_conf::HostPort = node.site().and(node.address.as_ref())?.parse().ok()?;
-    let (admin, scheme) = (
-        node.status.admin?,
-        if node.status.admin_tls {
-            "https"
-        } else {
-            "http"
-        },
-    );
+    let admin = node.status.admin?;
+    let scheme = if node.status.admin_tls {
+        "https"
+    } else {
+        "http"
+    };
     let is_reachable = !admin.ip().is_loopback() || hub.ip() == Some(admin.ip());
     is_reachable.then(|| format!("{scheme}://{}/", hub.with_port(admin.port())))
 }
@@ -320,7 +320,10 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
     };
     let mut moves = Vec::new();
     let record = observation.newest_record();
-    let mut epochs = Vec::from_iter(record.iter().flat_map(|record| &record.succession));
+    let mut epochs: Vec<_> = record
+        .iter()
+        .flat_map(|record| &record.succession)
+        .collect();
     // The epoch before that of an adopted cluster only marks where the histories diverge.
     epochs.dedup_by(|new, old| {
         let is_marker = new.lossy && new.home == old.home && new.epoch == old.epoch.next();
@@ -330,7 +333,8 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
         is_marker
     });
     for pair in epochs.windows(2).rev() {
-        let (old, new) = (&pair[0], &pair[1]);
+        let old = &pair[0];
+        let new = &pair[1];
         let mut at_unix = journals
             .clone()
             .filter_map(|journal| journal.epochs.get(&new.epoch).copied())
@@ -361,10 +365,8 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
     }
     for status in journal_moves {
         if let Some(MoveProgress::Failed { why, .. }) = &status.ended {
-            let (kind, at_unix) = (
-                kind(status.kind == MoveKind::Failover),
-                Some(status.begun_unix),
-            );
+            let kind = kind(status.kind == MoveKind::Failover);
+            let at_unix = Some(status.begun_unix);
             let index = moves
                 .iter()
                 .take_while(|later| later.at_unix >= at_unix)

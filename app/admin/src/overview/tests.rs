@@ -421,7 +421,8 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
     ];
     for (fault, at, text) in faults {
         let mut hubs = after(&with_arbiter(), fault);
-        let (overview, doctor) = (hubs.assess(), review(&hubs.observe(Vec::new()), None));
+        let overview = hubs.assess();
+        let doctor = review(&hubs.observe(Vec::new()), None);
         let is_listed = |all: &[Finding]| {
             all.iter()
                 .any(|found| found.level == Level::Critical && found.text.contains(text))
@@ -663,7 +664,7 @@ fn differences_between_nodes_are_reported_under_their_check() {
             .iter()
             .filter(|found| found.level >= Level::Warning);
         assert_eq!(
-            Vec::from_iter(warnings.map(|found| found.check)),
+            warnings.map(|found| found.check).collect::<Vec<_>>(),
             expected.as_slice(),
             "{attention:?}"
         );

@@ -93,7 +93,8 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
             )
         }
         HomeState::TakingOver(hub, site) => {
-            let (region, spent) = (&hub.region, duration(site.stage_seconds as f64));
+            let region = &hub.region;
+            let spent = duration(site.stage_seconds as f64);
             if site.problem.is_none() && site.stage_seconds < TAKEOVER_TIMEOUT.as_secs() {
                 let mut verdict = unknown(
                     Level::Warning,
@@ -389,7 +390,8 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             recovery::of_home(installation, text).or_else(check_home),
         );
     };
-    let (region, is_automatic) = (next.region(), installation.is_automatic(next));
+    let region = next.region();
+    let is_automatic = installation.is_automatic(next);
     let with_next = |detail: &str| with_loss(down(detail), installation, next);
     let on_standby = Some(&*next.node.name);
     if is_automatic {
@@ -460,10 +462,8 @@ fn down(detail: &str) -> Verdict {
 
 /// Names `next` as the successor, and adds what a failover to it would lose.
 fn with_loss(mut verdict: Verdict, installation: &Installation<'_>, next: Standby<'_>) -> Verdict {
-    let (is_synchronous, is_bypassed) = (
-        installation.is_synchronous(next),
-        installation.has_direct_writers(),
-    );
+    let is_synchronous = installation.is_synchronous(next);
+    let is_bypassed = installation.has_direct_writers();
     verdict.detail += &match next.takeover.loss_seconds {
         _ if is_synchronous && is_bypassed => String::new(),
         _ if is_synchronous => " No acknowledged write would be lost.".to_owned(),

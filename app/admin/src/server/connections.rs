@@ -40,7 +40,8 @@ pub(super) async fn listen<S, A, F>(
         if open.len() >= CONNECTIONS_MAX {
             evict(&mut open);
         }
-        let (streaming, closed) = (Streaming::default(), CancellationToken::new());
+        let streaming = Streaming::default();
+        let closed = CancellationToken::new();
         let serving = serve(stream, peer, streaming.clone());
         open.push(OpenConnection {
             peer,

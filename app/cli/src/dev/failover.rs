@@ -58,7 +58,8 @@ pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
 /// Binds the socket. The returned lock keeps a second instance from replacing it.
 pub(super) fn listen(dir: &Path) -> Result<(UnixListener, File)> {
     fs::create_dir_all(dir)?;
-    let (lock, path) = (File::open(dir)?, dir.join(SOCKET));
+    let lock = File::open(dir)?;
+    let path = dir.join(SOCKET);
     ensure!(
         lock.try_lock().is_ok(),
         "another `meridian dev` uses it. Choose another directory"
@@ -91,7 +92,8 @@ async fn kill_home(
 ) -> Result<()> {
     const KEY: &str = "dev/kill-home";
     let home = find_home(demo, |status| status.failover.in_sync.is_some()).await?;
-    let (name, region) = (REGIONS[home], &regions[(home + 1) % regions.len()]);
+    let name = REGIONS[home];
+    let region = &regions[(home + 1) % regions.len()];
     let client = demo.sites[home].client(region.port("etcd", "listen"))?;
     let revision = put(&client, KEY, "before").await?;
     let start = Instant::now();

@@ -33,9 +33,10 @@ impl StatusDisplay {
         let mut previous = [(0, 0); 3];
         loop {
             let lines = [0, 1, 2].map(|n| status_line(regions[n], &mut previous[n], seconds));
-            match is_terminal {
-                true => self.0.set_message(lines.join("\n")),
-                false => show(&lines.join(" | ")),
+            if is_terminal {
+                self.0.set_message(lines.join("\n"))
+            } else {
+                show(&lines.join(" | "))
             }
             sleep(Duration::from_secs(seconds)).await;
         }
@@ -61,7 +62,8 @@ impl Write for StatusDisplay {
 fn status_line(region: &Region, previous: &mut (u64, u64), seconds: u64) -> String {
     let status = region.node.status();
     let counts = status.requests().unwrap_or_default();
-    let (reads, writes) = (counts.reads_local + counts.reads_home, counts.writes);
+    let reads = counts.reads_local + counts.reads_home;
+    let writes = counts.writes;
     let (old_reads, old_writes) = std::mem::replace(previous, (reads, writes));
     format!(
         "{}: revision {}, staleness {}, {} reads/s, {} writes/s, {} connections",

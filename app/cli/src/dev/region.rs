@@ -141,7 +141,7 @@ impl PortOptions {
              home.endpoints = 'http://127.0.0.1:1'\n\
              [gateway.etcd]\nmax_request_bytes = 1572864\n[gateway.consul]\nagent = 'meridian-{region}'\n\
              [gateway.zookeeper]\ncommands = ['*']\n{}",
-            String::from_iter(digest)
+            digest.collect::<String>()
         );
         let mut conf =
             meridian_conf::parse(&text, Path::new("meridian dev"), Environment::default())?;

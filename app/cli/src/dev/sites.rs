@@ -192,13 +192,13 @@ impl Demo {
     /// Connects the gateway of a site's region to the hubs of all sites. Until its own hub restarts, it reaches that one
     /// without a delay.
     pub(super) async fn upstream(&self, site: usize) -> Result<Upstream> {
-        let hubs = self
-            .sites
-            .iter()
-            .map(|one| match one.region == REGIONS[site] {
-                true => one.hub_address.to_string(),
-                false => one.public_address.to_string(),
-            });
+        let hubs = self.sites.iter().map(|one| {
+            if one.region == REGIONS[site] {
+                one.hub_address.to_string()
+            } else {
+                one.public_address.to_string()
+            }
+        });
         let node = self
             .links
             .start_node(REGIONS[site], hubs.collect(), self.one_way * 2)

@@ -38,7 +38,9 @@ pub(super) async fn start(
     tasks: &TaskGroup,
 ) -> io::Result<SocketAddr> {
     let front = Arc::new(UdpSocket::bind(listen).await?);
-    let (address, group, stop) = (front.local_addr()?, tasks.clone(), tasks.token());
+    let address = front.local_addr()?;
+    let group = tasks.clone();
+    let stop = tasks.token();
     tasks.spawn_permanent("wan", async move {
         let mut clients: HashMap<SocketAddr, mpsc::Sender<Datagram>> = HashMap::new();
         while let Some((from, datagram)) = stop.run_until_cancelled(receive(&front, delay)).await {
@@ -102,7 +104,8 @@ mod tests {
 
     #[tokio::test]
     async fn datagrams_are_delayed_in_order_in_both_directions() {
-        let (tasks, delay) = (TaskGroup::root("test"), Duration::from_millis(40));
+        let tasks = TaskGroup::root("test");
+        let delay = Duration::from_millis(40);
         let client = UdpSocket::bind(ANY_PORT).await.unwrap();
         let server = UdpSocket::bind(ANY_PORT).await.unwrap();
         let mut to = start(ANY_PORT, server.local_addr().unwrap(), delay, &tasks)

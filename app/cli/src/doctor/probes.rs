@@ -105,15 +105,16 @@ pub(super) async fn probe_hubs(
 }
 
 fn hub_error(message: String) -> Finding {
-    match message.contains("certificate") {
-        true => Check::Certificates.error(
+    if message.contains("certificate") {
+        Check::Certificates.error(
             message,
             "Check both clocks, and that `meridian status` lists both machines. A removed machine must join again.",
-        ),
-        false => Check::Ports.error(
+        )
+    } else {
+        Check::Ports.error(
             message,
             "Check that the hub runs and that firewalls allow UDP packets of 1280 bytes.",
-        ),
+        )
     }
 }
 
@@ -151,7 +152,8 @@ pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Fi
         let id = probe_cluster(check, key, settings?, quota, &mut findings, tasks).await;
         Some((check, key, id, findings))
     });
-    let (mut findings, mut ids) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut ids = Vec::new();
     for (check, key, id, found) in join_all(probes).await.into_iter().flatten() {
         findings.extend(found);
         match id {
@@ -265,12 +267,11 @@ fn check_member(
     quota: Option<u64>,
 ) -> Vec<Finding> {
     let fix = "Check the member's log and `etcdctl alarm list`.";
-    let mut findings = Vec::from_iter(
-        status
-            .errors
-            .iter()
-            .map(|error| check.error(format!("{url} reports: {error}"), fix)),
-    );
+    let mut findings: Vec<_> = status
+        .errors
+        .iter()
+        .map(|error| check.error(format!("{url} reports: {error}"), fix))
+        .collect();
     findings.push(check.ok(format!("{url} responds")));
     findings.push(
         match status.version.parse().ok().and_then(version::warning) {

@@ -97,7 +97,8 @@ pub(crate) async fn run(import: &Import) -> Result<Exit> {
         &identity,
     );
     let target = Client::new(&import.to, &import.to_token_file, &import.to_ca, &identity);
-    let (source, mut target) = (source.context("--from")?, target.context("--to")?);
+    let source = source.context("--from")?;
+    let mut target = target.context("--to")?;
     let mut source = Source::open(source, &import.datacenter, target.token.clone()).await?;
     target
         .get("catalog/datacenters", "")
@@ -124,9 +125,10 @@ pub(crate) async fn run(import: &Import) -> Result<Exit> {
             .run_pass(*pass, &collections, &mut source, &mut target)
             .await?;
     }
-    show_note(match import.dry_run {
-        true => "Dry run: nothing was written.",
-        false => "The gateway has all records of the source.",
+    show_note(if import.dry_run {
+        "Dry run: nothing was written."
+    } else {
+        "The gateway has all records of the source."
     });
     Ok(Exit::Success)
 }
@@ -147,12 +149,15 @@ impl Import {
                 "Make sure that no application writes to either side.",
             ),
         };
-        let (mut progress, mut counts) = (ImportProgress::start(), BTreeMap::<Kind, Counts>::new());
+        let mut progress = ImportProgress::start();
+        let mut counts = BTreeMap::<Kind, Counts>::new();
         let settings = target.get("agent/self", "").await?["DebugConfig"].take();
         let prefixes = records::items(&settings["GlobalPrefixes"]).map(records::text);
-        let prefixes = Vec::from_iter(prefixes);
+        let prefixes: Vec<_> = prefixes.collect();
         // The hash and the first datacenter of each entry that all regions will share.
-        let (mut extras, mut shared, hasher) = (Vec::new(), BTreeMap::new(), RandomState::new());
+        let mut extras = Vec::new();
+        let mut shared = BTreeMap::new();
+        let hasher = RandomState::new();
         for collection in collections {
             let Collection {
                 kind,
@@ -161,11 +166,15 @@ impl Import {
             } = collection;
             let names = kind.list(&mut source.client, datacenter, true).await?;
             let present = BTreeSet::from_iter(kind.list(target, region, false).await?);
-            let (mut unmatched, counts) = (present.clone(), counts.entry(*kind).or_default());
+            let mut unmatched = present.clone();
+            let counts = counts.entry(*kind).or_default();
             for names in names.chunks(records::BATCH_SIZE) {
                 let wanted = source.read(collection, names).await?;
-                let names =
-                    Vec::from_iter(names.iter().filter(|name| present.contains(*name)).cloned());
+                let names: Vec<_> = names
+                    .iter()
+                    .filter(|name| present.contains(*name))
+                    .cloned()
+                    .collect();
                 names.iter().for_each(|name| _ = unmatched.remove(name));
                 let existing = kind.read(target, region, &names).await?;
                 let mut changes = Records::new();
@@ -228,7 +237,7 @@ impl Import {
         let line = |(kind, counts): (&Kind, &Counts)| {
             format!("\n  {:<18} {}", kind.plural(), counts.summary())
         };
-        let mut text = format!("{verb}:{}", String::from_iter(counts.iter().map(line)));
+        let mut text = format!("{verb}:{}", counts.iter().map(line).collect::<String>());
         if pass == Pass::Inspect && !source.omissions.is_empty() {
             text += "\nNot copied:";
             text.extend(

@@ -266,7 +266,8 @@ fn describe_plan(plan: &Plan, options: &BootstrapOptions) -> String {
     ];
     lines.extend(plan.resume_note.clone());
     if let Some(tool) = &plan.tool {
-        let (path, version) = (tool.path.display(), &tool.version);
+        let path = tool.path.display();
+        let version = &tool.version;
         lines.push(format!("restore tool: {path} {version}"));
         lines.extend(tool.warning.as_ref().map(|text| format!("warning: {text}")));
     }
@@ -357,16 +358,18 @@ impl ProgressDisplay {
 
 impl BootstrapProgress for ProgressDisplay {
     fn step(&self, message: &str) {
-        match self.0.is_hidden() {
-            true => show_note(message),
-            false => self.0.set_message(message.to_owned()),
+        if self.0.is_hidden() {
+            show_note(message)
+        } else {
+            self.0.set_message(message.to_owned())
         }
     }
 
     fn note(&self, message: &str) {
-        match self.0.is_hidden() {
-            true => show_note(message),
-            false => self.0.println(message),
+        if self.0.is_hidden() {
+            show_note(message)
+        } else {
+            self.0.println(message)
         }
     }
 

@@ -148,9 +148,10 @@ impl Printer {
             }
             Ok(Line::Ended { report }) => {
                 self.all_equal = Ok(report.is_proven() && self.all_equal != Ok(false));
-                let text = match self.continuous && report.is_proven() {
-                    true => report.result(),
-                    false => describe(&report),
+                let text = if self.continuous && report.is_proven() {
+                    report.result()
+                } else {
+                    describe(&report)
                 };
                 (text, serde_json::to_value(report)?)
             }
@@ -227,13 +228,11 @@ fn describe(report: &VerifyReport) -> String {
             lines.push(format!("users and roles are the same ({home_users} users)"))
         }
         AuthComparison::Compared { drift, .. } => {
-            lines.push(match report.mirrors_users {
-                true => "users and roles differ; `meridian status` shows why they are not copied:"
-                    .into(),
-                false => {
-                    "users and roles differ; a mirror at parity copies them if mirror.users is set:"
-                        .into()
-                }
+            lines.push(if report.mirrors_users {
+                "users and roles differ; `meridian status` shows why they are not copied:".into()
+            } else {
+                "users and roles differ; a mirror at parity copies them if mirror.users is set:"
+                    .into()
             });
             lines.extend(drift.iter().map(indented));
         }

@@ -74,9 +74,10 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
 async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
     meridian_conf::check_name(name).or_else(|problem| bail!("the name {problem}"))?;
     let (record, me) = dir.record()?;
-    let endpoints = match options.region.is_empty() {
-        true => endpoints(dir, &record, &[me.region])?,
-        false => endpoints(dir, &record, &options.region)?,
+    let endpoints = if options.region.is_empty() {
+        endpoints(dir, &record, &[me.region])?
+    } else {
+        endpoints(dir, &record, &options.region)?
     };
     let out = Directory::new(options.out.as_deref().unwrap_or(name.as_ref()))?;
     let [ca, cert, key, env] =
@@ -175,7 +176,7 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
     for region in regions {
         let serves =
             |machine: &&Machine| machine.region == *region && machine.role != Role::Witness;
-        let mut gateways = Vec::from_iter(record.machines.iter().filter(serves));
+        let mut gateways: Vec<_> = record.machines.iter().filter(serves).collect();
         // A client must get the same keys at all its endpoints.
         if gateways.iter().any(|one| one.grant.prefixes.is_empty()) {
             gateways.retain(|one| one.grant.prefixes.is_empty());
@@ -237,7 +238,7 @@ async fn list(dir: &Directory) -> Result<()> {
             },
         )
     });
-    let mut rows = Vec::from_iter(revoked.chain(issued));
+    let mut rows: Vec<_> = revoked.chain(issued).collect();
     rows.sort();
     let mut text = format!("{:<24} {:<8} VALID UNTIL", "NAME", "STATE");
     let mut described = Vec::new();

@@ -587,7 +587,8 @@ impl Plan {
                 Key::generate()
             }
         };
-        let (node_key, ca_key) = (key(Directory::NODE_KEY)?, key(Directory::CA_KEY)?);
+        let node_key = key(Directory::NODE_KEY)?;
+        let ca_key = key(Directory::CA_KEY)?;
         let host = match &options.address {
             Some(host) => host.to_ascii_lowercase(),
             None => default_address()
@@ -651,7 +652,7 @@ impl Plan {
         limit: Duration,
     ) -> Result<()> {
         self.check(dir, options).await?;
-        let hubs = Vec::from_iter(token.hubs.iter().map(|hub| (hub.clone(), None)));
+        let hubs: Vec<_> = token.hubs.iter().map(|hub| (hub.clone(), None)).collect();
         let request = HubRequest::Join {
             secret: token.secret.clone(),
             machine: self.machine.clone(),
@@ -724,10 +725,10 @@ impl Plan {
         };
         tcp.extend(offsets.iter().map(|offset| ("--port", at(port + offset))));
         // The listeners stay open, so that options which overlap fail too.
-        let tcp = Vec::from_iter(
-            tcp.into_iter()
-                .map(|(option, address)| (option, address, TcpListener::bind(address))),
-        );
+        let tcp: Vec<_> = tcp
+            .into_iter()
+            .map(|(option, address)| (option, address, TcpListener::bind(address)))
+            .collect();
         let errors = tcp
             .into_iter()
             .map(|(option, address, bound)| (option, address, bound.err()));
@@ -735,9 +736,9 @@ impl Plan {
             udp.into_iter()
                 .map(|address| ("--port", address, UdpSocket::bind(address).err())),
         );
-        let mut problems = Vec::from_iter(errors.filter_map(|(option, address, error)| {
+        let mut problems: Vec<_> = errors.filter_map(|(option, address, error)| {
             Some(format!("cannot bind {address}: {}. Stop the process that uses it, or choose another {option}", error?))
-        }));
+        }).collect();
         let disk = host::check_disk(&format!("--dir {}", dir.path("").display()), &dir.path(""))?;
         match disk.level {
             Level::Critical => {
@@ -776,12 +777,13 @@ impl Plan {
         if self.machine.role == Role::Site {
             dir.write(Directory::CA_KEY, self.ca_key.to_pem())?;
         }
-        self.files
-            .iter()
-            .try_for_each(|(name, contents)| match name.ends_with(".key") {
-                true => dir.write_key(name, contents),
-                false => dir.write(name, contents),
-            })?;
+        self.files.iter().try_for_each(|(name, contents)| {
+            if name.ends_with(".key") {
+                dir.write_key(name, contents)
+            } else {
+                dir.write(name, contents)
+            }
+        })?;
         Ok(lock)
     }
 
@@ -816,17 +818,16 @@ fn default_address() -> std::io::Result<IpAddr> {
 }
 
 fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> {
-    let (path, id, role) = (
-        dir.path("").components().as_path().to_owned(),
-        machine.id(),
-        machine.role,
-    );
-    let (start, option) = match path == Path::new("/var/lib/meridian") {
-        true => ("systemctl enable --now meridian".to_owned(), String::new()),
-        false => (
+    let path = dir.path("").components().as_path().to_owned();
+    let id = machine.id();
+    let role = machine.role;
+    let (start, option) = if path == Path::new("/var/lib/meridian") {
+        ("systemctl enable --now meridian".to_owned(), String::new())
+    } else {
+        (
             format!("meridian run --dir {}", path.display()),
             format!(" --dir {}", path.display()),
-        ),
+        )
     };
     let what = format!("{role} {id} at {} in {}", machine.host, path.display());
     let mut text = match outcome {
@@ -858,14 +859,15 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
                 "\nThen add machines, or connect a client:\n  meridian token{option} --site REGION --witness REGION\n  meridian credentials{option} NAME"
             );
             let key = dir.path(Directory::ARCHIVE_KEY);
-            text += &match key.exists() {
-                true => format!(
+            text += &if key.exists() {
+                format!(
                     "\nKeep a copy of {} elsewhere. The archive cannot be restored without it.",
                     key.display()
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "\nNo archive is set up. For continuous backups, run `meridian config set{option} archive.url=URL`."
-                ),
+                )
             };
         }
     }

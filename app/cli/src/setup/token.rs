@@ -156,7 +156,7 @@ async fn list(dir: &Directory) -> Result<()> {
     }
     report(
         &text,
-        json!({ "tokens": Vec::from_iter(tokens.iter().map(describe)) }),
+        json!({ "tokens": tokens.iter().map(describe).collect::<Vec<_>>() }),
     );
     Ok(())
 }

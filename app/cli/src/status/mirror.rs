@@ -57,7 +57,8 @@ pub(super) fn add_rows(rows: &mut Rows, status: &MirrorStatus) {
 }
 
 fn lag(status: &MirrorStatus) -> String {
-    let (lag, rate) = (status.lag_revisions, status.rate);
+    let lag = status.lag_revisions;
+    let rate = status.rate;
     let age = status
         .lag_seconds
         .map_or("age unknown".to_owned(), |s| format!("{s:.1} s"));

@@ -11,7 +11,8 @@ use super::mirror;
 use crate::command::{Rows, name_of};
 
 pub(super) fn page(status: &NodeStatus) -> Rows {
-    let (engine, mut rows) = (&status.engine, Rows::default());
+    let engine = &status.engine;
+    let mut rows = Rows::default();
     let uptime = humantime::format_duration(Duration::from_secs(status.uptime_seconds));
     rows.add(
         "node",
@@ -81,7 +82,7 @@ pub(super) fn page(status: &NodeStatus) -> Rows {
             .filter_map(|(used, limit, unit)| Some(format!("{used} of {} {unit}", limit?)));
         rows.add(
             "quota",
-            format!("{}: {}", quota.name, Vec::from_iter(limited).join(", ")),
+            format!("{}: {}", quota.name, limited.collect::<Vec<_>>().join(", ")),
         );
     }
     for (protocol, frontend) in &status.frontends {
@@ -96,7 +97,7 @@ pub(super) fn page(status: &NodeStatus) -> Rows {
         let parts = ports
             .chain([format!("connections {}", frontend.connections)])
             .chain(figures);
-        rows.add(protocol, Vec::from_iter(parts).join(", "));
+        rows.add(protocol, parts.collect::<Vec<_>>().join(", "));
     }
     status
         .site
@@ -110,7 +111,8 @@ pub(super) fn page(status: &NodeStatus) -> Rows {
         .mirror
         .iter()
         .for_each(|mirror| mirror::add_rows(&mut rows, mirror));
-    let (home, error) = (&engine.home, engine.home_error.as_ref());
+    let home = &engine.home;
+    let error = engine.home_error.as_ref();
     let leader = error.map_or("has a leader".to_owned(), |error| {
         format!("NO LEADER: {error}")
     });
@@ -170,10 +172,8 @@ fn add_site(
             format!("{kind}; durability: {}", name_of(failover.durability)),
         );
     }
-    let (hubs, elected) = (
-        Vec::from_iter(election.hubs.clone()).join(", "),
-        election.elected.as_deref().unwrap_or("UNKNOWN"),
-    );
+    let hubs = Vec::from_iter(election.hubs.clone()).join(", ");
+    let elected = election.elected.as_deref().unwrap_or("UNKNOWN");
     rows.add(
         "election",
         format!(

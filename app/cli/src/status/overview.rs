@@ -44,9 +44,10 @@ pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
 }
 
 fn machine_row(region: &Region, node: &Node) -> [String; 6] {
-    let role = match node.is_hub {
-        true => &region.role,
-        false => node.role.split(',').next().unwrap_or_default(),
+    let role = if node.is_hub {
+        &region.role
+    } else {
+        node.role.split(',').next().unwrap_or_default()
     };
     [
         node.name.clone(),
@@ -131,8 +132,9 @@ fn chart_row(chart: &Chart) -> [String; 4] {
             .filter_map(|one| *one.values.get(index)?)
             .reduce(combine)
     };
-    let values =
-        Vec::from_iter((0..chart.series.first().map_or(0, |one| one.values.len())).map(total));
+    let values: Vec<_> = (0..chart.series.first().map_or(0, |one| one.values.len()))
+        .map(total)
+        .collect();
     let highest = |values: &[Option<f64>]| values.iter().flatten().copied().reduce(f64::max);
     let peak = highest(&values);
     let bar = |part: &[Option<f64>]| {
@@ -193,7 +195,7 @@ pub(crate) fn table<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> Vec<String> {
-    let mut rows = Vec::from_iter(rows);
+    let mut rows: Vec<_> = rows.collect();
     if rows.is_empty() {
         return Vec::new();
     }
@@ -211,7 +213,7 @@ pub(crate) fn table<const N: usize>(
             .iter()
             .zip(widths)
             .map(|(cell, width)| pad_str(cell, width + 2, Alignment::Left, None));
-        String::from_iter(cells).trim_end().to_owned()
+        cells.collect::<String>().trim_end().to_owned()
     });
     std::iter::once(String::new()).chain(lines).collect()
 }

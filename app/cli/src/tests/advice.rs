@@ -71,8 +71,9 @@ fn commands(text: &str) -> Vec<(Vec<String>, bool)> {
         let words = line
             .split_whitespace()
             .filter(|word| !["///", "//!", "//", "#", "…"].contains(word));
-        let words =
-            Vec::from_iter(words.map(|word| word.trim_matches(['"', '\'', ',']).to_owned()));
+        let words: Vec<_> = words
+            .map(|word| word.trim_matches(['"', '\'', ',']).to_owned())
+            .collect();
         if words
             .get(1)
             .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase() || c == '-'))
@@ -89,18 +90,22 @@ fn is_placeholder(word: &str) -> bool {
 
 /// Makes every argument accept any text, so that a placeholder does not hide a later mistake.
 fn with_any_values(command: clap::Command) -> clap::Command {
-    let relax = |arg: clap::Arg| match arg.get_action().takes_values() {
-        true => arg.value_parser(clap::value_parser!(String)),
-        false => arg,
+    let relax = |arg: clap::Arg| {
+        if arg.get_action().takes_values() {
+            arg.value_parser(clap::value_parser!(String))
+        } else {
+            arg
+        }
     };
     command.mut_args(relax).mut_subcommands(with_any_values)
 }
 
 fn problem((words, is_complete): &(Vec<String>, bool)) -> Option<String> {
     words.get(1)?;
-    let command = match words.iter().any(|word| is_placeholder(word)) {
-        true => with_any_values(Arguments::command()),
-        false => Arguments::command(),
+    let command = if words.iter().any(|word| is_placeholder(word)) {
+        with_any_values(Arguments::command())
+    } else {
+        Arguments::command()
     };
     let error = command.try_get_matches_from(words).err()?;
     let last = words.last()?;

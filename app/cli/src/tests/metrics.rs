@@ -22,7 +22,7 @@ A node exports only the gauges of its configured roles.
                 [] => format!("`{name}`"),
                 _ => format!("`{name}` ({})", values.join(", ")),
             });
-            let labels = Vec::from_iter(labels).join(", ");
+            let labels = labels.collect::<Vec<_>>().join(", ");
             page += &format!(
                 "| `{}` | {} | {labels} | {} |\n",
                 metric.name,
@@ -88,7 +88,7 @@ fn code_docs_alerts_and_dashboard_use_only_declared_metrics() {
     let found = directories
         .split(' ')
         .flat_map(|directory| undeclared(&Path::new("../..").join(directory)));
-    assert_eq!(Vec::from_iter(found), [""; 0]);
+    assert_eq!(found.collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
@@ -112,6 +112,8 @@ fn every_alert_has_a_test_and_links_to_its_own_section_of_the_runbook() {
     let sections = runbook.lines().filter_map(|line| line.strip_prefix("### "));
     assert_eq!(
         alerts,
-        Vec::from_iter(sections.filter(|title| title.starts_with("Meridian")))
+        sections
+            .filter(|title| title.starts_with("Meridian"))
+            .collect::<Vec<_>>()
     );
 }

@@ -84,7 +84,8 @@ fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
     let dns = consul.dns.map(|dns| {
         DnsPorts::open(dns).map_err(|error| anyhow!("gateway.consul.dns: {dns}: {error}"))
     });
-    let (dns, mut dns_tls) = (dns.transpose()?, None);
+    let dns = dns.transpose()?;
+    let mut dns_tls = None;
     if let Some(port) = &consul.dns_tls {
         let listener = listener::bind("gateway.consul.dns_tls.listen", port.listen)?;
         dns_tls = listener::tls(Some(&port.tls), tls::Protocol::Dns)?
@@ -103,13 +104,11 @@ fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
         acl: Arc::clone(&settings.acl),
         ..zone_config(&consul.zone, &region, &catalog_config.agent)
     };
-    let (catalog, regions) = (
-        Catalog::new(
-            &catalog_config.kv_prefix,
-            consul.translate_wan_addrs.then(|| region.clone()),
-        ),
-        regions_config(&consul.query),
+    let catalog = Catalog::new(
+        &catalog_config.kv_prefix,
+        consul.translate_wan_addrs.then(|| region.clone()),
     );
+    let regions = regions_config(&consul.query);
     let resolvers = Resolvers::new(&consul.recursors, RECURSOR_TIMEOUT);
     // The frontend may use the node's login only if its clients must present a token.
     let node_login = config::operators_login(conf);
@@ -167,12 +166,10 @@ fn settings(
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
     };
-    let (advertise, checks) = (
-        consul
-            .advertise
-            .unwrap_or(SocketAddr::new(usable, listen.port())),
-        &consul.checks,
-    );
+    let advertise = consul
+        .advertise
+        .unwrap_or(SocketAddr::new(usable, listen.port()));
+    let checks = &consul.checks;
     let mut browsers = listener::browsers(&consul.browsers, consul.tls.as_ref());
     // The name under which Consul clients usually find the API.
     browsers
@@ -230,9 +227,8 @@ fn settings(
 }
 
 fn acl_config(consul: &Consul) -> AclConfig {
-    let (acl, reveal) = (consul.acl.as_ref(), |secret: &Secret| {
-        secret.reveal().to_owned()
-    });
+    let acl = consul.acl.as_ref();
+    let reveal = |secret: &Secret| secret.reveal().to_owned();
     AclConfig {
         tokens: consul.tokens.iter().map(reveal).collect(),
         settings: acl.map(|acl| AclSettings {

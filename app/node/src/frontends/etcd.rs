@@ -33,10 +33,8 @@ fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
         return Ok(None);
     };
     let listener = listener::bind("gateway.etcd.listen", etcd.listen)?;
-    let (tls, mut browsers) = (
-        listener::tls(etcd.tls.as_ref(), tls::Protocol::Http)?,
-        listener::browsers(&etcd.browsers, etcd.tls.as_ref()),
-    );
+    let tls = listener::tls(etcd.tls.as_ref(), tls::Protocol::Http)?;
+    let mut browsers = listener::browsers(&etcd.browsers, etcd.tls.as_ref());
     if let Advertise::Urls(urls) = &etcd.advertise {
         browsers.hosts.extend(
             urls.iter()
@@ -46,10 +44,14 @@ fn open(spec: &NodeSpec) -> Result<Option<Opened>> {
     let advertise = etcd
         .advertise
         .urls(listener.local_addr()?, etcd.tls.as_ref());
-    let peers = Vec::from_iter(etcd.peers.iter().map(|peer| Peer {
-        name: peer.name.clone(),
-        urls: vec![peer.url.to_string()],
-    }));
+    let peers: Vec<_> = etcd
+        .peers
+        .iter()
+        .map(|peer| Peer {
+            name: peer.name.clone(),
+            urls: vec![peer.url.to_string()],
+        })
+        .collect();
     let max_request_bytes = to_usize(etcd.max_request_bytes);
     Ok(Some(Opened {
         derived: None,

@@ -47,8 +47,12 @@ impl Past for ReplicaPast {
         let keyspace = self.keyspace()?;
         while after < until {
             let from = after.next();
-            let next = keyspace
-                .read(|keys| Vec::from_iter(keys.changes(from).take(REVISIONS_PER_LOCK).cloned()));
+            let next = keyspace.read(|keys| {
+                keys.changes(from)
+                    .take(REVISIONS_PER_LOCK)
+                    .cloned()
+                    .collect::<Vec<_>>()
+            });
             if next.first().is_none_or(|change| change.revision != from) {
                 return Err(PastError::OutOfReach(after));
             }

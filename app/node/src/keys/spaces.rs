@@ -28,22 +28,20 @@ impl Space for ConsulKeys<'_> {
     fn ranges(&self, Selection { name, is_prefix }: &Selection) -> Vec<KeyRange> {
         // A common prefix can end within a character.
         let name = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-        match is_prefix {
-            true => self
-                .0
+        if *is_prefix {
+            self.0
                 .ranges(name)
                 .iter()
                 .map(|prefix| KeyRange::prefix(prefix))
-                .collect(),
-            false => vec![KeyRange::single(&self.0.key(name))],
+                .collect()
+        } else {
+            vec![KeyRange::single(&self.0.key(name))]
         }
     }
 
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
-        let (name, item) = (
-            str::from_utf8(self.0.name(record.key())?).ok()?,
-            Item::of(record),
-        );
+        let name = str::from_utf8(self.0.name(record.key())?).ok()?;
+        let item = Item::of(record);
         let Entry {
             flags,
             session,
@@ -58,7 +56,7 @@ impl Space for ConsulKeys<'_> {
         let item = Item {
             value: item.value.slice(item.value.len() - value.len()..),
             attributes: flags.to_be_bytes().to_vec().into(),
-            label: Vec::from_iter(labels.into_iter().flatten()).join(", "),
+            label: labels.into_iter().flatten().collect::<Vec<_>>().join(", "),
             is_owned: item.is_owned || !session.is_empty(),
             stored: item.value.clone(),
             ..item.clone()
@@ -221,11 +219,14 @@ impl Space for Znodes {
             item.clone()
                 .and_then(|item| PastNode::from_parts(item.stored, item.value))
         };
-        let changes = Vec::from_iter(edits.iter().map(|edit| NodeChange {
-            path: String::from_utf8_lossy(&edit.name).into_owned(),
-            before: node(&edit.before),
-            after: node(&edit.after),
-        }));
+        let changes: Vec<_> = edits
+            .iter()
+            .map(|edit| NodeChange {
+                path: String::from_utf8_lossy(&edit.name).into_owned(),
+                before: node(&edit.before),
+                after: node(&edit.after),
+            })
+            .collect();
         let (done, revisions) = self
             .frontend
             .restore(&changes, &self.author)

@@ -68,11 +68,12 @@ pub(crate) fn publish_health(status: &NodeStatus) {
 
 pub(super) fn publish(status: &NodeStatus) {
     let engine = &status.engine;
-    let staleness = match engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
-        true => f64::NAN,
-        false => engine
+    let staleness = if engine.mode == "forwarding" && engine.permissions_age_ms.is_none() {
+        f64::NAN
+    } else {
+        engine
             .staleness_ms
-            .map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
+            .map_or(f64::INFINITY, |ms| ms as f64 / 1e3)
     };
     publish_health(status);
     set(&[

@@ -148,10 +148,8 @@ fn publish_standby(node: &NodeStatus) {
     let status = mirror.unwrap_or(&inactive);
     let verified = status.last_verify.as_ref();
     let usable = node.takeover.as_ref().filter(|_| node.obstacle().is_none());
-    let (loss, lag) = (
-        usable.and_then(|takeover| takeover.loss_seconds),
-        node.standby_lag_seconds(),
-    );
+    let loss = usable.and_then(|takeover| takeover.loss_seconds);
+    let lag = node.standby_lag_seconds();
     // A logical copy cannot take over, so it must not count as a usable standby.
     if status.mode == Mode::Parity {
         gauge!(LOSS).set(mirror.map_or(f64::NAN, |_| loss.unwrap_or(f64::INFINITY)));

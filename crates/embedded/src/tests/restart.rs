@@ -112,7 +112,8 @@ async fn compaction_keeps_state_and_recent_history_across_restarts() {
 #[tokio::test]
 async fn shutdown_completes_accepted_writes() {
     let f = Fixture::new();
-    let (home, tasks) = (Arc::clone(&f.home), f.tasks.clone());
+    let home = Arc::clone(&f.home);
+    let tasks = f.tasks.clone();
     let message: Bytes = put("last", "1").encode_to_vec().into();
     let write = tokio::spawn(async move { home.unary(Call::new(Method::KvPut, message)).await });
     let deadline = tokio::time::Instant::now() + TIMEOUT;

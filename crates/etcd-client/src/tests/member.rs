@@ -300,7 +300,8 @@ async fn serve_proxy(listener: TcpListener, member: u16, state: Arc<AtomicU8>) {
 
 async fn relay(mut client: TcpStream, member: u16, state: Arc<AtomicU8>) {
     let mut member = TcpStream::connect(("127.0.0.1", member)).await.unwrap();
-    let (mut up, mut down) = ([0; 4096], [0; 4096]);
+    let mut up = [0; 4096];
+    let mut down = [0; 4096];
     loop {
         tokio::select! {
             Ok(read) = client.read(&mut up) => {

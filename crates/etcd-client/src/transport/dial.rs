@@ -210,7 +210,7 @@ impl Dialer {
     /// Connects without the HTTP/2 handshake.
     pub(crate) async fn open(&self) -> Result<Socket, DialError> {
         let addresses = lookup_host((self.url.host(), self.url.port())).await;
-        let mut addresses = Vec::from_iter(addresses.map_err(DialError::Connect)?);
+        let mut addresses: Vec<_> = addresses.map_err(DialError::Connect)?.collect();
         let skipped = self.skipped_addresses % addresses.len().max(1);
         addresses.rotate_left(skipped);
         let tcp = connect::tcp(&addresses[..])
@@ -263,7 +263,7 @@ mod tests {
         assert!(timeout(pause, &mut first).await.is_err());
 
         let late = (1..=calls).flat_map(|n| frame(DATA, 2 * n + 1, b"x").repeat(frames));
-        let bytes = Vec::from_iter(late.chain(frame(FINAL_HEADERS, 1, STATUS_200)));
+        let bytes: Vec<_> = late.chain(frame(FINAL_HEADERS, 1, STATUS_200)).collect();
         responses.write_all(&bytes).await.unwrap();
         first.await.is_ok()
     }

@@ -161,9 +161,10 @@ mod tests {
             if has_write {
                 socket.guard().expect_write(Instant::now() + second);
             }
-            match is_paused {
-                true => advance(second * 5).await,
-                false => drop(timeout(second * 5, socket.read_u8()).await.unwrap_err()),
+            if is_paused {
+                advance(second * 5).await;
+            } else {
+                timeout(second * 5, socket.read_u8()).await.unwrap_err();
             }
             assert_eq!(
                 socket.write_all(b"x").await.is_err(),

@@ -33,7 +33,9 @@ async fn calls_recover_after_a_member_freezes() {
         let home = TestHome::of(&etcd).await;
         etcd.pause(1).unwrap();
         // Calls may fail during an election, but must then succeed consistently.
-        let (mut failed, mut in_a_row, mut sent) = (0, 0, 0);
+        let mut failed = 0;
+        let mut in_a_row = 0;
+        let mut sent = 0;
         while in_a_row < 300 {
             sent += 1;
             match home.home.unary(short_put(sent)).await {
@@ -115,7 +117,10 @@ async fn no_call_or_stream_waits_for_a_frozen_follower() {
             .into_iter()
             .all(|login| login.unwrap_err().is(EtcdError::AUTH_NOT_ENABLED))
     );
-    let failures = Vec::from_iter(puts.into_iter().filter_map(|put| Some(put.err()?.outcome)));
+    let failures: Vec<_> = puts
+        .into_iter()
+        .filter_map(|put| Some(put.err()?.outcome))
+        .collect();
     assert_eq!(
         failures,
         [Outcome::Unknown],
@@ -219,8 +224,8 @@ async fn read_index_times_out_without_quorum() {
 async fn behind_slow_link(member: SocketAddr) -> String {
     async fn relay(mut client: TcpStream, member: SocketAddr) -> io::Result<()> {
         let mut member = TcpStream::connect(member).await?;
-        let ((mut requests, mut to_client), (mut responses, mut to_member)) =
-            (client.split(), member.split());
+        let (mut requests, mut to_client) = client.split();
+        let (mut responses, mut to_member) = member.split();
         let respond = async {
             let mut buffer = vec![0; 16 << 10];
             while let length @ 1.. = responses.read(&mut buffer).await? {

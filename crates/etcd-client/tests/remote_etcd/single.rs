@@ -100,7 +100,8 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
         let mut expected = BTreeMap::new();
         for i in 0..400usize {
             // From empty to 60 KiB, to produce pages of several sizes.
-            let (key, value) = (format!("k{i:04}"), "v".repeat((i % 40) * 1536));
+            let key = format!("k{i:04}");
+            let value = "v".repeat((i % 40) * 1536);
             home.put(&key, &value).await.unwrap();
             expected.insert(key, value);
         }
@@ -430,7 +431,8 @@ async fn login_is_repeated_after_the_cluster_was_replaced() {
             "user grant-role root root",
             "auth enable",
         ] {
-            etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
+            etcd.etcdctl(&command.split(' ').collect::<Vec<_>>())
+                .unwrap();
         }
     };
     // The first token gets a raft index that the new cluster does not reach.

@@ -111,7 +111,8 @@ impl Credentials {
 
     /// Whether the cluster rejects the current password.
     pub fn is_rejected(&self) -> bool {
-        let (current, state) = (self.password(), self.state.lock());
+        let current = self.password();
+        let state = self.state.lock();
         // The home's hub is about to change it.
         if self.is_builtin() && state.accepted.is_some() {
             return false;
@@ -195,7 +196,8 @@ impl Credentials {
     }
 
     fn next_attempt(&self) -> Option<Arc<String>> {
-        let (current, state) = (self.password(), &mut *self.state.lock());
+        let current = self.password();
+        let state = &mut *self.state.lock();
         match &mut state.rejected {
             Some(rejected) if rejected.password != current => {}
             Some(rejected) if Instant::now() < rejected.retry_at => return state.accepted.clone(),
@@ -207,7 +209,8 @@ impl Credentials {
     }
 
     fn note_rejected(&self, password: Arc<String>) {
-        let (current, state) = (self.password(), &mut *self.state.lock());
+        let current = self.password();
+        let state = &mut *self.state.lock();
         let was_accepted = state.accepted.take_if(|old| *old == password).is_some();
         if password != current {
             // The password has changed in etcd, probably to the current one.
@@ -292,7 +295,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn all_clients_together_retry_a_wrong_password_rarely() {
-        let (credentials, rejections) = (Credentials::new("node", "wrong"), Cell::new(0));
+        let credentials = Credentials::new("node", "wrong");
+        let rejections = Cell::new(0);
         let clients = vec![credentials.clone(); 20];
         for _ in 0..600 {
             join_all(
@@ -336,7 +340,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_login_fails_if_the_file_changes_before_etcd() {
-        let (old, rejections) = (Credentials::new("node", "old"), Cell::new(0));
+        let old = Credentials::new("node", "old");
+        let rejections = Cell::new(0);
         assert!(log_in(&old, "old", &rejections).await);
         let new = Credentials {
             state: old.state,

@@ -42,7 +42,9 @@ impl RequestLimits {
             ("--max-txn-ops", self.ops, home.ops.max(TXN_OPS_MAX)),
         ];
         let missing = flags.into_iter().filter(|(_, own, needed)| own < needed);
-        let missing = Vec::from_iter(missing.map(|(flag, _, needed)| format!("{flag}={needed}")));
+        let missing: Vec<_> = missing
+            .map(|(flag, _, needed)| format!("{flag}={needed}"))
+            .collect();
         (!missing.is_empty()).then(|| missing.join(" "))
     }
 
@@ -81,7 +83,8 @@ async fn bytes_limit(member: &Cluster) -> Option<usize> {
 
 /// etcd counts a transaction's compares before it notices that they have no key.
 async fn ops_limit(member: &Cluster) -> Option<usize> {
-    let (mut accepted, mut rejected) = (0, PROBE_OPS_MAX);
+    let mut accepted = 0;
+    let mut rejected = PROBE_OPS_MAX;
     while rejected - accepted > 1 {
         let ops = (2 * accepted)
             .max(TXN_OPS_MAX)
@@ -91,9 +94,10 @@ async fn ops_limit(member: &Cluster) -> Option<usize> {
             ..Default::default()
         };
         let error = rejection(member, Call::encode(Method::KvTxn, &request)).await?;
-        match error.is(EtcdError::TOO_MANY_OPS) {
-            true => rejected = ops,
-            false => accepted = ops,
+        if error.is(EtcdError::TOO_MANY_OPS) {
+            rejected = ops;
+        } else {
+            accepted = ops;
         }
     }
     Some(accepted)

@@ -187,7 +187,8 @@ impl Cluster {
 
     /// Clears the NOSPACE alarms of all members, and no other alarm.
     pub async fn clear_space_alarms(&self) -> Result<(), CallError> {
-        let (method, alarm) = (Method::MaintenanceAlarm, AlarmType::Nospace.into());
+        let method = Method::MaintenanceAlarm;
+        let alarm = AlarmType::Nospace.into();
         let raised: AlarmResponse = self.call(method, &AlarmRequest::default()).await?;
         for raised in raised.alarms.iter().filter(|raised| raised.alarm == alarm) {
             let request = AlarmRequest {

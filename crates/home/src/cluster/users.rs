@@ -136,7 +136,8 @@ impl Users {
 
     /// Returns the changes that turn these users into `target`, in an order that etcd accepts.
     pub fn changes_to(&self, target: &Self) -> Vec<UserChange> {
-        let (old, new) = (&self.inventory, &target.inventory);
+        let old = &self.inventory;
+        let new = &target.inventory;
         let mut changes =
             Vec::from_iter((old.enabled && !new.enabled).then_some(UserChange::Disable));
         // Whether a user has a password is fixed when it is added.
@@ -147,13 +148,15 @@ impl Users {
         };
         let deleted = old.users.keys().filter(|name| !is_kept(name));
         changes.extend(deleted.cloned().map(UserChange::DeleteUser));
-        let (no_permissions, no_roles) = (BTreeSet::new(), BTreeSet::new());
+        let no_permissions = BTreeSet::new();
+        let no_roles = BTreeSet::new();
         for (name, wanted) in &new.roles {
             let granted = old.roles.get(name).unwrap_or_else(|| {
                 changes.push(UserChange::AddRole(name.clone()));
                 &no_permissions
             });
-            let (revoked, added) = (granted.difference(wanted), wanted.difference(granted));
+            let revoked = granted.difference(wanted);
+            let added = wanted.difference(granted);
             changes.extend(revoked.map(|each| UserChange::Revoke(name.clone(), each.clone())));
             changes.extend(added.map(|each| UserChange::Grant(name.clone(), each.clone())));
         }
@@ -167,7 +170,8 @@ impl Users {
                 changes.push(UserChange::AddUser(name.clone(), hash.cloned()));
                 &no_roles
             };
-            let (revoked, added) = (granted.difference(wanted), wanted.difference(granted));
+            let revoked = granted.difference(wanted);
+            let added = wanted.difference(granted);
             changes.extend(revoked.map(|role| UserChange::RevokeRole(name.clone(), role.clone())));
             changes.extend(added.map(|role| UserChange::GrantRole(name.clone(), role.clone())));
         }
@@ -294,9 +298,10 @@ impl UserChange {
             Method::AuthDisable => Self::Disable,
             Method::AuthUserAdd => {
                 let add: pb::AuthUserAddRequest = read(call)?;
-                match add.options.is_some_and(|options| options.no_password) {
-                    true => Self::AddUser(add.name, None),
-                    false => Self::AddUser(add.name, Some(users.hash(add.password).await?)),
+                if add.options.is_some_and(|options| options.no_password) {
+                    Self::AddUser(add.name, None)
+                } else {
+                    Self::AddUser(add.name, Some(users.hash(add.password).await?))
                 }
             }
             Method::AuthUserDelete => {
@@ -461,7 +466,8 @@ impl UserCache {
 
     /// Compares the copy with `cluster`, and drops its users if they are outdated. etcd 3.4 fails with `Unimplemented`.
     pub async fn observe(&self, cluster: &Cluster) -> Result<KnownUsers, CallError> {
-        let (version, known) = (cluster.auth_version().await?, self.known());
+        let version = cluster.auth_version().await?;
+        let known = self.known();
         if known.version == version {
             return Ok(known);
         }

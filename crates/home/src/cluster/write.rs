@@ -171,7 +171,7 @@ pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
     let width = |levels: usize| (FLAT_OPS_MAX - RUN_OPS_MAX) / levels;
     let levels = (1..LEVELS_MAX).find(|levels| width(*levels).pow(*levels as u32) >= runs.len());
     let levels = levels.unwrap_or(LEVELS_MAX);
-    let mut level = Vec::from_iter(runs.iter().map(|run| nested_txn(leaves(run))));
+    let mut level: Vec<_> = runs.iter().map(|run| nested_txn(leaves(run))).collect();
     for _ in 1..levels {
         let groups = level.chunks(width(levels));
         level = groups.map(|group| nested_txn(group.to_vec())).collect();
@@ -238,7 +238,8 @@ fn leaf(op: &WriteOp) -> RequestOp {
 }
 
 pub(super) fn put_op(key: &Bytes, value: &Bytes, lease: LeaseId) -> RequestOp {
-    let (key, value) = (key.clone(), value.clone());
+    let key = key.clone();
+    let value = value.clone();
     operation(Request::RequestPut(PutRequest {
         key,
         value,
@@ -248,7 +249,8 @@ pub(super) fn put_op(key: &Bytes, value: &Bytes, lease: LeaseId) -> RequestOp {
 }
 
 pub(super) fn delete_op(key: &Bytes, end: &Bytes) -> RequestOp {
-    let (key, range_end) = (key.clone(), end.clone());
+    let key = key.clone();
+    let range_end = end.clone();
     operation(Request::RequestDeleteRange(DeleteRangeRequest {
         key,
         range_end,

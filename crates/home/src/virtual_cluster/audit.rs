@@ -141,7 +141,8 @@ impl WriteAudit {
 
     /// Examines the next commits of the cluster's log.
     pub fn observe(&self, commits: &[Commit]) {
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         self.settle(&mut state, now);
         for commit in commits {
             if state

@@ -60,13 +60,11 @@ fn response_is_not_copied_if_nothing_changes() {
     assert_eq!(top(&bytes_of(&headless), VIRTUAL), None);
     assert_eq!(top(&Bytes::new(), VIRTUAL), None);
     for id in [0, 1] {
-        let (cluster, message) = (
-            VirtualCluster {
-                id,
-                ..VirtualCluster::default()
-            },
-            bytes_of(&range(1)),
-        );
+        let cluster = VirtualCluster {
+            id,
+            ..VirtualCluster::default()
+        };
+        let message = bytes_of(&range(1));
         let passed = cluster.rewrite_message(Method::KvRange, message.clone());
         assert_eq!(
             passed.as_ptr(),

@@ -166,7 +166,9 @@ fn chunks_are_limited_in_bytes() {
             sort_order,
             ..RangeQuery::of(KeySpan::ALL)
         };
-        let (mut scan, mut largest, mut total) = (shared.scan(query).unwrap(), 0, 0);
+        let mut scan = shared.scan(query).unwrap();
+        let mut largest = 0;
+        let mut total = 0;
         loop {
             let mut chunk = 0;
             let step = scan.step(&mut |_| chunk += 1);

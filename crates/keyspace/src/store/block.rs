@@ -216,7 +216,8 @@ mod tests {
         #[test]
         fn search_matches_a_sorted_list(keys in prop::collection::vec(key(), 0..40), probes in prop::collection::vec(key(), 20), prefix in prop_oneof![Just(""), Just("shared/prefix/")]) {
             let with = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
-            let (mut block, mut list) = (Block::new(), Vec::new());
+            let mut block = Block::new();
+            let mut list = Vec::new();
             for (n, key) in keys.iter().map(with).enumerate() {
                 match block.find(&key) {
                     Ok(at) if n % 3 == 0 => {

@@ -46,7 +46,9 @@ impl Index {
     /// Builds an index. Records in ascending order are appended without a search.
     pub(super) fn load(records: impl IntoIterator<Item = Record>) -> Self {
         let records = records.into_iter().fuse();
-        let (mut unsorted, mut last, mut bytes) = (Vec::new(), None::<Record>, 0);
+        let mut unsorted = Vec::new();
+        let mut last = None::<Record>;
+        let mut bytes = 0;
         let entries = records.filter_map(|record| {
             if last.as_ref().is_some_and(|last| last.key() >= record.key()) {
                 unsorted.push(record);
@@ -433,7 +435,9 @@ mod tests {
 
     /// Checks the order, the node sizes and all counters.
     fn check(index: &Index) {
-        let (mut last, mut live, mut bytes) = (Vec::new(), 0, 0);
+        let mut last = Vec::new();
+        let mut live = 0;
+        let mut bytes = 0;
         for (b, branch) in index.branches().iter().enumerate() {
             assert!(!branch.items().is_empty() && branch.items().len() < NODE_ITEMS_MAX);
             assert!(b == 0 || *branch.low > *last);

@@ -146,7 +146,10 @@ fn out_of_order_commit_changes_nothing() {
 fn range_options_follow_etcd() {
     let keyspace = keyspace(&["c=9", "a=5 b=5", "c=1", "d=5", "a=6"]);
     let check = |op: RangeOp, expected: &str| assert_eq!(read(&keyspace, &op), expected, "{op:?}");
-    let (a, b, c, d) = ("a=6(3,6,2)", "b=5(3,3,1)", "c=1(2,4,2)", "d=5(5,5,1)");
+    let a = "a=6(3,6,2)";
+    let b = "b=5(3,3,1)";
+    let c = "c=1(2,4,2)";
+    let d = "d=5(5,5,1)";
     check(everything(), &format!("{a} {b} {c} {d} | 4"));
     check(
         RangeOp {
@@ -525,7 +528,8 @@ proptest! {
     #[test]
     fn random_histories_match_the_model(actions in prop::collection::vec(action(), 1..ACTIONS), revisions in prop_oneof![Just(1_000), 0..12usize]) {
         let limits = HistoryLimits { revisions, ..HistoryLimits::UNLIMITED };
-        let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
+        let mut keyspace = Keyspace::new(limits);
+        let mut model = Model::new();
         for action in &actions {
             match action {
                 Action::Txn(txn) => check_txn(&mut keyspace, &mut model, txn),
@@ -545,7 +549,8 @@ proptest! {
 
     #[test]
     fn snapshot_plus_log_equals_the_original(txns in prop::collection::vec(model::txn(1), 1..ACTIONS), at in any::<prop::sample::Index>()) {
-        let (mut original, mut model) = (Keyspace::new(HistoryLimits::UNLIMITED), Model::new());
+        let mut original = Keyspace::new(HistoryLimits::UNLIMITED);
+        let mut model = Model::new();
         for txn in &txns {
             check_txn(&mut original, &mut model, txn);
         }
@@ -568,7 +573,7 @@ fn check_revisions_in(keyspace: &Keyspace, span: KeySpan<'_>) {
         let is_inside = |event: &Event| span.contains(event.record.key());
         let changes = keyspace.changes(from);
         let matching = changes.filter(|change| change.events.iter().any(is_inside));
-        let expected = Vec::from_iter(matching.map(|change| change.revision));
+        let expected: Vec<_> = matching.map(|change| change.revision).collect();
         if !expected.is_empty() {
             assert_eq!(keyspace.revisions_in(span, from, expected.len()), None);
         }
@@ -627,7 +632,8 @@ proptest! {
         revisions in prop_oneof![Just(1_000), 3..12usize],
     ) {
         let limits = HistoryLimits { revisions, ..HistoryLimits::UNLIMITED };
-        let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
+        let mut keyspace = Keyspace::new(limits);
+        let mut model = Model::new();
         for txn in &before {
             check_txn(&mut keyspace, &mut model, txn);
         }

@@ -27,7 +27,8 @@ impl Keyspace {
     ) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
         let mut overlay = Overlay::new(self, lease_exists);
         let result = overlay.run(txn)?;
-        let (revision, records) = (overlay.revision(), overlay.records);
+        let revision = overlay.revision();
+        let records = overlay.records;
         let commit = (!records.is_empty()).then_some(Commit { revision, records });
         let change = commit.map(|commit| self.apply(commit).expect("it is the next revision"));
         Ok((result, change))

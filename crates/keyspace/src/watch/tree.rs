@@ -172,7 +172,8 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
     }
 
     fn unlink(&mut self, at: Link) -> Link {
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         if right == NIL {
             return left;
         }
@@ -194,7 +195,8 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
     }
 
     fn rebalance(&mut self, at: Link) -> Link {
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         if self.height(left) > self.height(right) + 1 {
             if self.height(self.node(left).left) < self.height(self.node(left).right) {
                 self.node_mut(at).left = self.rotate_left(left);
@@ -231,7 +233,8 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
 
     /// Recomputes `height` and `furthest` from the children.
     fn refresh(&mut self, at: Link) {
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         let height = 1 + self.height(left).max(self.height(right));
         let mut furthest = at;
         for child in [left, right] {

@@ -210,9 +210,10 @@ impl Topology {
     /// the claim uses the block after the next one.
     pub fn claimable_epoch(&self, epoch: Epoch, home: &str) -> Epoch {
         let next = self.epoch_above(epoch, home, true);
-        match epoch.get() % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
-            true => next,
-            false => self.epoch_above(next, home, true),
+        if epoch.get() % EPOCHS_PER_SLOT < EPOCHS_PER_SLOT / 2 {
+            next
+        } else {
+            self.epoch_above(next, home, true)
         }
     }
 
@@ -273,9 +274,10 @@ impl Topology {
     }
 
     fn slots(&self) -> Vec<String> {
-        match self.site_slots.is_empty() {
-            true => self.sites.keys().cloned().collect(),
-            false => self.site_slots.clone(),
+        if self.site_slots.is_empty() {
+            self.sites.keys().cloned().collect()
+        } else {
+            self.site_slots.clone()
         }
     }
 
@@ -517,7 +519,8 @@ mod tests {
         assert!(undone.supersedes(&fenced) && !fenced.supersedes(&undone));
         let again = undone.with_phase(fenced.phase.clone());
         assert!(again.supersedes(&undone));
-        let (to, id) = ("us".to_owned(), "m1".to_owned());
+        let to = "us".to_owned();
+        let id = "m1".to_owned();
         let handed = again.with_phase(Phase::HandedOver { to, id });
         assert!(handed.supersedes(&again) && handed.turn == again.turn);
         let next = handed.successor("us", Revision::new(60), false);

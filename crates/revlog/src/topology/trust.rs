@@ -264,7 +264,8 @@ impl Trust {
     }
 
     fn read_stored(&self, stored: &Record, site: Option<&str>) -> Option<Topology> {
-        let (value, key) = (stored.fields().value, KeyVersion::of(stored));
+        let value = stored.fields().value;
+        let key = KeyVersion::of(stored);
         // A site creates the key with an empty value, to obtain its create revision.
         if stored.is_tombstone() || (value.is_empty() && key.version == 1) {
             return None;
@@ -362,7 +363,8 @@ impl fmt::Debug for Trust {
 /// The bytes that are signed. The verifier encodes the record again, so a release that adds a field
 /// must also raise the record's version.
 fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
-    let (created, version) = (key.create_revision.to_be_bytes(), key.version.to_be_bytes());
+    let created = key.create_revision.to_be_bytes();
+    let version = key.version.to_be_bytes();
     let mut json = String::from_utf8(record.unsigned().to_bytes()).expect("JSON is UTF-8");
     // Signatures in etcd outlast a release, and cover the last field under its first name.
     if let Some(at) = json

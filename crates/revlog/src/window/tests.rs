@@ -56,7 +56,8 @@ fn unpositioned_window_rejects_push_and_seek() {
 fn gap_is_rejected() {
     let mut window = window_at(4);
     let wrong = group(1, 6..=6, 1).remove(0);
-    let (expected, first) = (rev(5), rev(6));
+    let expected = rev(5);
+    let first = rev(6);
     assert_eq!(window.push(wrong), Err(PushError::Gap { expected, first }));
     assert_eq!(window.position(), Some(at(4)));
 }
@@ -107,7 +108,8 @@ fn new_epoch_is_rejected_after_its_base() {
         base: rev(7),
         parent: Epoch::new(1),
     });
-    let (found, now) = (Epoch::new(2), Epoch::new(1));
+    let found = Epoch::new(2);
+    let now = Epoch::new(1);
     let newer = window.push(of_epoch(2, 2, 8..=8));
     assert_eq!(newer, Err(PushError::NewerEpoch { found, now }));
     assert_eq!(window.begin_epoch(found), Err(rev(7)));
@@ -148,7 +150,8 @@ fn duplicates_are_dropped() {
 
 #[test]
 fn a_batch_of_another_group_never_continues_this_one() {
-    let (ours, theirs) = (group(1, 5..=9, 1), group(2, 5..=9, 1));
+    let ours = group(1, 5..=9, 1);
+    let theirs = group(2, 5..=9, 1);
     let mut window = window_at(4);
     push_all(&mut window, &ours[..2]);
     // The expected revision, but from another compression context.
@@ -207,7 +210,8 @@ fn abandoned_group_is_evicted() {
 #[test]
 fn seek_prefers_the_newest_group() {
     let mut window = window_at(0);
-    let (first, second) = (group(1, 1..=20, 2), group(2, 11..=30, 2));
+    let first = group(1, 1..=20, 2);
+    let second = group(2, 11..=30, 2);
     push_all(&mut window, &first);
     push_all(&mut window, &second);
     assert_eq!(read_from(&window, 10)[0], first[0]);
@@ -222,7 +226,8 @@ fn seek_prefers_the_newest_group() {
 #[test]
 fn while_a_newer_group_catches_up_the_older_one_is_read() {
     let mut window = window_at(0);
-    let (older, newer) = (group(1, 5..=20, 2), group(2, 1..=30, 2));
+    let older = group(1, 5..=20, 2);
+    let newer = group(2, 1..=30, 2);
     push_all(&mut window, &group(7, 1..=4, 4));
     push_all(&mut window, &older);
     push_all(&mut window, &newer[..3]);

@@ -217,9 +217,10 @@ impl Account {
 
     fn record_poll(&self, nanos: u64) {
         let score = self.polls.long_score.load(Relaxed);
-        let score = match nanos >= LONG_NANOS {
-            true => (score + LONG_POLL_SCORE).min(4 * LONG_POLL_SCORE),
-            false => score.saturating_sub(1),
+        let score = if nanos >= LONG_NANOS {
+            (score + LONG_POLL_SCORE).min(4 * LONG_POLL_SCORE)
+        } else {
+            score.saturating_sub(1)
         };
         self.polls.long_score.store(score, Relaxed);
         self.polls
@@ -251,11 +252,13 @@ impl<F: Future> Future for Metered<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let (this, now) = (self.as_mut().project(), Instant::now());
+        let this = self.as_mut().project();
+        let now = Instant::now();
         let cpu = &this.account.client.limiter.cpu;
-        let polled = match this.waiting.is_some() || *this.is_announced || cpu.is_contended(now) {
-            false => this.account.measure(now, || this.task.poll(cx)),
-            true => ready!(self.as_mut().poll_in_turn(cx, now)),
+        let polled = if this.waiting.is_some() || *this.is_announced || cpu.is_contended(now) {
+            ready!(self.as_mut().poll_in_turn(cx, now))
+        } else {
+            this.account.measure(now, || this.task.poll(cx))
         };
         *self.project().is_announced = IS_ANNOUNCED.take();
         polled
@@ -271,9 +274,10 @@ impl<F: Future> Metered<F> {
     ) -> Poll<Poll<F::Output>> {
         let this = self.project();
         let account = &**this.account;
-        let cost = match *this.is_announced {
-            true => LONG_NANOS,
-            false => account.estimate_nanos().max(*this.last_nanos),
+        let cost = if *this.is_announced {
+            LONG_NANOS
+        } else {
+            account.estimate_nanos().max(*this.last_nanos)
         };
         let lane = match cost {
             ..SLICED_NANOS => Lane::Short,
@@ -299,7 +303,8 @@ impl<F: Future> Metered<F> {
             // Keep the turn while the runtime polls its sockets and its ready tasks, which then line up here.
             ready!(pin!(yield_now()).poll(cx));
         }
-        let (before, runtime) = (thread_time(), Handle::current());
+        let before = thread_time();
+        let runtime = Handle::current();
         let polled = account.measure(now, || {
             if waiting.lane < Lane::Suspected
                 || runtime.runtime_flavor() != RuntimeFlavor::MultiThread
@@ -337,15 +342,11 @@ mod tests {
             (TASKS, true, FIRST_POLLS, 4),
             (TASKS, true, 0, 1),
         ] {
-            let (limiter, done) = (
-                Limiter::new(Default::default()),
-                Arc::new(AtomicU64::new(0)),
-            );
+            let limiter = Limiter::new(Default::default());
+            let done = Arc::new(AtomicU64::new(0));
             let connect = || limiter.account([127, 0, 0, 1].into());
-            let (accounts, good) = (
-                Vec::from_iter((0..connections).map(|_| connect())),
-                connect(),
-            );
+            let accounts: Vec<_> = (0..connections).map(|_| connect()).collect();
+            let good = connect();
             let mut hostile = tokio::task::JoinSet::new();
             for account in accounts.iter().cycle().take(TASKS as usize) {
                 let done = Arc::clone(&done);

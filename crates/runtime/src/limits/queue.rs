@@ -176,7 +176,8 @@ impl FairQueue {
             state.used += weight;
         } else {
             state.tickets += 1;
-            let (number, waker) = (state.tickets, None);
+            let number = state.tickets;
+            let waker = None;
             state.edit(origin, |line| {
                 line.waiters.insert(
                     number,
@@ -345,11 +346,10 @@ mod tests {
     fn order(requests: impl IntoIterator<Item = (Origin, u64)>) -> Vec<Origin> {
         let queue = FairQueue::new("test", 1);
         let first = queue.enter(Origin::default(), 1, 1);
-        let mut turns = Vec::from_iter(
-            requests
-                .into_iter()
-                .map(|(origin, cost)| queue.enter(origin, 1, cost)),
-        );
+        let mut turns: Vec<_> = requests
+            .into_iter()
+            .map(|(origin, cost)| queue.enter(origin, 1, cost))
+            .collect();
         drop(first);
         let served = std::iter::from_fn(|| {
             let ready = turns
@@ -409,7 +409,7 @@ mod tests {
             let queue = FairQueue::new("test", 1);
             let started = Instant::now();
             let earlier = (0..blocked.as_secs()).map(|_| queue.enter(Origin::default(), 1, 1));
-            let earlier = Vec::from_iter(earlier);
+            let earlier: Vec<_> = earlier.collect();
             let others = async {
                 for mut turn in earlier {
                     (&mut turn).await;

@@ -447,9 +447,10 @@ impl<B: ResponseBody> Body for MeteredBody<B> {
     }
 
     fn is_end_stream(&self) -> bool {
-        match self.streaming {
-            true => self.usage.is_none(),
-            false => self.body.is_end_stream(),
+        if self.streaming {
+            self.usage.is_none()
+        } else {
+            self.body.is_end_stream()
         }
     }
 

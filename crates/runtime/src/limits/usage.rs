@@ -59,8 +59,10 @@ impl WorkLog {
     pub(super) fn top(&mut self, count: usize) -> Vec<ClientWork> {
         self.rotate();
         let elapsed = self.began[0].elapsed().max(Duration::from_secs(1));
-        let mut all = Vec::from_iter(self.clients.iter().map(
-            |((address, user), [previous, current])| {
+        let mut all: Vec<_> = self
+            .clients
+            .iter()
+            .map(|((address, user), [previous, current])| {
                 let [gateway_cores, etcd_cores] =
                     [0, 1].map(|n| (previous[n] + current[n]).div_duration_f64(elapsed));
                 ClientWork {
@@ -69,8 +71,8 @@ impl WorkLog {
                     gateway_cores,
                     etcd_cores,
                 }
-            },
-        ));
+            })
+            .collect();
         all.sort_by(|a, b| {
             (b.gateway_cores + b.etcd_cores).total_cmp(&(a.gateway_cores + a.etcd_cores))
         });

@@ -56,7 +56,8 @@ impl Subscriber for RunLog {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let (text, process) = (&mut *self.text.lock(), Process::current());
+        let text = &mut *self.text.lock();
+        let process = Process::current();
         let name = process.as_ref().map_or("***", |process| &process.name);
         let _ = write!(
             text,

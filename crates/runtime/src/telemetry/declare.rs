@@ -82,7 +82,9 @@ impl Metric {
 
     /// Returns the lines that precede the samples.
     pub(super) fn header(&self) -> String {
-        let (name, help, kind) = (self.name, self.help, self.kind.name());
+        let name = self.name;
+        let help = self.help;
+        let kind = self.kind.name();
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")
     }
 }

@@ -113,7 +113,8 @@ impl ProtocolStats {
         for (method, stats) in self.methods.iter().map_while(OnceLock::get) {
             let labels = format!("{labels},protocol=\"{}\",method=\"{method}\"", self.name);
             for (code, outcome, count) in stats.codes.iter().map_while(OnceLock::get) {
-                let (outcome, count) = (outcome.label(), count.load(Relaxed));
+                let outcome = outcome.label();
+                let count = count.load(Relaxed);
                 *counts += &format!(
                     "{REQUESTS}{{{labels},code=\"{code}\",outcome=\"{outcome}\"}} {count}\n"
                 );
@@ -172,7 +173,8 @@ impl Drop for RequestTimer {
 
 /// Returns both metrics as Prometheus text, with `labels` on every sample.
 pub(super) fn render(labels: &str) -> String {
-    let (mut counts, mut durations) = (METRICS[0].header(), METRICS[1].header());
+    let mut counts = METRICS[0].header();
+    let mut durations = METRICS[1].header();
     for protocol in [&ETCD, &CONSUL, &DNS, &ZOOKEEPER] {
         protocol.render(labels, &mut counts, &mut durations);
     }

@@ -204,7 +204,8 @@ pub async fn serve<S, F>(
 /// client gets only an unspecific alert.
 fn report_failure(error: &std::io::Error) {
     static WARNED: AtomicU64 = AtomicU64::new(0);
-    let (error, now) = (describe(error), crate::unix_secs());
+    let error = describe(error);
+    let now = crate::unix_secs();
     if error.contains(pem::VERSION_1) && WARNED.swap(now, Ordering::Relaxed) != now {
         tracing::warn!(%error, "TLS handshake failed");
     } else {

@@ -62,7 +62,8 @@ async fn handshake(
 
 #[tokio::test]
 async fn a_client_that_trusts_the_authority_connects_and_speaks_h2() {
-    let (dir, issuer) = (TempDir::new().unwrap(), authority());
+    let dir = TempDir::new().unwrap();
+    let issuer = authority();
     let ca = write_authority(&dir, &issuer, "ca.crt");
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, None).unwrap();
@@ -77,7 +78,8 @@ async fn a_client_that_trusts_the_authority_connects_and_speaks_h2() {
 
 #[tokio::test]
 async fn a_server_with_a_client_authority_admits_only_its_clients() {
-    let (dir, issuer) = (TempDir::new().unwrap(), authority());
+    let dir = TempDir::new().unwrap();
+    let issuer = authority();
     let ca = write_authority(&dir, &issuer, "ca.crt");
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, Some(&ca)).unwrap();
@@ -190,11 +192,10 @@ async fn trusted_certificate_is_refused_without_its_key() {
 
 #[test]
 fn refused_version_1_certificate_is_named() {
-    let (dir, issuer) = (TempDir::new().unwrap(), authority());
-    let (ca, id) = (
-        write_authority(&dir, &issuer, "ca.crt"),
-        issue(&dir, &issuer, "old"),
-    );
+    let dir = TempDir::new().unwrap();
+    let issuer = authority();
+    let ca = write_authority(&dir, &issuer, "ca.crt");
+    let id = issue(&dir, &issuer, "old");
     // Sets the version field to zero. It has two possible offsets.
     let text = fs::read_to_string(&id.cert)
         .unwrap()
@@ -215,7 +216,8 @@ fn refused_version_1_certificate_is_named() {
 
 #[tokio::test]
 async fn rotated_files_are_loaded_unless_invalid() {
-    let (dir, issuer) = (TempDir::new().unwrap(), authority());
+    let dir = TempDir::new().unwrap();
+    let issuer = authority();
     let ca = write_authority(&dir, &issuer, "ca.crt");
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, None).unwrap();
@@ -246,7 +248,8 @@ async fn rotated_files_are_loaded_unless_invalid() {
 #[test]
 fn failed_reload_is_retried_although_the_file_is_unchanged() {
     let dir = TempDir::new().unwrap();
-    let (watched, other) = (dir.path().join("watched"), dir.path().join("other"));
+    let watched = dir.path().join("watched");
+    let other = dir.path().join("other");
     // The load depends on an unwatched file, because root can read a file with any permissions.
     fs::write(&other, "old").unwrap();
     let path = other.clone();
@@ -296,7 +299,8 @@ fn check<T: std::fmt::Debug>(result: Result<T, TlsError>, file: &Path, problem: 
 
 #[test]
 fn every_error_names_the_file_and_what_is_wrong() {
-    let (dir, issuer) = (TempDir::new().unwrap(), authority());
+    let dir = TempDir::new().unwrap();
+    let issuer = authority();
     let id = issue(&dir, &issuer, "server");
     let other = issue(&dir, &issuer, "other");
     let missing = dir.path().join("missing");

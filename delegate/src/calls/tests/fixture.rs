@@ -247,7 +247,8 @@ pub(super) fn serve_all(
     let tasks = port.tasks.clone();
     port.tasks.spawn("calls", async move {
         while let Some((kind, send, recv)) = link.accept().await {
-            let (home, batcher) = (home.clone(), batcher.clone());
+            let home = home.clone();
+            let batcher = batcher.clone();
             tasks.spawn("call", async move {
                 let _ = serve_call((kind, send, recv), &*home, &batcher, &Default::default()).await;
             });

@@ -139,13 +139,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (authority, home) = (Authority::new(), DatabaseHome::new());
-        let (me, dir) = (node("us", "hub-1"), tempfile::tempdir().unwrap());
+        let authority = Authority::new();
+        let home = DatabaseHome::new();
+        let me = node("us", "hub-1");
+        let dir = tempfile::tempdir().unwrap();
         let hub = TestEndpoint::open(&authority.issue(&me, CertKind::Hub), &me);
-        let (endpoint, spool) = (
-            hub.endpoint.clone(),
-            Spool::start(home.clone(), dir.path().into(), &hub.tasks),
-        );
+        let endpoint = hub.endpoint.clone();
+        let spool = Spool::start(home.clone(), dir.path().into(), &hub.tasks);
         tokio::spawn(async move {
             while let Some(link) = endpoint.accept().await {
                 let spool = spool.clone();
@@ -167,7 +167,8 @@ impl Fixture {
     fn client(&self) -> (Arc<PeerClient>, TaskGroup) {
         let me = node("eu", "gw-1");
         let config = self.authority.issue(&me, CertKind::Member);
-        let (hub, tasks) = (self.hub.address.clone(), TaskGroup::root("client"));
+        let hub = self.hub.address.clone();
+        let tasks = TaskGroup::root("client");
         (
             PeerClient::open(&config, &me, vec![hub], &tasks).unwrap(),
             tasks,
@@ -251,7 +252,8 @@ async fn interrupted_download_resumes_without_a_second_snapshot() {
 async fn readers_share_a_snapshot_while_it_arrives() {
     let fixture = Fixture::new();
     fixture.home.gate.send_replace(70);
-    let ((one, _a), (other, _b)) = (fixture.client(), fixture.client());
+    let (one, _a) = fixture.client();
+    let (other, _b) = fixture.client();
     let mut first = download(&one, None).await.unwrap();
     let mut second = download(&other, None).await.unwrap();
     assert_eq!(first.id, second.id);

@@ -308,9 +308,10 @@ fn leader_is_found_after_random_events() {
                     break;
                 }
                 in_flight.remove(&hub);
-                let actions = match hub == leader {
-                    true => harness.up(hub),
-                    false => harness.on(Event::NotHome(HubIndex(hub))),
+                let actions = if hub == leader {
+                    harness.up(hub)
+                } else {
+                    harness.on(Event::NotHome(HubIndex(hub)))
                 };
                 apply(actions, &mut in_flight);
             }

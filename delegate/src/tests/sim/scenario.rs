@@ -206,9 +206,10 @@ impl Scenario {
             .filter(|pid| self.is_delegate(*pid))
             .collect();
         // Faults at delegates are the most interesting, so they are more likely.
-        let node = match delegates.is_empty() || rng.bool() {
-            true => nodes[rng.usize(0..nodes.len())],
-            false => delegates[rng.usize(0..delegates.len())],
+        let node = if delegates.is_empty() || rng.bool() {
+            nodes[rng.usize(0..nodes.len())]
+        } else {
+            delegates[rng.usize(0..delegates.len())]
         };
         let any = match rng.u8(0..4) {
             0 => Pid(rng.usize(0..hubs)),

@@ -184,7 +184,8 @@ impl CatalogIndex {
             return;
         };
         for change in &changes {
-            let (key, revision) = (change.key.as_bytes(), Revision::new(change.index as i64));
+            let key = change.key.as_bytes();
+            let revision = Revision::new(change.index as i64);
             let record = change.value.as_ref().map_or_else(
                 || Record::tombstone(key, revision),
                 |value| {
@@ -238,7 +239,8 @@ impl CatalogIndex {
 
     /// Applies one record. [`Self::flush`] must follow the last record of a revision.
     pub(super) fn apply(&mut self, record: &Record, kv_prefix: &[u8]) {
-        let (key, revision) = (record.key(), Indexes::of(record).modify);
+        let key = record.key();
+        let revision = Indexes::of(record).modify;
         self.revision = self.revision.max(revision);
         if key.starts_with(kv_prefix) || key.starts_with(keys::DATACENTERS.as_bytes()) {
             self.kv.apply(key, record, revision);
@@ -258,7 +260,8 @@ impl CatalogIndex {
     }
 
     fn apply_record(&mut self, record: &Record, revision: u64) {
-        let (key, cause) = (record.key(), Cause::Log(revision));
+        let key = record.key();
+        let cause = Cause::Log(revision);
         let was_pending = self.pending.is_shown(key);
         if self.reconcile(key) {
             // A newer change hides it.
@@ -424,7 +427,8 @@ impl CatalogIndex {
     }
 
     fn apply_acl(&mut self, names: &[Lowercase], record: &Record) {
-        let (exists, indexes) = (!record.is_tombstone(), Indexes::of(record));
+        let exists = !record.is_tombstone();
+        let indexes = Indexes::of(record);
         let topic = match (names[0].as_str(), names.get(1).map(Lowercase::as_str)) {
             ("settings", None) => {
                 // Invalid settings must not disable ACLs.

@@ -192,7 +192,8 @@ fn renamed_service_disappears_under_its_old_name() {
 
 #[test]
 fn indexes_return_to_the_log_once_it_has_the_pending_changes() {
-    let (one, two) = (Fixture::new(), Fixture::new());
+    let one = Fixture::new();
+    let two = Fixture::new();
     let at = one.write(&web()).max(two.write(&web()));
     for status in [Status::Critical, Status::Warning].repeat(7) {
         let before = one.index("web");
@@ -203,7 +204,8 @@ fn indexes_return_to_the_log_once_it_has_the_pending_changes() {
         );
         assert!(one.index("web") > before);
     }
-    let (ahead, stored) = (one.index("web"), one.transaction(&one.pending()));
+    let ahead = one.index("web");
+    let stored = one.transaction(&one.pending());
     for gateway in [&one, &two] {
         assert_eq!(
             (gateway.write_bytes(&stored), gateway.index("web")),
@@ -223,7 +225,8 @@ fn indexes_return_to_the_log_once_it_has_the_pending_changes() {
 
 #[test]
 fn a_late_result_does_not_bring_a_removed_check_back() {
-    let (runner, other) = (Fixture::new(), Fixture::new());
+    let runner = Fixture::new();
+    let other = Fixture::new();
     other.receive(&runner.change(WriteKind::Registration, &web()));
     let removal = other.change(
         WriteKind::Registration,
@@ -260,8 +263,11 @@ fn rebuild_keeps_pending_changes_and_never_lowers_an_index() {
 fn gateways_converge_on_the_last_registration_or_removal() {
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let (home, gateways) = (Fixture::new(), [(); 3].map(|()| Fixture::new()));
-        let (mut log, mut applied, mut is_registered) = (Vec::<Vec<_>>::new(), [0; 3], false);
+        let home = Fixture::new();
+        let gateways = [(); 3].map(|()| Fixture::new());
+        let mut log = Vec::<Vec<_>>::new();
+        let mut applied = [0; 3];
+        let mut is_registered = false;
         for step in 0..60 {
             // The last steps let each gateway write, and then read the whole log.
             let (number, action) = match step {
@@ -276,7 +282,10 @@ fn gateways_converge_on_the_last_registration_or_removal() {
                 (1, false) => {
                     gateway.change(
                         WriteKind::Registration,
-                        &Vec::from_iter(web().into_iter().map(|(key, _)| (key, None))),
+                        &web()
+                            .into_iter()
+                            .map(|(key, _)| (key, None))
+                            .collect::<Vec<_>>(),
                     );
                     is_registered = false;
                 }
@@ -378,7 +387,8 @@ fn deleting_a_key_raises_the_index_of_its_prefixes() {
 
 #[test]
 fn an_index_that_a_failover_discarded_is_recognized() {
-    let (old, new) = (Fixture::new(), Fixture::new());
+    let old = Fixture::new();
+    let new = Fixture::new();
     let base = new.write(&web());
     old.write(&web());
     let lost = old.write(&[(keys::check("us", "n1", "c1"), None)]);

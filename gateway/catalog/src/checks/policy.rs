@@ -85,7 +85,8 @@ impl Policy {
             urls.extend_from_slice(&member.client_urls);
             urls.extend_from_slice(&member.peer_urls);
         }
-        let (mut found, mut complete) = (BTreeSet::new(), members.is_some());
+        let mut found = BTreeSet::new();
+        let mut complete = members.is_some();
         for url in urls {
             let Some(target) = authority(&url) else {
                 continue;
@@ -188,7 +189,8 @@ impl<'a> Access<'a> {
         if let Ok(address) = target.parse() {
             return Ok(vec![self.permit(address)?]);
         }
-        let (name, slot) = (target.to_owned(), self.slot.cloned());
+        let name = target.to_owned();
+        let slot = self.slot.cloned();
         let lookup = tokio::task::spawn_blocking(move || {
             let _slot = slot;
             name.to_socket_addrs()
@@ -197,7 +199,8 @@ impl<'a> Access<'a> {
             .await
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| format!("lookup {target}: {error}"))?;
-        let (mut permitted, mut problem) = (Vec::new(), format!("lookup {target}: no such host"));
+        let mut permitted = Vec::new();
+        let mut problem = format!("lookup {target}: no such host");
         for address in found {
             match self.permit(address) {
                 Ok(address) => permitted.push(address),

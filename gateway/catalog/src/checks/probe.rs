@@ -216,7 +216,8 @@ async fn http_exchange(
     )
     .await?;
     let mut client = meridian_runtime::http_client::HttpClient::new(stream).await?;
-    let (mut response, mut body) = (client.send(request).await?, Vec::new());
+    let mut response = client.send(request).await?;
+    let mut body = Vec::new();
     while body.len() < OUTPUT_BYTES_MAX
         && let Some(Ok(frame)) = response.frame().await
     {
@@ -470,7 +471,8 @@ mod tests {
     async fn closed_port_fails_and_unresponsive_server_passes_only_tcp_and_udp() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());
+        let tcp = listener.local_addr().unwrap();
+        let udp = socket.local_addr().unwrap();
         assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Passing);
         assert_eq!(probe("UDP", udp, "50ms").await.status, Status::Passing);
         assert_eq!(

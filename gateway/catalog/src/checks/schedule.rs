@@ -125,7 +125,8 @@ impl Checks {
 
     /// Handles the heartbeat of a TTL check. On return, this gateway's responses show the status.
     pub async fn heartbeat(&self, check: &Check, status: Status, output: &str) {
-        let (key, now) = (key_of(check), Instant::now());
+        let key = key_of(check);
+        let now = Instant::now();
         let delay = self
             .with_state(&key, |state| state.write_delay(now))
             .unwrap_or_default();
@@ -201,7 +202,9 @@ impl Checks {
         let Some(check) = self.current_check(key) else {
             return;
         };
-        let (record, own_name, now) = (&check.record, self.store.name.as_str(), Instant::now());
+        let record = &check.record;
+        let own_name = self.store.name.as_str();
+        let now = Instant::now();
         let is_flapping = |state: &CheckState| !state.write_delay(now).is_zero();
         if !heartbeat && status < record.status && schedule.states.get(key).is_some_and(is_flapping)
         {

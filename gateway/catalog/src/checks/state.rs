@@ -217,10 +217,8 @@ impl CheckState {
     /// Decides whether this gateway runs the check, and returns what is due.
     pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
-        let (runs_here, ttl) = (
-            record.runner == gateways.own_name,
-            to_duration(record.definition.ttl),
-        );
+        let runs_here = record.runner == gateways.own_name;
+        let ttl = to_duration(record.definition.ttl);
         if !ttl.is_zero() && gateways.delay.is_some() {
             self.gateway_count = match record.machine {
                 Some(_) => gateways.live.len(),
@@ -253,9 +251,10 @@ impl CheckState {
         let definition = &self.record.definition;
         let has_run = !self.record.output.is_empty()
             || now.duration_since(self.created_at) > to_duration(definition.interval);
-        self.streak = match has_run {
-            true => Streak::after(self.record.status, definition),
-            false => Streak::new(),
+        self.streak = if has_run {
+            Streak::after(self.record.status, definition)
+        } else {
+            Streak::new()
         };
         self.due = self
             .due
@@ -269,9 +268,10 @@ impl CheckState {
         let record = &self.record;
         let is_local = record.node.eq_ignore_ascii_case(&gateways.own_node);
         // Only a gateway on this machine can probe its services: others cannot reach its `localhost`.
-        let runners = match is_local && record.machine.is_none() && record.definition.ttl == 0 {
-            true => &gateways.local,
-            false => &gateways.live,
+        let runners = if is_local && record.machine.is_none() && record.definition.ttl == 0 {
+            &gateways.local
+        } else {
+            &gateways.live
         };
         let may_run = is_local || record.machine.is_some() || self.node_has_no_agent;
         if !gateways.settled || runners.contains(&record.runner) || !may_run {

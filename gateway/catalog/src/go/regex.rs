@@ -363,7 +363,7 @@ impl Translator<'_> {
                 let ranges = ranges
                     .iter()
                     .map(|one| format!("{}-{}", escape(one.start()), escape(one.end())));
-                format!("[{}]", String::from_iter(ranges))
+                format!("[{}]", ranges.collect::<String>())
             }
         };
         self.push_operand(&text);

@@ -243,7 +243,8 @@ fn match_group(call: &str) -> Option<usize> {
 impl ServiceQuery {
     fn validate(&self) -> Result<()> {
         const ENTERPRISE: &str = "is a Consul Enterprise feature and is not supported";
-        let (failover, nearest) = (&self.failover, self.failover.nearest_n);
+        let failover = &self.failover;
+        let nearest = self.failover.nearest_n;
         ensure!(
             !self.service.is_empty(),
             "Must provide a Service name to query"

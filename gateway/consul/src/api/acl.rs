@@ -45,7 +45,7 @@ pub(super) async fn list(request: &ApiRequest, kind: Kind) -> Result<Response> {
     };
     let query = |index: &CatalogIndex| {
         (
-            Vec::from_iter(index.acls.all(kind).cloned()),
+            index.acls.all(kind).cloned().collect::<Vec<_>>(),
             acl_index(index),
         )
     };
@@ -153,10 +153,8 @@ pub(super) async fn own_token(request: &ApiRequest) -> Result<Response> {
 /// Describes the replica as Consul describes a secondary datacenter's copy of the ACLs.
 pub(super) async fn replication(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
-    let (view, index) = (
-        store.admit(Level::Serializable).await?,
-        store.catalog.read(acl_index),
-    );
+    let view = store.admit(Level::Serializable).await?;
+    let index = store.catalog.read(acl_index);
     let last_success = SystemTime::now()
         .checked_sub(view.staleness)
         .unwrap_or(SystemTime::UNIX_EPOCH);

@@ -65,29 +65,33 @@ pub(super) async fn services(request: &ApiRequest) -> Result<Response> {
     let items = services
         .iter()
         .map(|service| (&service.record.id, service_json(service)));
-    Ok(Response::json(&BTreeMap::from_iter(
-        items.filter(|(_, item)| filter.matches(item)),
-    )))
+    Ok(Response::json(
+        &items
+            .filter(|(_, item)| filter.matches(item))
+            .collect::<BTreeMap<_, _>>(),
+    ))
 }
 
 pub(super) async fn checks(request: &ApiRequest) -> Result<Response> {
-    let (filter, checks) = (
-        request.filter(&schema::CHECK)?,
-        registered_checks(request).await?,
-    );
+    let filter = request.filter(&schema::CHECK)?;
+    let checks = registered_checks(request).await?;
     let permissions = request.permissions();
     let items = checks
         .iter()
         .filter(|check| permissions.shows_own_check(&check.record))
         .map(|check| (&check.record.check_id, CheckJson::new(check)));
-    Ok(Response::json(&BTreeMap::from_iter(
-        items.filter(|(_, item)| filter.matches(item)),
-    )))
+    Ok(Response::json(
+        &items
+            .filter(|(_, item)| filter.matches(item))
+            .collect::<BTreeMap<_, _>>(),
+    ))
 }
 
 /// Returns one service. Blocks while its content hash equals the `hash` parameter.
 pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
-    let (store, id, options) = (&request.store, &request.name, ReadOptions::new(request)?);
+    let store = &request.store;
+    let id = &request.name;
+    let options = ReadOptions::new(request)?;
     let waiter = store.catalog.waiter([Topic::Node(
         Lowercase::new(&store.region),
         Lowercase::new(&request.agent().name),
@@ -108,7 +112,8 @@ pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn health_by_id(request: &ApiRequest) -> Result<Response> {
-    let (id, checks) = (&request.name, registered_checks(request).await?);
+    let id = &request.name;
+    let checks = registered_checks(request).await?;
     let service = find_service(request).await?;
     let (health, body) = service
         .map(|service| service_health(&service, &checks))
@@ -125,7 +130,8 @@ pub(super) async fn health_by_id(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn health_by_name(request: &ApiRequest) -> Result<Response> {
-    let (name, checks) = (&request.name, registered_checks(request).await?);
+    let name = &request.name;
+    let checks = registered_checks(request).await?;
     let mut services = visible_services(request).await?;
     services.retain(|service| service.record.service.eq_ignore_ascii_case(name));
     let (health, body): (Vec<_>, Vec<_>) = services
@@ -221,7 +227,7 @@ async fn read_node<T>(request: &ApiRequest, read: impl FnOnce(&NodeEntry) -> T) 
 
 async fn visible_services(request: &ApiRequest) -> Result<Vec<Arc<Service>>> {
     let mut services = read_node(request, |entry| {
-        Vec::from_iter(nodes::services(entry).cloned())
+        nodes::services(entry).cloned().collect::<Vec<_>>()
     })
     .await?;
     let permissions = request.permissions();
@@ -240,7 +246,8 @@ async fn find_service(request: &ApiRequest) -> Result<Option<Arc<Service>>> {
 }
 
 async fn registered_checks(request: &ApiRequest) -> Result<Vec<Arc<Check>>> {
-    let mut checks = read_node(request, |entry| Vec::from_iter(entry.checks().cloned())).await?;
+    let mut checks =
+        read_node(request, |entry| entry.checks().cloned().collect::<Vec<_>>()).await?;
     checks.retain(|check| check.record.check_id != SERF_HEALTH);
     Ok(request.checks.with_latest_output(checks))
 }
@@ -271,7 +278,7 @@ fn service_health(service: &Service, checks: &[Arc<Check>]) -> (Health, Value) {
         .clone()
         .map(Health::of)
         .fold(Health::Status(Status::Passing), Health::max);
-    let checks = Vec::from_iter(checks.map(CheckJson::new));
+    let checks: Vec<_> = checks.map(CheckJson::new).collect();
     (
         health,
         json!({"AggregatedStatus": health.as_str(), "Service": service_json(service), "Checks": checks}),
@@ -287,13 +294,13 @@ fn health_response(
 ) -> Response {
     let status = health.map_or(StatusCode::NOT_FOUND, Health::status);
     let accept = request.header("accept").unwrap_or_default();
-    let response = match request.param("format") == Some("text") || accept.starts_with("text/plain")
-    {
-        true => Response::text(
+    let response = if request.param("format") == Some("text") || accept.starts_with("text/plain") {
+        Response::text(
             status,
             health.map_or(not_found, |health| health.as_str().to_owned()),
-        ),
-        false => Response::json(body).with_status(status),
+        )
+    } else {
+        Response::json(body).with_status(status)
     };
     response.with_header("x-consul-reason", health.map_or("critical", Health::as_str))
 }

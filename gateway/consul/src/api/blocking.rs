@@ -68,10 +68,8 @@ impl<'a> ReadOptions<'a> {
         let wait = wait.unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
         let max_stale = positive(max_stale)
             .map_err(|_| api_error!(BAD_REQUEST, "Invalid max_stale value {max_stale:?}"))?;
-        let (stale, cached) = (
-            request.has("stale") || max_stale.is_some(),
-            request.has("cached"),
-        );
+        let stale = request.has("stale") || max_stale.is_some();
+        let cached = request.has("cached");
         let (level, consistency) = if request.has("consistent") {
             ensure!(
                 !stale,
@@ -138,7 +136,8 @@ impl<'a> ReadOptions<'a> {
             let acls = has_acls.then(|| floors.of(KeySpan::single(b"meridian/v1/consul/acl/")));
             each.chain(acls).reduce(|a, b| Some(a?.max(b?)))?
         };
-        let (store, is_linearizable) = (self.store, self.level == Level::Linearizable);
+        let store = self.store;
+        let is_linearizable = self.level == Level::Linearizable;
         tokio::select! {
             biased;
             view = store.engine.local_view((Reader::Node, None), floor), if is_linearizable => Ok(view),
@@ -184,9 +183,10 @@ impl<'a> ReadOptions<'a> {
 
     /// Returns the staleness to report to the client.
     pub(super) fn last_contact(&self, view: &View) -> Duration {
-        let replica = match self.level == Level::Linearizable {
-            true => Duration::ZERO,
-            false => self.store.engine.staleness().unwrap_or(view.staleness),
+        let replica = if self.level == Level::Linearizable {
+            Duration::ZERO
+        } else {
+            self.store.engine.staleness().unwrap_or(view.staleness)
         };
         replica.max(self.store.regions.silence(&self.region).unwrap_or_default())
     }
@@ -231,8 +231,9 @@ pub(super) async fn read_optional<T>(
     query: impl Fn(&CatalogIndex, &View) -> (Option<T>, u64),
     render: impl FnOnce(Option<T>) -> Response,
 ) -> Result<Response> {
-    let (store, mut options, mut topics) =
-        (&request.store, ReadOptions::new(request)?, topics.into());
+    let store = &request.store;
+    let mut options = ReadOptions::new(request)?;
+    let mut topics = topics.into();
     let steps = |topics: &[Topic], view: &View| {
         topics
             .iter()
@@ -258,7 +259,8 @@ pub(super) async fn read_optional<T>(
         options.accept_stale();
     }
     let has_acls = request.acl_settings().is_some();
-    let (mut view, mut is_empty) = (options.admit_topics(&topics, has_acls).await?, false);
+    let mut view = options.admit_topics(&topics, has_acls).await?;
+    let mut is_empty = false;
     topics.push(Topic::Outage);
     let mut detector = ChangeDetector {
         client_index: options.index,

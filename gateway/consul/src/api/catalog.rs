@@ -115,10 +115,8 @@ pub(super) async fn deregister(request: &ApiRequest) -> Result<Response> {
     let region = request.region_from_body(&body.datacenter)?;
     let node = NodeRef::new(&region, &body.node);
     let plan = |draft: &mut Draft| {
-        let (permissions, ids) = (
-            request.permissions().at(&region),
-            (body.service_id.as_str(), body.check_id.as_str()),
-        );
+        let permissions = request.permissions().at(&region);
+        let ids = (body.service_id.as_str(), body.check_id.as_str());
         // The right to write a node includes removing anything from it.
         if let Err(denied) = permissions.require_node(draft, node) {
             match ids {
@@ -187,16 +185,14 @@ pub(super) async fn empty(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn nodes(request: &ApiRequest) -> Result<Response> {
-    let (region, filter, has_meta) = (
-        request.region()?,
-        request.filter(&schema::NODE)?,
-        meta_filter(request),
-    );
+    let region = request.region()?;
+    let filter = request.filter(&schema::NODE)?;
+    let has_meta = meta_filter(request);
     let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let nodes = region.nodes.values().filter_map(|entry| entry.node.clone());
         (
-            Vec::from_iter(nodes.filter(|node| has_meta(node))),
+            nodes.filter(|node| has_meta(node)).collect::<Vec<_>>(),
             region.nodes_index.get(),
         )
     };
@@ -221,7 +217,8 @@ pub(super) async fn nodes(request: &ApiRequest) -> Result<Response> {
 
 pub(super) async fn node(request: &ApiRequest, shape: ServicesFormat) -> Result<Response> {
     let name = request.required_name("node name")?;
-    let (region, filter) = (request.region()?, request.filter(&schema::NODE_SERVICE)?);
+    let region = request.region()?;
+    let filter = request.filter(&schema::NODE_SERVICE)?;
     let query = |index: &CatalogIndex, _: &_| {
         let region = index.region(&region);
         let entry = region.node(name);
@@ -229,7 +226,7 @@ pub(super) async fn node(request: &ApiRequest, shape: ServicesFormat) -> Result<
             entry
                 .node
                 .clone()
-                .map(|node| (node, Vec::from_iter(entry.services().cloned()))),
+                .map(|node| (node, entry.services().cloned().collect::<Vec<_>>())),
             region.node_index(name),
         )
     };
@@ -244,8 +241,10 @@ pub(super) async fn node(request: &ApiRequest, shape: ServicesFormat) -> Result<
                 .map(|service| (&service.record.id, ServiceJson::new(service)));
             let services = services.filter(|(_, service)| filter.matches(service));
             let services = match shape {
-                ServicesFormat::Map => json!(BTreeMap::from_iter(services)),
-                ServicesFormat::List => json!(Vec::from_iter(services.map(|(_, service)| service))),
+                ServicesFormat::Map => json!(services.collect::<BTreeMap<_, _>>()),
+                ServicesFormat::List => {
+                    json!(services.map(|(_, service)| service).collect::<Vec<_>>())
+                }
             };
             json!({"Node": NodeJson::new(&node), "Services": services})
         }))
@@ -255,25 +254,24 @@ pub(super) async fn node(request: &ApiRequest, shape: ServicesFormat) -> Result<
 
 /// Lists the service names with the union of their instances' tags.
 pub(super) async fn services(request: &ApiRequest) -> Result<Response> {
-    let (region, filter, has_meta) = (
-        request.region()?,
-        request.filter(&schema::SERVICE_NODE)?,
-        meta_filter(request),
-    );
+    let region = request.region()?;
+    let filter = request.filter(&schema::SERVICE_NODE)?;
+    let has_meta = meta_filter(request);
     let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         let services = region
             .services
             .values()
             .map(|entry| (entry.name.clone(), Arc::clone(&entry.instances)));
-        (Vec::from_iter(services), region.services_index.get())
+        (services.collect::<Vec<_>>(), region.services_index.get())
     };
     read(
         request,
         Topic::Services(Lowercase::new(&region)),
         query,
         |services| {
-            let (mut tags, permissions) = (BTreeMap::<_, Vec<_>>::new(), request.permissions());
+            let mut tags = BTreeMap::<_, Vec<_>>::new();
+            let permissions = request.permissions();
             // A filter can test the fields of nodes.
             let tests_nodes = request.has("filter") || request.has("node-meta");
             for (name, instances) in &services {
@@ -345,11 +343,12 @@ pub(super) async fn service_checks(request: &ApiRequest) -> Result<Response> {
 
 pub(super) async fn node_checks(request: &ApiRequest) -> Result<Response> {
     let name = request.required_name("node name")?;
-    let (region, filter) = (request.region()?, request.filter(&schema::CHECK)?);
+    let region = request.region()?;
+    let filter = request.filter(&schema::CHECK)?;
     let query = |index: &CatalogIndex| {
         let region = index.region(&region);
         (
-            Vec::from_iter(region.node(name).checks().cloned()),
+            region.node(name).checks().cloned().collect::<Vec<_>>(),
             region.node_index(name),
         )
     };
@@ -362,11 +361,9 @@ pub(super) async fn node_checks(request: &ApiRequest) -> Result<Response> {
 
 pub(super) async fn checks_in_state(request: &ApiRequest) -> Result<Response> {
     let state = request.required_name("check state")?;
-    let (region, filter, has_meta) = (
-        request.region()?,
-        request.filter(&schema::CHECK)?,
-        meta_filter(request),
-    );
+    let region = request.region()?;
+    let filter = request.filter(&schema::CHECK)?;
+    let has_meta = meta_filter(request);
     let any_node = !request.has("node-meta");
     let query = |index: &CatalogIndex| {
         let region = index.region(&region);
@@ -377,7 +374,10 @@ pub(super) async fn checks_in_state(request: &ApiRequest) -> Result<Response> {
         let checks = nodes
             .flat_map(|entry| entry.checks())
             .filter(|check| state == "any" || check.record.status.as_str() == state);
-        (Vec::from_iter(checks.cloned()), region.checks_index.get())
+        (
+            checks.cloned().collect::<Vec<_>>(),
+            region.checks_index.get(),
+        )
     };
     read(
         request,
@@ -398,7 +398,8 @@ async fn read_instances(
     worst: Status,
     render: impl FnOnce(&[&Arc<Instance>]) -> Response,
 ) -> Result<Response> {
-    let (name, region) = (request.required_name("service name")?, request.region()?);
+    let name = request.required_name("service name")?;
+    let region = request.region()?;
     let topic = match endpoints {
         Endpoints::All => Topic::Service(Lowercase::new(&region), Lowercase::new(name)),
         Endpoints::Connect => Topic::Instances(Lowercase::new(&region)),
@@ -408,19 +409,23 @@ async fn read_instances(
         Endpoints::Connect => catalog.region(&region).connect_instances(name),
     };
     read(request, topic, query, |instances| {
-        let (tags, has_meta) = (
-            Vec::from_iter(request.params("tag").filter(|tag| !tag.is_empty())),
-            meta_filter(request),
-        );
+        let tags: Vec<_> = request
+            .params("tag")
+            .filter(|tag| !tag.is_empty())
+            .collect();
+        let has_meta = meta_filter(request);
         let permissions = request.permissions();
-        let mut selected = Vec::from_iter(instances.iter().filter(|instance| {
-            permissions.shows_instance(&instance.service)
-                && (matches!(endpoints, Endpoints::All)
-                    || permissions.shows(Resource::Service, name))
-                && instance.status <= worst
-                && has_meta(&instance.node)
-                && tags.iter().all(|tag| instance.service.has_tag(tag))
-        }));
+        let mut selected: Vec<_> = instances
+            .iter()
+            .filter(|instance| {
+                permissions.shows_instance(&instance.service)
+                    && (matches!(endpoints, Endpoints::All)
+                        || permissions.shows(Resource::Service, name))
+                    && instance.status <= worst
+                    && has_meta(&instance.node)
+                    && tags.iter().all(|tag| instance.service.has_tag(tag))
+            })
+            .collect();
         sort_near(request, &region, &mut selected, |instance| {
             &instance.node.record.node
         });
@@ -445,11 +450,10 @@ fn check_list<'a>(
 
 /// Returns a predicate for the `node-meta=KEY:VALUE` parameters.
 fn meta_filter(request: &ApiRequest) -> impl Fn(&Node) -> bool {
-    let pairs = Vec::from_iter(
-        request
-            .params("node-meta")
-            .map(|pair| pair.split_once(':').unwrap_or((pair, ""))),
-    );
+    let pairs: Vec<_> = request
+        .params("node-meta")
+        .map(|pair| pair.split_once(':').unwrap_or((pair, "")))
+        .collect();
     move |node| {
         pairs
             .iter()

@@ -41,7 +41,8 @@ pub(super) async fn agent_self(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     store.admit(Level::Serializable).await?;
     let client = request.agent();
-    let (agent, address) = (&client.name, &client.address);
+    let agent = &client.name;
+    let address = &client.address;
     Ok(Response::json(&json!({
         "Config": {
             "Datacenter": store.region, "PrimaryDatacenter": store.region,
@@ -80,10 +81,8 @@ pub(super) async fn members(request: &ApiRequest) -> Result<Response> {
             "Failed to create boolean expression evaluator: {error}"
         )
     };
-    let (store, filter) = (
-        &request.store,
-        request.filter(&schema::MEMBER).map_err(invalid)?,
-    );
+    let store = &request.store;
+    let filter = request.filter(&schema::MEMBER).map_err(invalid)?;
     store.admit(Level::Serializable).await?;
     let members = match request.non_empty("wan") {
         None => lan_members(store, &request.agent()),
@@ -124,18 +123,18 @@ fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
 }
 
 fn wan_members(store: &Store) -> BTreeMap<String, Value> {
-    let (own, others) = (
-        Agent::own(store).record(store),
-        store.catalog.read(nodes::gateway_nodes),
-    );
+    let own = Agent::own(store).record(store);
+    let others = store.catalog.read(nodes::gateway_nodes);
     let nodes = others
         .iter()
         .map(|node| (&node.record, &node.region))
         .chain([(&own, &store.region)]);
-    BTreeMap::from_iter(nodes.map(|(node, region)| {
-        let name = format!("{}.{region}", node.node);
-        (name.clone(), member(&name, &node.address, region, &node.id))
-    }))
+    nodes
+        .map(|(node, region)| {
+            let name = format!("{}.{region}", node.node);
+            (name.clone(), member(&name, &node.address, region, &node.id))
+        })
+        .collect::<BTreeMap<_, _>>()
 }
 
 fn agent_member(store: &Store, agent: &Agent) -> Value {
@@ -168,7 +167,7 @@ pub(super) async fn leader(request: &ApiRequest) -> Result<Response> {
 
 pub(super) async fn peers(request: &ApiRequest) -> Result<Response> {
     let servers = servers(&request.store).await?;
-    Ok(Response::json(&Vec::from_iter(servers.keys())))
+    Ok(Response::json(&servers.keys().collect::<Vec<_>>()))
 }
 
 pub(super) async fn raft_configuration(request: &ApiRequest) -> Result<Response> {
@@ -181,7 +180,7 @@ pub(super) async fn raft_configuration(request: &ApiRequest) -> Result<Response>
         })
     });
     Ok(Response::json(
-        &json!({"Servers": Vec::from_iter(servers), "Index": 0}),
+        &json!({"Servers": servers.collect::<Vec<_>>(), "Index": 0}),
     ))
 }
 
@@ -266,16 +265,18 @@ pub(super) async fn coordinates(request: &ApiRequest, node: Option<Lowercase>) -
     };
     let topic = Topic::Coordinates(Lowercase::new(&region));
     read_optional(request, topic, query, |found| {
-        let (mut found, permissions) = (found.unwrap_or_default(), request.permissions());
+        let mut found = found.unwrap_or_default();
+        let permissions = request.permissions();
         found.retain(|coordinate: &Value| {
             permissions.shows(
                 Resource::Node,
                 coordinate["Node"].as_str().unwrap_or_default(),
             )
         });
-        match found.is_empty() && node.is_some() {
-            true => Response::not_found(),
-            false => Response::list(found),
+        if found.is_empty() && node.is_some() {
+            Response::not_found()
+        } else {
+            Response::list(found)
         }
     })
     .await
@@ -326,7 +327,7 @@ mod tests {
             .iter()
             .map(|(address, node)| format!("{} {address}", node.node));
         assert_eq!(
-            Vec::from_iter(servers),
+            servers.collect::<Vec<_>>(),
             ["A 10.0.0.1:8300", "B 10.0.0.2:8300"]
         );
     }

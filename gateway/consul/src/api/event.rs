@@ -38,7 +38,8 @@ struct Event {
 }
 
 pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
-    let (name, region) = (request.required_name("name")?, request.region()?);
+    let name = request.required_name("name")?;
+    let region = request.region()?;
     let fits = request.body.len() <= PAYLOAD_BYTES_MAX;
     ensure!(
         fits,
@@ -70,7 +71,8 @@ pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
-    let (region, options) = (request.region()?, ReadOptions::new(request)?);
+    let region = request.region()?;
+    let options = ReadOptions::new(request)?;
     let waiter = request
         .store
         .catalog

@@ -157,7 +157,8 @@ async fn list(request: &ApiRequest) -> Result<Response> {
     if permissions.authorizer.settings.checks_key_lists {
         permissions.require(Resource::Key, &request.name, Access::List)?;
     }
-    let (layout, prefix) = (request.store.kv(&request.region()?), &request.name);
+    let layout = request.store.kv(&request.region()?);
+    let prefix = &request.name;
     let ranges = layout.ranges(prefix);
     let query = |index: &CatalogIndex, view: &View| {
         let mut records = Vec::new();
@@ -182,7 +183,11 @@ async fn list(request: &ApiRequest) -> Result<Response> {
     };
     read_optional(
         request,
-        Vec::from_iter(ranges.iter().cloned().map(Topic::Prefix)),
+        ranges
+            .iter()
+            .cloned()
+            .map(Topic::Prefix)
+            .collect::<Vec<_>>(),
         query,
         |records| {
             let permissions = request.permissions();
@@ -206,13 +211,15 @@ async fn list(request: &ApiRequest) -> Result<Response> {
             let separator = request
                 .non_empty("separator")
                 .or(request.non_empty("seperator"));
-            let mut names = Vec::from_iter(entries.map(|(name, _)| {
-                let name = String::from_utf8_lossy(name);
-                let end = separator.and_then(|s| {
-                    Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len())
-                });
-                name[..end.unwrap_or(name.len())].to_owned()
-            }));
+            let mut names: Vec<_> = entries
+                .map(|(name, _)| {
+                    let name = String::from_utf8_lossy(name);
+                    let end = separator.and_then(|s| {
+                        Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len())
+                    });
+                    name[..end.unwrap_or(name.len())].to_owned()
+                })
+                .collect();
             names.dedup();
             Response::json(&names)
         },
@@ -221,7 +228,8 @@ async fn list(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn put(request: &ApiRequest) -> Result<Response> {
-    let (store, name) = (&request.store, request.required_name("key name")?);
+    let store = &request.store;
+    let name = request.required_name("key name")?;
     at_most_one(request, &["acquire", "cas", "release"])?;
     let flags = number(request, "flags")?.unwrap_or(0);
     let mode = match (
@@ -248,13 +256,15 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
     }
     at_most_one(request, &["cas", "recurse"])?;
     let layout = request.store.kv(&request.region()?);
-    match request.has("recurse") {
-        true => request.permissions().require_tree(&request.name)?,
-        false => request
+    if request.has("recurse") {
+        request.permissions().require_tree(&request.name)?
+    } else {
+        request
             .permissions()
-            .require_write(Resource::Key, &request.name)?,
+            .require_write(Resource::Key, &request.name)?
     }
-    let (key, cas) = (layout.key(&request.name), number(request, "cas")?);
+    let key = layout.key(&request.name);
+    let cas = number(request, "cas")?;
     let plan = |draft: &mut Draft| {
         match cas {
             Some(index) => return Ok(delete_cas(draft, &key, index)),
@@ -278,11 +288,10 @@ fn number(request: &ApiRequest, name: &'static str) -> Result<Option<u64>> {
 }
 
 fn at_most_one(request: &ApiRequest, names: &[&'static str]) -> Result<()> {
-    let given = Vec::from_iter(
-        names
-            .iter()
-            .filter_map(|name| Some(format!("{name}={}", request.param(name)?))),
-    );
+    let given: Vec<_> = names
+        .iter()
+        .filter_map(|name| Some(format!("{name}={}", request.param(name)?)))
+        .collect();
     ensure!(
         given.len() < 2,
         BAD_REQUEST,

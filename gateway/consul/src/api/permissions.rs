@@ -39,7 +39,8 @@ pub(super) enum Rule {
 impl Rule {
     /// Like [`Self::check`], but first makes sure that the replica can decide.
     pub(super) async fn admit(self, request: &ApiRequest) -> Result<()> {
-        let (store, config) = (&request.store, &request.settings.acl);
+        let store = &request.store;
+        let config = &request.settings.acl;
         let is_configured = request
             .token()
             .is_some_and(|secret| config.has_token(secret));
@@ -300,9 +301,10 @@ impl Permissions<'_> {
 
     /// The agent API and transactions show a service's check without access to its node.
     pub(super) fn shows_own_check(&self, check: &CheckRecord) -> bool {
-        match check.service_id.is_empty() {
-            true => self.shows(Resource::Node, &check.node),
-            false => self.shows(Resource::Service, &check.service_name),
+        if check.service_id.is_empty() {
+            self.shows(Resource::Node, &check.node)
+        } else {
+            self.shows(Resource::Service, &check.service_name)
         }
     }
 
@@ -354,10 +356,8 @@ impl Permissions<'_> {
             id => self.require_stored_service(draft, node, id)?,
         }
         // An alias shows the output of other checks.
-        let (target, id) = (
-            &check.definition.alias_node,
-            &check.definition.alias_service,
-        );
+        let target = &check.definition.alias_node;
+        let id = &check.definition.alias_service;
         if !target.is_empty() {
             self.require(Resource::Node, target, Access::Read)?;
         }
@@ -386,9 +386,10 @@ impl Permissions<'_> {
 
     /// Requires the right to write the service or node of a stored check.
     pub(super) fn require_owner(&self, check: &CheckRecord) -> Result<()> {
-        match check.service_id.is_empty() {
-            true => self.require_write(Resource::Node, &check.node),
-            false => self.require_write(Resource::Service, &check.service_name),
+        if check.service_id.is_empty() {
+            self.require_write(Resource::Node, &check.node)
+        } else {
+            self.require_write(Resource::Service, &check.service_name)
         }
     }
 

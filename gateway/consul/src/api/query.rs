@@ -36,12 +36,11 @@ pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex| {
         (
-            Vec::from_iter(
-                index
-                    .queries
-                    .visible_in(&region)
-                    .flat_map(|set| set.all().cloned()),
-            ),
+            index
+                .queries
+                .visible_in(&region)
+                .flat_map(|set| set.all().cloned())
+                .collect::<Vec<_>>(),
             index.queries_index,
         )
     };
@@ -162,7 +161,8 @@ pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
         "ID must be empty when creating a new prepared query"
     );
     let id = if keeps_id { id } else { random_uuid() };
-    let (definition, region) = (validate(definition, id)?, request.region()?);
+    let definition = validate(definition, id)?;
+    let region = request.region()?;
     // A refusal inside the plan would be confirmed at the home.
     require_write(
         &request.permissions(),
@@ -238,13 +238,13 @@ fn put(
     scope: Option<&str>,
     definition: &Definition,
 ) -> Result<()> {
-    let (store, scope) = (
-        &request.store,
-        scope.filter(|_| !definition.meridian.global),
-    );
+    let store = &request.store;
+    let scope = scope.filter(|_| !definition.meridian.global);
     require_write(&request.permissions(), definition, scope.is_none())?;
     require_room(request, scope, definition)?;
-    let (id, name, session) = (&definition.id, &definition.name, &definition.session);
+    let id = &definition.id;
+    let name = &definition.name;
+    let session = &definition.session;
     if !session.is_empty() {
         let session = sessions::find_live(store, draft, session, false)
             .ok_or_else(|| api_error!("invalid session {session:?}"))?;
@@ -343,7 +343,8 @@ impl QueryMeta {
 }
 
 pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
-    let (store, region) = (&request.store, &request.region()?);
+    let store = &request.store;
+    let region = &request.region()?;
     let [limit, connect] = ["limit", "connect"].map(|name| request.non_empty(name).unwrap_or("0"));
     let limit: isize = limit
         .parse()
@@ -406,7 +407,8 @@ pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn explain(request: &ApiRequest) -> Result<Response> {
-    let (regions, first) = (&request.store.regions, request.region()?);
+    let regions = &request.store.regions;
+    let first = request.region()?;
     let (options, view, query) = prepare(request).await?;
     let candidates = lookup::candidate_regions(regions, &query, &first).map(|region| {
         json!({
@@ -420,7 +422,7 @@ pub(super) async fn explain(request: &ApiRequest) -> Result<Response> {
     let mut body = json!(QueryMeta::new(&options, &view));
     body["Query"] = show(request, &query.prepared)?;
     body["Query"]["Service"] = json!(query.service());
-    body["Meridian"] = json!({"Regions": Vec::from_iter(candidates)});
+    body["Meridian"] = json!({"Regions": candidates.collect::<Vec<_>>()});
     Ok(options.add_headers(Response::json(&body), &view, 1))
 }
 
@@ -470,9 +472,12 @@ fn subscribe<'a>(
 
 fn topics(store: &Store, query: &ResolvedQuery, first: &str, connect: bool) -> Vec<Topic> {
     let service = query.service();
-    let topic = |region: Arc<str>| match connect || service.connect {
-        true => Topic::Instances(Lowercase::new(&region)),
-        false => Topic::Service(Lowercase::new(&region), Lowercase::new(&service.service)),
+    let topic = |region: Arc<str>| {
+        if connect || service.connect {
+            Topic::Instances(Lowercase::new(&region))
+        } else {
+            Topic::Service(Lowercase::new(&region), Lowercase::new(&service.service))
+        }
     };
     lookup::candidate_regions(&store.regions, query, first)
         .map(topic)
@@ -509,7 +514,7 @@ fn render(query: &ResolvedQuery, result: &QueryResult, meta: &QueryMeta) -> Resp
             StaleOutcome::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
             StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
         });
-    response.with_header("x-meridian-regions", Vec::from_iter(stale).join(", "))
+    response.with_header("x-meridian-regions", stale.collect::<Vec<_>>().join(", "))
 }
 
 fn append(body: &mut Vec<u8>, prefix: &str, value: impl Serialize) {

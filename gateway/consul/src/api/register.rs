@@ -88,9 +88,10 @@ impl CheckRegistration {
             name: self.name,
             status: status.ok_or_else(|| api_error!(BAD_REQUEST, "Bad check status"))?,
             notes: self.notes,
-            file_version: match request.is_trusted {
-                true => self.file_version,
-                false => String::new(),
+            file_version: if request.is_trusted {
+                self.file_version
+            } else {
+                String::new()
             },
             service_id: self.service_id,
             kind: definition.kind().to_owned(),
@@ -151,7 +152,8 @@ fn normalize(mut check: CheckDefinition) -> Result<CheckDefinition, &'static str
 }
 
 pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
-    let (store, agent) = (&request.store, request.agent());
+    let store = &request.store;
+    let agent = request.agent();
     let body: ServiceRegistration = request.json(Mode::SnakeCase)?;
     let mut service = complete_service(body.record, body.name)?;
     if !request.is_trusted {
@@ -241,7 +243,8 @@ fn complete_service(mut service: ServiceRecord, name: String) -> Result<ServiceR
         } else {
             ["lan_ipv6", "wan_ipv6"]
         } {
-            let (address, port) = (service.address.clone(), service.port);
+            let address = service.address.clone();
+            let port = service.port;
             service
                 .tagged_addresses
                 .entry(tag.to_owned())
@@ -266,12 +269,14 @@ fn put_keeping_status(
 }
 
 pub(super) async fn check(request: &ApiRequest) -> Result<Response> {
-    let (store, agent) = (&request.store, request.agent());
+    let store = &request.store;
+    let agent = request.agent();
     let body: CheckRegistration = request.json(Mode::SnakeCase)?;
     let name = body.name.clone();
     ensure!(!name.is_empty(), BAD_REQUEST, "Missing check name");
     let check = body.into_record(request, &agent, &name)?;
-    let (node, service) = (store.node(&agent.name), &check.service_id);
+    let node = store.node(&agent.name);
+    let service = &check.service_id;
     let plan = |draft: &mut Draft| {
         agent.ensure_node(store, draft);
         let exists = service.is_empty() || draft.exists(&node.service_key(service));
@@ -284,19 +289,18 @@ pub(super) async fn check(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn deregister_service(request: &ApiRequest) -> Result<Response> {
-    let (store, agent, id) = (
-        &request.store,
-        request.agent(),
-        request.required_name("service ID")?,
-    );
+    let store = &request.store;
+    let agent = request.agent();
+    let id = request.required_name("service ID")?;
     let node = store.node(&agent.name);
     let plan = |draft: &mut Draft| {
         request
             .permissions()
             .require_stored_service(draft, node, id)?;
-        match node.delete_agent_service(draft, &store.catalog, id) {
-            true => Ok(Response::default()),
-            false => Err(unknown("service", id)),
+        if node.delete_agent_service(draft, &store.catalog, id) {
+            Ok(Response::default())
+        } else {
+            Err(unknown("service", id))
         }
     };
     store.write_catalog(&store.region, plan).await
@@ -310,9 +314,10 @@ pub(super) async fn deregister_check(request: &ApiRequest) -> Result<Response> {
         request
             .permissions()
             .require_stored_check(draft, node, id)?;
-        match !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&node.check_key(id)) {
-            true => Ok(Response::default()),
-            false => Err(unknown("check", id)),
+        if !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&node.check_key(id)) {
+            Ok(Response::default())
+        } else {
+            Err(unknown("check", id))
         }
     };
     request
@@ -343,11 +348,9 @@ pub(super) async fn heartbeat(
     status: Status,
     output: &str,
 ) -> Result<Response> {
-    let (store, agent, id) = (
-        &request.store,
-        request.agent(),
-        request.required_name("check ID")?,
-    );
+    let store = &request.store;
+    let agent = request.agent();
+    let id = request.required_name("check ID")?;
     let check = store
         .find_or_catch_up(|index| {
             index
@@ -411,7 +414,8 @@ async fn maintenance(
         kind: "maintenance".to_owned(),
         ..CheckRecord::default()
     };
-    let (store, agent) = (&request.store, request.agent());
+    let store = &request.store;
+    let agent = request.agent();
     let node = store.node(&agent.name);
     let plan = |draft: &mut Draft| {
         if service_id.is_empty() {
@@ -423,9 +427,10 @@ async fn maintenance(
                 .permissions()
                 .require_stored_service(draft, node, service_id)?;
         }
-        match enable {
-            true => node.put_check(draft, check.clone())?,
-            false => _ = draft.delete(&node.check_key(check_id)),
+        if enable {
+            node.put_check(draft, check.clone())?
+        } else {
+            _ = draft.delete(&node.check_key(check_id));
         }
         Ok(Response::default())
     };

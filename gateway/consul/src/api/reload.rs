@@ -68,7 +68,8 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
     }
     // The lock also keeps a slow load from removing what a later one has registered.
     static SCRIPTS: Mutex<Option<JoinSet<Option<()>>>> = Mutex::const_new(None);
-    let (mut running, mut started) = (SCRIPTS.lock().await, JoinSet::new());
+    let mut running = SCRIPTS.lock().await;
+    let mut started = JoinSet::new();
     let _ = store.has_clients.set(());
     store
         .admit(Level::Serializable)
@@ -81,21 +82,26 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
     let version = format!("{owner}{:x}", fnv1a(format!("{definitions:?}").as_bytes()));
     let request = |body: Vec<u8>| {
         let (parts, ()) = http::Request::new(()).into_parts();
-        let (settings, store, checks) = (settings.clone(), store.clone(), checks.clone());
+        let settings = settings.clone();
+        let store = store.clone();
+        let checks = checks.clone();
         let peer = Ipv4Addr::LOCALHOST.into();
         let mut request = ApiRequest::new(settings, store, checks, parts, body, peer)?;
         request.is_trusted = true;
         Ok::<_, ApiError>(request)
     };
-    let (mut problems, mut failed) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut failed = Vec::new();
     for mut definition in definitions {
-        let (body, is_service) = (&mut definition.body, definition.is_service);
+        let body = &mut definition.body;
+        let is_service = definition.is_service;
         let scripts = (settings.runs_scripts).then(|| take_scripts(body, is_service));
         body["FileVersion"] = version.clone().into();
         let registration = request(body.to_string().into_bytes())?;
-        let result = match is_service {
-            true => register::service(&registration).await,
-            false => register::check(&registration).await,
+        let result = if is_service {
+            register::service(&registration).await
+        } else {
+            register::check(&registration).await
         };
         match result {
             Err(error) if is_transient(&error) => return Err(error),
@@ -131,8 +137,12 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
             .filter(|check| is_old(&check.file_version) && !has_failed(false, &check.check_id))
             .filter(|check| check.service_id.is_empty() || !has_failed(true, &check.service_id));
         (
-            Vec::from_iter(services.map(|service| service.id.clone())),
-            Vec::from_iter(checks.map(|check| check.check_id.clone())),
+            services
+                .map(|service| service.id.clone())
+                .collect::<Vec<_>>(),
+            checks
+                .map(|check| check.check_id.clone())
+                .collect::<Vec<_>>(),
         )
     });
     let node = store.node(&agent.name);
@@ -174,7 +184,11 @@ fn take_scripts(body: &mut Value, is_service: bool) -> Vec<(String, Script)> {
     if !is_service {
         return Vec::from_iter(Script::take(body).map(|script| (own, script)));
     }
-    let checks = Vec::from_iter(body["checks"].as_array_mut().into_iter().flatten());
+    let checks: Vec<_> = body["checks"]
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .collect();
     let is_single = checks.len() == 1;
     let scripts = checks.into_iter().zip(1..).filter_map(|(check, number)| {
         let id = match id_of(check, &ID_FIELDS[..2]) {

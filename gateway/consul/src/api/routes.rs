@@ -201,7 +201,8 @@ impl Route {
             let allowed: Vec<_> = self.handlers.iter().map(|handler| handler.method).collect();
             return Ok(response.with_header("allow", format!("OPTIONS,{}", allowed.join(","))));
         };
-        let (rule, is_read) = (handler.rule, handler.method == "GET");
+        let rule = handler.rule;
+        let is_read = handler.method == "GET";
         let authorized = async {
             rule.admit(request).await?;
             let response = tokio::select! {
@@ -215,11 +216,12 @@ impl Route {
             }
             // A client without a token does not learn that there is more.
             Ok(
-                match request.is_filtered.load(Relaxed)
+                if request.is_filtered.load(Relaxed)
                     && request.token().is_some_and(|secret| secret != "anonymous")
                 {
-                    true => response.with_header("x-consul-results-filtered-by-acls", "true"),
-                    false => response,
+                    response.with_header("x-consul-results-filtered-by-acls", "true")
+                } else {
+                    response
                 },
             )
         };
@@ -227,7 +229,8 @@ impl Route {
     }
 
     async fn run(&self, handler: &Handler, request: &ApiRequest) -> Result<Response> {
-        let (method, handler) = (handler.method, handler.run);
+        let method = handler.method;
+        let handler = handler.run;
         if self.family() == "acl" {
             if request.acl_settings().is_none() {
                 request.store.admit(Level::Serializable).await?;

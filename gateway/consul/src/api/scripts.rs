@@ -61,7 +61,8 @@ impl Script {
 
     async fn execute(&self) -> io::Result<(Status, String)> {
         let (sender, mut output) = pipe()?;
-        let (sender, mut start) = (sender.into_blocking_fd()?, Vec::new());
+        let sender = sender.into_blocking_fd()?;
+        let mut start = Vec::new();
         let mut command = Command::new(&self.args[0]);
         command.args(&self.args[1..]).stdin(Stdio::null());
         command.stdout(sender.try_clone()?).stderr(sender);

@@ -87,7 +87,9 @@ impl CreateRequest {
 }
 
 pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
-    let (store, region, agent) = (&request.store, request.region()?, request.agent());
+    let store = &request.store;
+    let region = request.region()?;
+    let agent = request.agent();
     let body = match request.body.trim_ascii() {
         [] => CreateRequest::default(),
         _ => request.json(Mode::Lenient)?,
@@ -137,7 +139,8 @@ pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn destroy(request: &ApiRequest) -> Result<Response> {
-    let (store, id) = (&request.store, request.required_name("session")?);
+    let store = &request.store;
+    let id = request.required_name("session")?;
     let session = store
         .find_or_catch_up(|index| index.session(id).cloned())
         .await?;
@@ -148,7 +151,8 @@ pub(super) async fn destroy(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn renew(request: &ApiRequest) -> Result<Response> {
-    let (store, id) = (&request.store, request.required_name("session")?);
+    let store = &request.store;
+    let id = request.required_name("session")?;
     if let Some(session) = writable(
         request,
         store.find_or_catch_up(|index| find(index, id)).await?,
@@ -160,7 +164,8 @@ pub(super) async fn renew(request: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn info(request: &ApiRequest) -> Result<Response> {
-    let (id, region) = (request.required_name("session")?, request.region()?);
+    let id = request.required_name("session")?;
+    let region = request.region()?;
     let query = |index: &CatalogIndex, _: &_| match find(index, id) {
         Some(session) => (Some(Arc::clone(&session)), session.indexes.modify),
         None => (None, index.region(&region).sessions_index.get()),
@@ -189,7 +194,7 @@ pub(super) async fn list(request: &ApiRequest, node: Option<&str>) -> Result<Res
             node.is_none_or(|node| node.eq_ignore_ascii_case(&session.record.node))
         });
         (
-            Vec::from_iter(sessions.cloned()),
+            sessions.cloned().collect::<Vec<_>>(),
             index.region(&region).sessions_index.get(),
         )
     };
@@ -223,7 +228,8 @@ fn find(index: &CatalogIndex, id: &str) -> Option<Arc<Session>> {
 fn render(request: &ApiRequest, sessions: impl IntoIterator<Item = Arc<Session>>) -> Response {
     let permissions = request.permissions();
     let is_visible = |session: &Arc<Session>| {
-        let (region, node) = (&session.region, &session.record.node);
+        let region = &session.region;
+        let node = &session.record.node;
         permissions.keep(permissions.authorizer.allows(
             region,
             Resource::Session,
@@ -233,7 +239,7 @@ fn render(request: &ApiRequest, sessions: impl IntoIterator<Item = Arc<Session>>
     };
     Response::list(sessions.into_iter().filter(is_visible).map(|session| {
         let record = &session.record;
-        let checks = Vec::from_iter(record.service_checks.iter().map(|id| json!({"ID": id, "Namespace": ""})));
+        let checks: Vec<_> = record.service_checks.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
         json!({
             "ID": record.id, "Name": record.name, "Node": record.node, "LockDelay": record.lock_delay,
             "Behavior": record.behavior, "TTL": record.ttl, "NodeChecks": record.node_checks,

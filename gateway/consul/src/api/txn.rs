@@ -104,7 +104,8 @@ impl Op {
 }
 
 pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
-    let (store, region) = (&*request.store, &request.region()?);
+    let store = &*request.store;
+    let region = &request.region()?;
     request.check_size("txn_max_req_len")?;
     let ops: Vec<Op> = decode::from_slice(&request.body, Mode::Strict)
         .map_err(|error| api_error!(BAD_REQUEST, "Failed to parse body: {error}"))?;
@@ -214,7 +215,9 @@ impl Transaction<'_> {
         let value = BASE64_STANDARD
             .decode(&op.value)
             .map_err(|error| api_error!("failed to decode the value: {error}"))?;
-        let (store, name, verb) = (self.store, &op.key, op.verb.as_str());
+        let store = self.store;
+        let name = &op.key;
+        let verb = op.verb.as_str();
         match verb {
             // Their results are filtered.
             "get" | "get-or-empty" | "get-tree" => {}
@@ -270,8 +273,8 @@ impl Transaction<'_> {
                     .draft
                     .get(&key)
                     .ok_or_else(|| api_error!("failed to check key {name:?}, doesn't exist"))?;
-                let (session, index) =
-                    (Entry::decode(&stored.value).session, stored.indexes.modify);
+                let session = Entry::decode(&stored.value).session;
+                let index = stored.indexes.modify;
                 ensure!(
                     verb != "check-session" || session.eq_ignore_ascii_case(&op.session),
                     "failed session check for key {name:?}, current session {session:?} != {:?}",
@@ -284,16 +287,15 @@ impl Transaction<'_> {
                 );
             }
             "get-tree" => {
-                let found = Vec::from_iter(
-                    layout
-                        .ranges(name)
-                        .iter()
-                        .flat_map(|range| self.draft.list(range)),
-                );
+                let found: Vec<_> = layout
+                    .ranges(name)
+                    .iter()
+                    .flat_map(|range| self.draft.list(range))
+                    .collect();
                 let named = found
                     .iter()
                     .filter_map(|(key, stored)| Some((layout.name(key)?, stored)));
-                for (name, stored) in BTreeMap::from_iter(named) {
+                for (name, stored) in named.collect::<BTreeMap<_, _>>() {
                     self.add_entry(verb, name, stored)?;
                 }
                 return Ok(());
@@ -343,10 +345,8 @@ impl Transaction<'_> {
 
     fn service(&mut self, op: &ServiceOp) -> Result<()> {
         let (record, index): (ServiceRecord, _) = parse(&op.service)?;
-        let (node, id) = (
-            NodeRef::new(self.region, &op.node),
-            or_default(&record.id, &record.service),
-        );
+        let node = NodeRef::new(self.region, &op.node);
+        let id = or_default(&record.id, &record.service);
         let key = node.service_key(id);
         match op.verb.as_str() {
             "get" => {}
@@ -377,10 +377,8 @@ impl Transaction<'_> {
     fn check(&mut self, op: &CheckOp) -> Result<()> {
         let (mut record, index): (CheckRecord, _) = parse(&op.check)?;
         record.origin = Origin::Catalog;
-        let (node, id) = (
-            NodeRef::new(self.region, &record.node),
-            or_default(&record.check_id, &record.name),
-        );
+        let node = NodeRef::new(self.region, &record.node);
+        let id = or_default(&record.check_id, &record.name);
         let key = node.check_key(id);
         match op.verb.as_str() {
             "get" => {}

@@ -40,7 +40,8 @@ impl Resolvers {
     pub(super) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let request = DnsRequest::parse(query, transport).ok()?;
         let packet = [&secure_random::<2>(), &query[2..]].concat();
-        let (mut response, mut outcome) = (None, "failed");
+        let mut response = None;
+        let mut outcome = "failed";
         for address in self.addresses.iter() {
             let Ok(Some(reply)) =
                 timeout(self.query_timeout, exchange(&packet, *address, transport)).await

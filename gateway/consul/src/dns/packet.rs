@@ -210,12 +210,14 @@ impl Reply {
         }
         for extra in [ExtraRecords::Addresses, ExtraRecords::None] {
             // Binary search for the most answers that fit.
-            let (mut low, mut high) = (0, count);
+            let mut low = 0;
+            let mut high = count;
             while low < high {
                 let middle = (low + high).div_ceil(2);
-                match self.emit(request, config, middle, extra, into) <= limit {
-                    true => low = middle,
-                    false => high = middle - 1,
+                if self.emit(request, config, middle, extra, into) <= limit {
+                    low = middle;
+                } else {
+                    high = middle - 1;
                 }
             }
             if (low > 0 || extra == ExtraRecords::None)

@@ -45,7 +45,9 @@ pub(super) fn srv(owner: &Name, ttl: u32, instance: &Instance, target: Name) -> 
 pub(super) fn soa(domain: &Name) -> Record {
     let name = |label| subdomain(label, domain).unwrap_or_else(|| domain.clone());
     let serial = unix_secs() as u32;
-    let (refresh, retry, expire) = (3600, 600, 86_400);
+    let refresh = 3600;
+    let retry = 600;
+    let expire = 86_400;
     let data = SOA::new(
         name("ns"),
         name("hostmaster"),
@@ -60,9 +62,12 @@ pub(super) fn soa(domain: &Name) -> Record {
 
 /// Returns a node's metadata as TXT records.
 pub(super) fn meta(owner: &Name, meta: &StringMap, ttl: u32) -> Vec<Record> {
-    let text = |(key, value): (&String, &String)| match key.starts_with(PLAIN_TXT_PREFIX) {
-        true => value.clone(),
-        false => format!("{key}={value}"),
+    let text = |(key, value): (&String, &String)| {
+        if key.starts_with(PLAIN_TXT_PREFIX) {
+            value.clone()
+        } else {
+            format!("{key}={value}")
+        }
     };
     let record = |text: String| {
         let strings = text.as_bytes().chunks(STRING_BYTES_MAX).collect();

@@ -177,15 +177,18 @@ impl Shared {
             }
             return None;
         };
-        let (resolvers, query, reply) = (self.resolvers.clone()?, query.to_vec(), reply.clone());
+        let resolvers = self.resolvers.clone()?;
+        let query = query.to_vec();
+        let reply = reply.clone();
         Some(async move {
             let _charge = charge;
-            match disposition == Disposition::Forward {
-                true => resolvers.forward(&query, transport).await,
-                false => resolvers
+            if disposition == Disposition::Forward {
+                resolvers.forward(&query, transport).await
+            } else {
+                resolvers
                     .resolve_cname(&query, &reply, transport)
                     .await
-                    .or(Some(reply)),
+                    .or(Some(reply))
             }
         })
     }
@@ -250,7 +253,8 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
                 // An ICMP error for an earlier reply.
                 Err(_) => continue,
             };
-            let (packet, started) = (&packet[..length], Instant::now());
+            let packet = &packet[..length];
+            let started = Instant::now();
             if slow.is_over_share(packet, from, started) {
                 truncate(&socket, packet, from).await;
                 continue;
@@ -267,8 +271,9 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
             }
             if let Some(pending) = pending {
                 let tasks = shared.server.tasks();
-                let (shared, socket, query) =
-                    (Arc::clone(&shared), Arc::clone(&socket), packet.to_vec());
+                let shared = Arc::clone(&shared);
+                let socket = Arc::clone(&socket);
+                let query = packet.to_vec();
                 tasks.spawn("forward", async move {
                     if let Some(Some(reply)) =
                         shared.server.draining().run_until_cancelled(pending).await

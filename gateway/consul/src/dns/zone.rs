@@ -116,9 +116,10 @@ impl Zone {
         };
         record_response(kind, reply.code, started);
         reply.write(&request, &self.config, into);
-        match reply.ends_in_external_cname && self.config.recursion {
-            true => Disposition::ResolveCname,
-            false => Disposition::Reply,
+        if reply.ends_in_external_cname && self.config.recursion {
+            Disposition::ResolveCname
+        } else {
+            Disposition::Reply
         }
     }
 
@@ -153,7 +154,8 @@ impl Zone {
 
     /// Returns `None` if the name is in none of the zone's domains.
     fn reply_in_domain(&self, request: &DnsRequest, from: IpAddr) -> Option<(&'static str, Reply)> {
-        let (owner, query_type) = (request.query.name(), request.query.query_type());
+        let owner = request.query.name();
+        let query_type = request.query.query_type();
         // One domain may be below another.
         let matching = self.domains.iter().filter(|domain| domain.zone_of(owner));
         let domain = matching.max_by_key(|domain| domain.iter().len())?;
@@ -196,7 +198,8 @@ impl Zone {
         let Some(authorizer) = self.authorizer(None) else {
             return Reply::new(ResponseCode::ServFail);
         };
-        let (address, domain) = (address.to_string(), &self.domains[0]);
+        let address = address.to_string();
+        let domain = &self.domains[0];
         let target = self.catalog.read(|index| {
             let region = index.region(&self.config.region);
             let node = region
@@ -302,12 +305,13 @@ impl Lookup<'_> {
 
     fn address(&self, address: IpAddr) -> Reply {
         let record = self.record(seconds(self.zone.config.ttls.node), address.into());
-        match self.wants(record.record_type()) {
-            true => success([record]),
-            false => Reply {
+        if self.wants(record.record_type()) {
+            success([record])
+        } else {
+            Reply {
                 extra: vec![record],
                 ..success([])
-            },
+            }
         }
     }
 
@@ -414,11 +418,10 @@ impl Lookup<'_> {
     /// Builds one record more than the reply can hold, so that [`Reply::write`] detects the truncation.
     fn instances(&self, instances: &[&Arc<Instance>], ttl: Duration) -> Option<Reply> {
         instances.first()?;
-        let (limit, ttl) = (
-            self.request.answers_max(&self.zone.config) + 1,
-            seconds(ttl),
-        );
-        let (mut reply, query_type) = (success([]), self.request.query.query_type());
+        let limit = self.request.answers_max(&self.zone.config) + 1;
+        let ttl = seconds(ttl);
+        let mut reply = success([]);
+        let query_type = self.request.query.query_type();
         if self.wants(RecordType::SRV) {
             let mut seen = HashSet::new();
             let distinct = instances.iter().filter(|instance| {
@@ -465,7 +468,8 @@ impl Lookup<'_> {
     }
 
     fn srv(&self, instance: &Instance, ttl: u32) -> Option<Answer> {
-        let (node, own_address) = (&instance.node, &instance.service.record.address);
+        let node = &instance.node;
+        let own_address = &instance.service.record.address;
         let (target, data) = match (own_address.parse(), records::address(instance.address())) {
             (Ok(ip), data) => (
                 subdomain(

@@ -37,7 +37,8 @@ pub(super) fn syntax_error(column: usize, problem: &str) -> ApiError {
 pub(super) fn tokens(expression: &str) -> Result<Vec<SpannedToken>> {
     let is_word = |c: char| c.is_alphanumeric() || "_-/:*@+".contains(c);
     let mut chars = expression.chars().zip(1..).peekable();
-    let (mut tokens, mut follows_space) = (Vec::new(), true);
+    let mut tokens = Vec::new();
+    let mut follows_space = true;
     while let Some((first, column)) = chars.next() {
         let (token, text) = match first {
             _ if first.is_ascii_whitespace() => {

@@ -126,7 +126,8 @@ impl Tokens {
             return Ok(Identity::OneOfRoots(names.collect()));
         }
         let candidates = self.candidates(policy);
-        let (mut rest, mut count) = (candidates.as_slice(), 1);
+        let mut rest = candidates.as_slice();
+        let mut count = 1;
         while !rest.is_empty() {
             let (names, later) = rest.split_at(count.min(rest.len()));
             let calls: Vec<_> = names.iter().map(|n| check.is_user_or_root(n)).collect();

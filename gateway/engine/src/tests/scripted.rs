@@ -88,9 +88,12 @@ impl ScriptedHome {
         let revision = self.keyspace.revision().next();
         let records = writes
             .iter()
-            .map(|(key, value)| match value.is_empty() {
-                true => Record::tombstone(key.as_bytes(), revision),
-                false => self.next_record(key.as_bytes(), value.as_bytes(), revision),
+            .map(|(key, value)| {
+                if value.is_empty() {
+                    Record::tombstone(key.as_bytes(), revision)
+                } else {
+                    self.next_record(key.as_bytes(), value.as_bytes(), revision)
+                }
             })
             .collect();
         self.keyspace.apply(Commit { revision, records }).unwrap();
@@ -180,7 +183,8 @@ impl ScriptedHome {
 
     /// Waits for changes from `from` on.
     async fn changes(self: &Arc<Self>, from: Revision) -> Result<Vec<Arc<Change>>, WatchError> {
-        let (mut revision, mut up) = (self.revision.subscribe(), self.up.subscribe());
+        let mut revision = self.revision.subscribe();
+        let mut up = self.up.subscribe();
         tokio::select! {
             _ = revision.wait_for(|now| *now >= from.get()) => {}
             _ = up.wait_for(|up| !*up) => {}
@@ -199,7 +203,8 @@ impl ScriptedHome {
 
 /// Encodes a response header. The cluster id and the revision must be below 128.
 fn header(header: ResponseHeader) -> Vec<u8> {
-    let (id, revision) = (header.cluster_id as u8, header.revision.get() as u8);
+    let id = header.cluster_id as u8;
+    let revision = header.revision.get() as u8;
     vec![0x0a, 4, 0x08, id, 0x18, revision]
 }
 

@@ -98,11 +98,16 @@ async fn stalled_stream_is_bounded_and_catches_up_from_history() {
 #[tokio::test]
 async fn many_watchers_of_a_large_revision_delay_neither_the_replica_nor_other_watchers() {
     let home = ScriptedHome::new();
-    let keys = Vec::from_iter((0..20_000).map(|n| format!("a{n:05}")));
-    let all = |value| Vec::from_iter(keys.iter().map(|key| (key.as_str(), value)));
+    let keys: Vec<_> = (0..20_000).map(|n| format!("a{n:05}")).collect();
+    let all = |value| {
+        keys.iter()
+            .map(|key| (key.as_str(), value))
+            .collect::<Vec<_>>()
+    };
     home.commit(&all("1"));
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    let (hostile, floor) = (engine.open_watch_stream(None), at(0, Revision::ZERO));
+    let hostile = engine.open_watch_stream(None);
+    let floor = at(0, Revision::ZERO);
     for n in 0..20_000 {
         let range = KeyRange::from_wire(b"a", format!("b{}", n / 2).as_bytes());
         hostile
@@ -118,7 +123,8 @@ async fn many_watchers_of_a_large_revision_delay_neither_the_replica_nor_other_w
         next_delivery(&hostile).await;
     }
     // One is served within the budget, and the other only matches beyond it.
-    let (early, late) = (watch_from(&engine, 0).await, engine.open_watch_stream(None));
+    let early = watch_from(&engine, 0).await;
+    let late = engine.open_watch_stream(None);
     late.create(
         WatchSpec {
             range: KeyRange::single(b"a19999"),
@@ -435,7 +441,8 @@ async fn idle_watchers_of_a_stream_get_progress_together_every_five_seconds() {
     const WATCHERS: usize = 20;
     let home = ScriptedHome::new();
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    let (stream, started) = (engine.open_watch_stream(None), Instant::now());
+    let stream = engine.open_watch_stream(None);
+    let started = Instant::now();
     for _ in 0..WATCHERS {
         let spec = WatchSpec {
             progress: true,
@@ -466,7 +473,7 @@ fn write_keys_twice(home: &ScriptedHome, keys: usize, bulk: &str) -> Vec<WatchSp
         range: KeyRange::single(key(n).as_bytes()),
         ..prefix(home.commit(&[(&key(n), "1"), ("bulk", bulk)]).get() + 1)
     };
-    let watches = Vec::from_iter((0..keys).map(watch));
+    let watches: Vec<_> = (0..keys).map(watch).collect();
     // Most keys are quiet. The others are changed or deleted.
     for n in (0..keys).step_by(10) {
         home.commit(&[
@@ -488,14 +495,14 @@ async fn assert_resumed(home: &ScriptedHome, engine: &Engine, watches: &[WatchSp
     });
     let streams = futures_util::future::join_all(streams).await;
     let keys = watches.iter().map(|watch| watch.range.span().start);
-    let keys = BTreeSet::from_iter(keys.map(|key| str::from_utf8(key).unwrap()));
-    home.commit(&Vec::from_iter(keys.into_iter().map(|key| (key, "new"))));
+    let keys: BTreeSet<_> = keys.map(|key| str::from_utf8(key).unwrap()).collect();
+    home.commit(&keys.into_iter().map(|key| (key, "new")).collect::<Vec<_>>());
     let checks = streams.iter().map(|(stream, watches)| async move {
         let mut expected = BTreeMap::<i64, Vec<Revision>>::new();
         for (id, watch) in (0..).zip(*watches) {
             let changes = home
                 .keyspace
-                .read(|it| Vec::from_iter(it.changes(watch.start).cloned()));
+                .read(|it| it.changes(watch.start).cloned().collect::<Vec<_>>());
             let matches = |change: &&Arc<Change>| change.events.iter().any(|it| watch.matches(it));
             let revisions = changes.iter().filter(matches).map(|change| change.revision);
             expected.insert(id, revisions.collect());
@@ -574,6 +581,6 @@ async fn watches_that_resume_before_a_compaction_are_canceled_together() {
             }
         }
     }
-    assert_eq!(canceled, BTreeSet::from_iter(0..50));
+    assert_eq!(canceled, (0..50).collect::<BTreeSet<_>>());
     assert_eq!(home.remote_watches.load(Ordering::SeqCst), 2);
 }

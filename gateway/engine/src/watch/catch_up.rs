@@ -175,7 +175,9 @@ impl Watches {
     }
 
     fn select_events(&self, mut cursor: CatchUpCursor, step: Step) -> Option<Delivery> {
-        let (mut changes, mut bytes, mut last) = (SmallVec::new(), 0, None);
+        let mut changes = SmallVec::new();
+        let mut bytes = 0;
+        let mut last = None;
         let mut events = 0;
         cursor.next = cursor.next.max(step.through.next());
         for change in step.changes {
@@ -200,7 +202,8 @@ impl Watches {
         let Some(removed) = self.dispatcher.lock().mark_remote(cursor.handle) else {
             return;
         };
-        let (watches, stop) = (Arc::clone(self), self.tasks.token());
+        let watches = Arc::clone(self);
+        let stop = self.tasks.token();
         self.tasks.spawn("remote-watch", async move {
             let _waiting = watches
                 .backfill(&cursor)

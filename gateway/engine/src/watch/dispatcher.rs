@@ -103,21 +103,23 @@ impl Dispatcher {
     /// Queues a change for the watchers that match it. Must be called for each revision, in order.
     pub(crate) fn dispatch(&mut self, change: &Arc<Change>) {
         let bytes = change.bytes();
-        let (now, budget) = (Instant::now(), VISIT_INTERVAL * VISITS_MAX);
+        let now = Instant::now();
+        let budget = VISIT_INTERVAL * VISITS_MAX;
         let rested_at = self.rested_at.map_or(now, |at| at.max(now));
         let allowed =
             (budget.saturating_sub(rested_at - now).as_nanos() / VISIT_INTERVAL.as_nanos()) as u32;
-        let (mut visits, mut deferred) = (0, Vec::new());
+        let mut visits = 0;
+        let mut deferred = Vec::new();
         self.dispatched = change.revision;
         for event in &change.events {
-            self.index
-                .matches(event.record.key(), &mut |slot| match visits < allowed {
-                    true => {
-                        visits += 1;
-                        self.watchers[slot as usize].deliver(change, event, bytes);
-                    }
-                    false => deferred.push(slot),
-                });
+            self.index.matches(event.record.key(), &mut |slot| {
+                if visits < allowed {
+                    visits += 1;
+                    self.watchers[slot as usize].deliver(change, event, bytes);
+                } else {
+                    deferred.push(slot)
+                }
+            });
             if !deferred.is_empty() {
                 self.defer(std::mem::take(&mut deferred));
             }
@@ -187,7 +189,8 @@ impl Dispatcher {
         self.generation += 1;
         self.rollbacks.push_front(start);
         self.rollbacks.truncate(ROLLBACKS_MAX);
-        let (mut discarded, mut canceled) = (HashMap::new(), 0);
+        let mut discarded = HashMap::new();
+        let mut canceled = 0;
         for (_, watcher) in &mut self.watchers {
             let unsent = discarded
                 .entry(Arc::as_ptr(&watcher.queue))
@@ -229,7 +232,8 @@ impl Dispatcher {
             start => start,
         };
         self.last_serial += 1;
-        let (slot, serial) = (self.watchers.vacant_key() as u32, self.last_serial);
+        let slot = self.watchers.vacant_key() as u32;
+        let serial = self.last_serial;
         self.index.insert(&spec.range, slot);
         let watcher = self.watchers.vacant_entry().insert(Watcher {
             id,

@@ -107,7 +107,8 @@ impl StreamQueue {
         bytes: usize,
     ) -> bool {
         let mut state = self.state.lock();
-        let (total, was_empty) = (state.bytes + bytes, state.items.is_empty());
+        let total = state.bytes + bytes;
+        let was_empty = state.items.is_empty();
         let is_full = total > QUEUE_BYTES_MAX || state.items.len() >= QUEUE_CHANGES_MAX;
         // An empty queue accepts a change of any size.
         if (is_full && !was_empty) || !state.charge(total) {
@@ -165,7 +166,9 @@ impl StreamQueue {
     /// Discards the changes from `base` on. Returns the lowest discarded revision of each watcher.
     pub(super) fn discard_from(&self, base: Revision) -> HashMap<WatchId, Revision> {
         let state = &mut *self.state.lock();
-        let (mut lowest, mut discarded, mut position) = (HashMap::new(), Vec::new(), state.taken);
+        let mut lowest = HashMap::new();
+        let mut discarded = Vec::new();
+        let mut position = state.taken;
         state.items.retain_mut(|item| {
             position += 1;
             match item {
@@ -222,7 +225,8 @@ impl StreamQueue {
     pub(super) fn take(&self, out: &mut Vec<Delivery>) {
         let mut state = self.state.lock();
         // Release the charge for the items of the previous call, which have been encoded by now.
-        let (queued, allowed) = (state.bytes, state.entries_allowed());
+        let queued = state.bytes;
+        let allowed = state.entries_allowed();
         state.charge(queued);
         if state.items.is_empty() {
             state.items.shrink_to(allowed);
@@ -241,7 +245,8 @@ impl StreamQueue {
                 }
                 Item::Change(id, spec, change, bytes) => {
                     state.bytes -= bytes;
-                    let (revision, end) = (change.revision, out.len());
+                    let revision = change.revision;
+                    let end = out.len();
                     if let Some(positions) = &mut positions
                         && let Some(earlier) = out.get_mut(*positions.entry(id).or_insert(end))
                         && let DeliveryKind::Events(_, _, changes) = &mut earlier.kind

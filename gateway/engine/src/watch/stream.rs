@@ -201,7 +201,8 @@ impl WatchStream {
     }
 
     fn periodic_progress(&self, state: &mut State, out: &mut Vec<Delivery>) -> Option<Instant> {
-        let (due, now) = (state.progress_due?, Instant::now());
+        let due = state.progress_due?;
+        let now = Instant::now();
         for delivery in &*out {
             if let DeliveryKind::Events(id, ..) = &delivery.kind
                 && let Some(watcher) = state.watchers.get_mut(id)

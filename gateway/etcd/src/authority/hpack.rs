@@ -47,7 +47,8 @@ pub(super) fn replace_authority(block: &mut [u8]) -> Option<()> {
     } else {
         valid
     };
-    let (end, len) = (block.len() - rest.len(), value.len());
+    let end = block.len() - rest.len();
+    let len = value.len();
     (replacement.len() == len).then(|| block[end - len..end].copy_from_slice(&replacement))
 }
 
@@ -90,15 +91,17 @@ fn read_string<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], bool)> {
 }
 
 fn decode((bytes, is_huffman): (&[u8], bool)) -> Option<Vec<u8>> {
-    match is_huffman {
-        true => huffman_decode(bytes),
-        false => Some(bytes.to_vec()),
+    if is_huffman {
+        huffman_decode(bytes)
+    } else {
+        Some(bytes.to_vec())
     }
 }
 
 pub(super) fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(coded.len() * 8 / 5);
-    let (mut code, mut bits) = (0, 0);
+    let mut code = 0;
+    let mut bits = 0;
     for byte in coded {
         for nth in (0..8).rev() {
             code = code << 1 | u32::from(byte >> nth & 1);
@@ -117,7 +120,8 @@ pub(super) fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
 
 pub(super) fn huffman_encode(decoded: &[u8]) -> Option<Vec<u8>> {
     let mut coded = Vec::with_capacity(decoded.len());
-    let (mut pending, mut bits) = (0_u32, 0);
+    let mut pending = 0_u32;
+    let mut bits = 0;
     for byte in decoded {
         let (code, len) = code(*byte)?;
         pending = pending << len | code;

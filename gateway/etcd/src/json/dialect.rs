@@ -34,9 +34,10 @@ impl Dialect {
     }
 
     pub(super) fn for_requests(self) -> RequestDialect {
-        match self.is_gateway_v2() {
-            true => RequestDialect::Lenient,
-            false => RequestDialect::Strict,
+        if self.is_gateway_v2() {
+            RequestDialect::Lenient
+        } else {
+            RequestDialect::Strict
         }
     }
 
@@ -55,7 +56,8 @@ impl Dialect {
 
     /// Returns the response to a call that fails before its first message.
     pub(super) fn error_response(self, failure: &Failure, shape: Shape) -> Response {
-        let (code, message) = (failure.code as i32, self.quote(&failure.message));
+        let code = failure.code as i32;
+        let message = self.quote(&failure.message);
         let text = match (shape == Shape::Unary, self.is_gateway_v2()) {
             (true, true) => format!(r#"{{"code":{code},"message":{message}}}"#),
             (true, false) => format!(r#"{{"error":{message},"message":{message},"code":{code}}}"#),
@@ -67,7 +69,8 @@ impl Dialect {
 
     /// Returns the last line of a failed stream, without a newline.
     pub(super) fn stream_error(self, failure: &Failure) -> String {
-        let (code, message) = (failure.code as i32, self.quote(&failure.message));
+        let code = failure.code as i32;
+        let message = self.quote(&failure.message);
         if self.is_gateway_v2() {
             return format!(r#"{{"error":{{"code":{code},"message":{message}}}}}"#);
         }
@@ -116,32 +119,36 @@ impl Dialect {
     pub(super) fn empty_stream(self) -> Response {
         let chunks = Box::pin(futures_util::stream::empty());
         let response = Response::new(ResponseBody::Chunks(chunks));
-        match self.is_gateway_v2() {
-            true => response,
-            false => with_header(response, header::CONTENT_TYPE, JSON),
+        if self.is_gateway_v2() {
+            response
+        } else {
+            with_header(response, header::CONTENT_TYPE, JSON)
         }
     }
 
     pub(super) fn not_found(self) -> Response {
-        match self.is_gateway_v2() {
-            true => self.error_response(&Failure::new(Code::NotFound, "Not Found"), Shape::Unary),
-            false => plain(StatusCode::NOT_FOUND, "Not Found\n"),
+        if self.is_gateway_v2() {
+            self.error_response(&Failure::new(Code::NotFound, "Not Found"), Shape::Unary)
+        } else {
+            plain(StatusCode::NOT_FOUND, "Not Found\n")
         }
     }
 
     pub(super) fn wrong_method(self) -> Response {
         let failure = Failure::new(Code::Unimplemented, "Method Not Allowed");
-        match self.is_gateway_v2() {
-            true => self.error_response(&failure, Shape::Unary),
-            false => plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+        if self.is_gateway_v2() {
+            self.error_response(&failure, Shape::Unary)
+        } else {
+            plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
         }
     }
 
     /// Redirects `/v3` to `/v3/`, like Go's router.
     pub(super) fn redirect(self) -> Response {
-        let (status, text) = match self.is_gateway_v2() {
-            true => (StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect"),
-            false => (StatusCode::MOVED_PERMANENTLY, "Moved Permanently"),
+        let (status, text) = if self.is_gateway_v2() {
+            (StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect")
+        } else {
+            (StatusCode::MOVED_PERMANENTLY, "Moved Permanently")
         };
         let link = format!("<a href=\"/v3/\">{text}</a>.\n\n");
         let response = respond(status, "text/html; charset=utf-8", link);

@@ -60,7 +60,8 @@ impl JsonReader {
 
     /// Reads until the text starts with a complete value, and returns its length.
     async fn read_value(&mut self) -> Result<Option<usize>, Failure> {
-        let (mut scanner, mut is_open) = (ValueScanner::default(), true);
+        let mut scanner = ValueScanner::default();
+        let mut is_open = true;
         loop {
             if !is_open || scanner.advance(&self.text) {
                 let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter();

@@ -82,7 +82,8 @@ async fn denied_watch_gets_the_etcd_cancel_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_of_a_former_home_ends_the_stream() {
     let (gateway, mut stream) = start_watching().await;
-    let (epoch, base) = (Epoch::new(2), gateway.engine.revision().next());
+    let epoch = Epoch::new(2);
+    let base = gateway.engine.revision().next();
     gateway.engine.observe_epochs([EpochBase { epoch, base }]);
     gateway.upstream.put(RECORD, record(2, base.get())).await;
     assert_still_delivers(&gateway, &mut stream).await;

@@ -184,7 +184,8 @@ async fn only_lost_positions_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_that_read_a_lost_revision_gets_one_error() {
     let gateway = start_in_epoch_one().await;
-    let (mut affected, mut other) = (gateway.kv().await, gateway.kv().await);
+    let mut affected = gateway.kv().await;
+    let mut other = gateway.kv().await;
     let kept = put(&mut other, "foo", "1").await.header.unwrap().revision;
     let lost = put(&mut affected, "foo", "lost")
         .await
@@ -241,7 +242,8 @@ async fn lost_revision_sent_after_a_failover_does_not_become_the_floor() {
     let account = Limiter::new(Default::default()).account(gateway.address.ip());
     let connection = Connection::new(gateway.frontend.0.clone(), account, None);
     let lost = gateway.upstream.put("foo", "lost".to_owned()).await;
-    let (epoch, base) = (Epoch::new(2), lost);
+    let epoch = Epoch::new(2);
+    let base = lost;
     gateway.engine.observe_epochs([EpochBase { epoch, base }]);
     connection.raise_floor(Epoch::FIRST, lost);
     assert_eq!(connection.floor(), Ok(base.previous()));

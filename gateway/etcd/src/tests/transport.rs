@@ -102,7 +102,8 @@ async fn successful_call_sends_data_then_trailers() {
 async fn grpc_works_over_tls() {
     tls::install_provider();
     let dir = tempfile::tempdir().unwrap();
-    let (cert_file, key_file) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
+    let cert_file = dir.path().join("cert.pem");
+    let key_file = dir.path().join("key.pem");
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(&cert_file, cert.pem()).unwrap();

@@ -117,9 +117,10 @@ impl WatchAuthorizer {
             if !permits(auth.access(&self.identity).await) {
                 crate::auth::await_new_grants(auth).await;
             }
-            return Ok(match permits(auth.access(&self.identity).await) {
-                true => Verdict::Allowed,
-                false => Verdict::Denied(DENIED.to_owned()),
+            return Ok(if permits(auth.access(&self.identity).await) {
+                Verdict::Allowed
+            } else {
+                Verdict::Denied(DENIED.to_owned())
             });
         }
         let verdict = self.check_at_home(create).await?;
@@ -135,7 +136,8 @@ impl WatchAuthorizer {
     async fn check_at_home(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
         let message = Bytes::from(permission_txn(create).encode_to_vec());
         let is_old = |error: &CallError| error.message == EtcdError::AUTH_OLD_REVISION.message();
-        let (mut backoff, mut retries) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), 0);
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut retries = 0;
         let error = loop {
             let call = HomeCall {
                 metadata: self.metadata.clone(),
@@ -279,7 +281,8 @@ mod tests {
 
     #[test]
     fn permission_check_reads_nothing_and_is_not_paused_as_a_write() {
-        let (key, range_end) = ("a".into(), "b".into());
+        let key = "a".into();
+        let range_end = "b".into();
         let txn = permission_txn(&WatchCreateRequest {
             key,
             range_end,

@@ -130,7 +130,9 @@ impl Session {
 
     fn encode_chunk(&mut self) -> Bytes {
         let mut out = Vec::with_capacity((self.batch.len() * DELIVERY_BYTES).min(CHUNK_BYTES));
-        let (mut header, mut encoded, mut events) = (self.connection.engine().header(), None, 0);
+        let mut header = self.connection.engine().header();
+        let mut encoded = None;
+        let mut events = 0;
         while out.len() < CHUNK_BYTES
             && let Some(delivery) = self.batch.next()
         {
@@ -182,9 +184,10 @@ fn encode(out: &mut Vec<u8>, header: &EncodedHeader, delivery: Delivery) -> usiz
                 watch_id: id.0,
                 prev_kv: spec.prev_kv,
             };
-            return match spec.fragment {
-                false => encoder.put(out, events, false),
-                true => encoder.put_split(out, &Vec::from_iter(events), MESSAGE_BYTES_MAX),
+            return if spec.fragment {
+                encoder.put_split(out, &events.collect::<Vec<_>>(), MESSAGE_BYTES_MAX)
+            } else {
+                encoder.put(out, events, false)
             };
         }
         DeliveryKind::Progress(id) => notice(id.map_or(NO_WATCHER, |id| id.0), false),

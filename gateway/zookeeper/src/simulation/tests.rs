@@ -72,7 +72,8 @@ impl Simulation {
 }
 
 fn new_node(path: String, bytes: usize) -> ClientRequest {
-    let (data, acl) = (Some(vec![1; bytes].into()), Acl::world(Acl::ALL));
+    let data = Some(vec![1; bytes].into());
+    let acl = Acl::world(Acl::ALL);
     ClientRequest::Create {
         node: NewNode {
             path,

@@ -204,9 +204,10 @@ impl Exchange {
 
     async fn call(&self, hub: &Machine, request: SettingsRequest) -> Result<Reply, Refusal> {
         // Behind NAT, a hub may not reach its own address.
-        match hub.key == self.local.me.key {
-            true => self.respond(hub, request, false).await,
-            false => self.local.call(hub, &HubRequest::Settings(request)).await,
+        if hub.key == self.local.me.key {
+            self.respond(hub, request, false).await
+        } else {
+            self.local.call(hub, &HubRequest::Settings(request)).await
         }
     }
 

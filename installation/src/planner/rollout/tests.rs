@@ -90,9 +90,9 @@ impl World {
     fn run(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now += Duration::from_secs(1);
-            let mut running = Vec::from_iter(
-                (0..self.nodes.len()).filter(|index| self.nodes[*index].starts <= self.now),
-            );
+            let mut running: Vec<_> = (0..self.nodes.len())
+                .filter(|index| self.nodes[*index].starts <= self.now)
+                .collect();
             self.rng.shuffle(&mut running);
             running.into_iter().for_each(|index| self.step(index));
             let restarting = self
@@ -134,7 +134,8 @@ impl World {
         let restarts = match step {
             Some(Step::AskForTurn) => {
                 let hubs = self.nodes[..6].iter_mut().filter(|hub| hub.starts <= now);
-                Vec::from_iter(hubs.map(|hub| hub.reports.grant(&me, at)))
+                hubs.map(|hub| hub.reports.grant(&me, at))
+                    .collect::<Vec<_>>()
                     .iter()
                     .all(Result::is_ok)
             }

@@ -136,7 +136,7 @@ impl ObjectStore for Bucket {
             let found = listing
                 .values()
                 .filter(|meta| meta.location.as_ref().starts_with(&start));
-            Ok::<_, Error>(stream::iter(Vec::from_iter(found.cloned().map(Ok))))
+            Ok::<_, Error>(stream::iter(found.cloned().map(Ok).collect::<Vec<_>>()))
         };
         stream::once(read).try_flatten().boxed()
     }

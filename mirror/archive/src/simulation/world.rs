@@ -171,9 +171,9 @@ impl World {
     pub(super) async fn restore(&self, target: Target) -> Result<(Plan, Image)> {
         let (plan, image) = self.archive.restore(target, None, &|_, _| ()).await?;
         let fields = image.records.iter().map(|record| record.fields());
-        let keys = Keys::from_iter(
-            fields.map(|it| (it.key.to_vec(), (it.value.to_vec(), it.mod_revision.get()))),
-        );
+        let keys: Keys = fields
+            .map(|it| (it.key.to_vec(), (it.value.to_vec(), it.mod_revision.get())))
+            .collect();
         assert_eq!(
             Some(&keys),
             self.etcd

@@ -170,7 +170,8 @@ impl<'a, F: FileExt> Database<'a, F> {
             Bucket::Root(id) => self.read(*id, 0, None)?,
             Bucket::Inline(page) => page.clone(),
         };
-        let (mut path, mut pages_left) = (vec![(0..element_count(&top)?, top)], self.meta.pages);
+        let mut path = vec![(0..element_count(&top)?, top)];
+        let mut pages_left = self.meta.pages;
         while let Some((indexes, page)) = path.last_mut() {
             match indexes.next() {
                 None => _ = path.pop(),
@@ -205,7 +206,8 @@ impl<'a, F: FileExt> Database<'a, F> {
             let at = element_offset(last);
             let element = self.read(id, at, Some(ELEMENT_BYTES as u64))?;
             if page_kind(&header)? == LEAF_PAGE {
-                let (pos, len) = (number(&element, 4, 4)?, number(&element, 8, 4)?);
+                let pos = number(&element, 4, 4)?;
+                let len = number(&element, 8, 4)?;
                 return self.read(id, at + pos, Some(len)).map(Some);
             }
             id = number(&element, 8, 8)?;
@@ -218,7 +220,8 @@ impl<'a, F: FileExt> Database<'a, F> {
         if !(2..self.meta.pages).contains(&id) {
             return Err(DAMAGED);
         }
-        let (start, mut header) = (id * self.meta.page_bytes, [0; PAGE_HEADER_BYTES]);
+        let start = id * self.meta.page_bytes;
+        let mut header = [0; PAGE_HEADER_BYTES];
         self.file.read_exact_at(&mut header, start)?;
         let size = (number(&header, 12, 4)? + 1) * self.meta.page_bytes;
         let len = len.unwrap_or(size);
@@ -244,7 +247,8 @@ impl Database<'_> {
             pages: 2,
             ..Meta::default()
         };
-        let (mut database, mut roots) = (Database { file, meta }, Vec::new());
+        let mut database = Database { file, meta };
+        let mut roots = Vec::new();
         for (name, entries) in buckets {
             let root = database.append_tree(LEAF_PAGE, entries)?;
             roots.push(Entry {
@@ -316,7 +320,8 @@ impl Database<'_> {
     }
 
     fn set_bucket(mut self, name: &[u8], root: u64) -> Result<()> {
-        let (mut buckets, mut sequence) = (Vec::new(), 0);
+        let mut buckets = Vec::new();
+        let mut sequence = 0;
         self.for_each(&Bucket::Root(self.meta.root), |entry| {
             if entry.key == name {
                 sequence = number(&entry.value, 8, 8)?;
@@ -348,7 +353,8 @@ impl Database<'_> {
     fn append_tree(&mut self, mut kind: u16, mut level: Vec<Entry>) -> Result<u64> {
         level.sort_by(|a, b| a.key.cmp(&b.key));
         while self.count_fitting(&level) < level.len() {
-            let (mut rest, mut parents) = (&level[..], Vec::new());
+            let mut rest = &level[..];
+            let mut parents = Vec::new();
             while !rest.is_empty() {
                 let entries;
                 (entries, rest) = rest.split_at(self.count_fitting(rest));
@@ -378,7 +384,8 @@ impl Database<'_> {
 
     /// Returns the new page's id. The values of a branch's entries are the ids of its children.
     fn append_page(&mut self, kind: u16, entries: &[Entry]) -> Result<u64> {
-        let (mut elements, mut data) = (Vec::<u8>::new(), Vec::<u8>::new());
+        let mut elements = Vec::<u8>::new();
+        let mut data = Vec::<u8>::new();
         for (index, entry) in entries.iter().enumerate() {
             let pos = (entries.len() - index) * ELEMENT_BYTES + data.len();
             let words = [
@@ -522,7 +529,8 @@ fn element_offset(index: usize) -> u64 {
 fn leaf_entry(page: &[u8], index: usize) -> Result<Entry> {
     let at = element_offset(index);
     let word = |offset| number(page, at + offset, 4);
-    let (key_at, key_len) = (at + word(4)?, word(8)?);
+    let key_at = at + word(4)?;
+    let key_len = word(8)?;
     Ok(Entry {
         is_bucket: word(0)? & BUCKET_ELEMENT != 0,
         key: slice(page, key_at, key_len)?.to_vec(),
@@ -566,7 +574,8 @@ mod tests {
     fn is_intact(file: &File, count: usize) -> Result<bool> {
         let database = Database::open(file)?;
         let bucket = database.bucket(b"key")?.ok_or(DAMAGED)?;
-        let (last, mut actual) = (database.last_key(&bucket), Vec::new());
+        let last = database.last_key(&bucket);
+        let mut actual = Vec::new();
         database.for_each(&bucket, |entry| {
             actual.push(entry);
             Ok(())
@@ -584,7 +593,8 @@ mod tests {
             (900, 900),
             (60_000, 41_234),
         ] {
-            let (file, limit) = (Database::temporary(count), (kept as u64 * 7).to_be_bytes());
+            let file = Database::temporary(count);
+            let limit = (kept as u64 * 7).to_be_bytes();
             let database = Database::open(&file).unwrap();
             database.truncate_bucket(b"key", &limit).unwrap();
             assert!(is_intact(&file, kept).unwrap(), "{kept} of {count}");
@@ -620,7 +630,8 @@ mod tests {
                 .put_bucket(name, entries)
                 .unwrap();
         }
-        let (mut bytes, mut pages) = (Vec::new(), PagesWithoutKeys::default());
+        let mut bytes = Vec::new();
+        let mut pages = PagesWithoutKeys::default();
         io::Read::read_to_end(&mut &file, &mut bytes).unwrap();
         bytes
             .chunks(1_000)

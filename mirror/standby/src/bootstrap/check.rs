@@ -88,12 +88,14 @@ impl CheckError {
 
 /// Compares both clusters at the standby's revision. Writes nothing.
 pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby, CheckError> {
-    let (home, standby) = (&source.home, &standby.cluster);
+    let home = &source.home;
+    let standby = &standby.cluster;
     // Read the standby first, so that a concurrent replay cannot make it look ahead of the home.
     let (standby_header, _) = with_side(Side::Standby, standby.get(GUARD).await)?;
     let (home_header, _) = with_side(Side::Home, home.get(GUARD).await)?;
     check_distinct(home, home_header, standby_header).await?;
-    let (at, current) = (standby_header.revision, home_header.revision);
+    let at = standby_header.revision;
+    let current = home_header.revision;
     if at > current {
         return Err(CheckError::Ahead {
             home: current,
@@ -152,7 +154,8 @@ async fn check_distinct(
 }
 
 async fn count_user_keys(cluster: &Cluster, at: Revision) -> Result<i64, CallError> {
-    let (all, reserved) = (KeyRange::all(), KeyRange::prefix(reserved::PREFIX));
+    let all = KeyRange::all();
+    let reserved = KeyRange::prefix(reserved::PREFIX);
     Ok(cluster.count(&all, Some(at)).await? - cluster.count(&reserved, Some(at)).await?)
 }
 
@@ -168,10 +171,8 @@ async fn compare_key(
         ..RangeRead::of(KeyRange::single(&key))
     };
     let (home, standby) = tokio::join!(home.range(read.clone()), standby.range(read));
-    let (home, standby) = (
-        with_side(Side::Home, home)?,
-        with_side(Side::Standby, standby)?,
-    );
+    let home = with_side(Side::Home, home)?;
+    let standby = with_side(Side::Standby, standby)?;
     if home.records == standby.records {
         return Ok(());
     }
@@ -319,7 +320,8 @@ impl Sampler<'_> {
     /// Shrinks a gap to the longest prefix of `low` that all its keys share.
     async fn narrow(&mut self, gap: &mut Gap) -> Result<(), CallError> {
         // Binary search for the prefix length: all keys share `shared` bytes, but not `beyond` bytes.
-        let (mut shared, mut beyond) = (0, gap.low.len() + 1);
+        let mut shared = 0;
+        let mut beyond = gap.low.len() + 1;
         while beyond - shared > 1 && self.may_continue() {
             let bytes = shared + (beyond - shared) / 2;
             let ends = [prefix_end(&gap.low[..bytes]), gap.high.clone()];

@@ -93,7 +93,7 @@ impl Image {
                 range_end: granted.range_end,
             });
             // etcd finds a permission by binary search.
-            let mut permissions = Vec::from_iter(granted);
+            let mut permissions: Vec<_> = granted.collect();
             permissions.sort_by(|a, b| a.key.cmp(&b.key));
             let role = StoredRole { name, permissions };
             entry(&*role.name, role.encode_to_vec())

@@ -126,7 +126,8 @@ pub(super) async fn download_snapshot(
     progress: &dyn BootstrapProgress,
 ) -> Result<()> {
     let mut backoff = Retry::with_delays(200, 5000).backoff();
-    let (mut failures, mut restarts) = (0, 0);
+    let mut failures = 0;
+    let mut restarts = 0;
     loop {
         // Resume no later than the trailing checksum, so that there is always something to download.
         let offset = files
@@ -178,7 +179,9 @@ async fn receive(
     mut download: Download,
     progress: &dyn BootstrapProgress,
 ) -> Result<Option<DownloadError>> {
-    let (path, mut offset, size) = (files.partial.clone(), download.offset, download.size);
+    let path = files.partial.clone();
+    let mut offset = download.offset;
+    let size = download.size;
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
     let writer = blocking(move || write_chunks(&path, offset, size, chunks));
     let error = loop {

@@ -147,7 +147,8 @@ impl Plan {
         // The file may have been replaced since the previous run.
         if self.files.ready.is_file() || !is_ready {
             path = &self.files.ready;
-            let (previous, owned) = (self.previous.take().unwrap_or_default(), path.clone());
+            let previous = self.previous.take().unwrap_or_default();
+            let owned = path.clone();
             self.previous = Some(State {
                 phase: Phase::Ready,
                 sha256: Some(blocking(move || check_copy(&owned)).await?),
@@ -183,7 +184,8 @@ impl Plan {
         let minutes = unix_secs().saturating_sub(state.started_unix) / 60;
         let note = format!("resuming with the snapshot from {minutes} minutes ago");
         if state.phase == Phase::Downloading {
-            let (received, size) = (files.downloaded_bytes(), state.size);
+            let received = files.downloaded_bytes();
+            let size = state.size;
             return Ok(state
                 .id
                 .map(|_| format!("{note}: {received} of {size} bytes downloaded")));
@@ -256,7 +258,8 @@ impl Plan {
         source: &dyn SnapshotSource,
         progress: &dyn BootstrapProgress,
     ) -> Result<BootstrapReport> {
-        let (files, options) = (&self.files, &self.options);
+        let files = &self.files;
+        let options = &self.options;
         let mut state = State::new(self.home.header.cluster_id, self.epoch);
         if let Some(mut previous) = self.previous.take() {
             remove_data_dirs(files, &mut previous, &self.replaced)?;
@@ -283,7 +286,7 @@ impl Plan {
         Ok(BootstrapReport {
             commands: self.commands_for(
                 &snapshot.sha256,
-                &Vec::from_iter(state.restored.into_keys()),
+                &state.restored.into_keys().collect::<Vec<_>>(),
             ),
             snapshot,
             file: files.ready.clone(),
@@ -310,7 +313,8 @@ impl Plan {
         }
         if state.phase == Phase::Downloaded {
             progress.step("extending the lease TTLs");
-            let (path, hold) = (files.partial.clone(), Hold::of(self.options.hold));
+            let path = files.partial.clone();
+            let hold = Hold::of(self.options.hold);
             state.sha256 = Some(blocking(move || prepare(&path, hold)).await?);
             (state.phase, state.size) = (Phase::Ready, files.downloaded_bytes());
             files.save(state)?;

@@ -132,7 +132,8 @@ impl BootstrapOptions {
         sha256: &str,
         quota: i64,
     ) -> Result<Vec<Commands>> {
-        let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
+        let cluster = self.initial_cluster();
+        let token = self.token_for(sha256);
         let mut restored = Vec::new();
         for (member, dir) in self.local_members() {
             let new = with_suffix(dir.components().as_path(), ".restoring");
@@ -147,7 +148,8 @@ impl BootstrapOptions {
     }
 
     pub(super) fn check_members(&self) -> Result<(), MemberError> {
-        let (mut names, mut urls) = (HashSet::new(), HashSet::new());
+        let mut names = HashSet::new();
+        let mut urls = HashSet::new();
         for Member { name, peer_url } in &self.members {
             if !names.insert(name) || !urls.insert(peer_url) {
                 return Err(MemberError::Duplicate(name.clone()));
@@ -201,7 +203,8 @@ impl BootstrapOptions {
     }
 
     fn origin(&self, member: &Member, sha256: &str) -> String {
-        let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
+        let cluster = self.initial_cluster();
+        let token = self.token_for(sha256);
         format!("{sha256} for {} of {cluster}, {token}", member.name)
     }
 
@@ -212,7 +215,8 @@ impl BootstrapOptions {
         restored: &[PathBuf],
         quota: i64,
     ) -> Vec<Commands> {
-        let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
+        let cluster = self.initial_cluster();
+        let token = self.token_for(sha256);
         let commands = self.members.iter().enumerate().map(|(index, member)| {
             let dir = self.data_dir(member);
             let mut restore = restore_arguments(&self.file, member, &cluster, &token, &dir);
@@ -228,7 +232,8 @@ impl BootstrapOptions {
 
     fn start_command(&self, index: usize, token: &str, quota: i64) -> Vec<String> {
         let member = &self.members[index];
-        let (peer, dir) = (&member.peer_url, self.data_dir(member));
+        let peer = &member.peer_url;
+        let dir = self.data_dir(member);
         let client = if self.client_urls.len() == self.members.len() {
             self.client_urls[index].clone()
         } else {
@@ -273,7 +278,8 @@ impl BootstrapOptions {
         progress: &dyn BootstrapProgress,
     ) -> Result<()> {
         let sha256 = state.sha256.clone().unwrap_or_default();
-        let (cluster, token) = (self.initial_cluster(), self.token_for(&sha256));
+        let cluster = self.initial_cluster();
+        let token = self.token_for(&sha256);
         state
             .restored
             .retain(|dir, restored| self.is_current(dir, restored, &sha256));
@@ -336,7 +342,8 @@ fn restore_arguments(
     token: &str,
     dir: &Path,
 ) -> Vec<String> {
-    let (file, dir) = (file.to_string_lossy(), dir.to_string_lossy());
+    let file = file.to_string_lossy();
+    let dir = dir.to_string_lossy();
     let flags = [
         ["--name", &member.name],
         ["--initial-cluster", cluster],
@@ -351,9 +358,12 @@ fn restore_arguments(
 /// Joins words into a shell command, with quotes where needed.
 pub fn shell_command(words: &[String]) -> String {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    let quoted = words.iter().map(|word| match word.chars().all(is_safe) {
-        true if !word.is_empty() => word.clone(),
-        true | false => format!("'{}'", word.replace('\'', "'\\''")),
+    let quoted = words.iter().map(|word| {
+        if !word.is_empty() && word.chars().all(is_safe) {
+            word.clone()
+        } else {
+            format!("'{}'", word.replace('\'', "'\\''"))
+        }
     });
     quoted.collect::<Vec<_>>().join(" ")
 }

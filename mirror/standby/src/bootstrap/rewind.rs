@@ -41,7 +41,8 @@ pub async fn rewind(
         .buffer_unordered(CONCURRENT_CALLS)
         .try_collect()
         .await?;
-    let (source, mut state) = (DirectSnapshots(local.clone()), State::new(0, None));
+    let source = DirectSnapshots(local.clone());
+    let mut state = State::new(0, None);
     download_snapshot(&files, &mut state, &source, progress).await?;
     let path = files.partial.clone();
     blocking(move || {
@@ -60,7 +61,8 @@ async fn revoked_leases(local: &Cluster, base: Revision) -> Result<BTreeSet<Leas
         || BootstrapError::Refused(format!("cannot read the history from revision {base} on"));
     let history = local.home().watch_range(everything, base).await;
     let mut history = history.map_err(|_| unreadable())?;
-    let (mut leases, mut read) = (BTreeSet::new(), base.previous());
+    let mut leases = BTreeSet::new();
+    let mut read = base.previous();
     while read < header.revision {
         let progress = history
             .next()

@@ -58,7 +58,8 @@ pub fn database_revision(path: &Path) -> Result<Revision, BootstrapError> {
 /// Removes the revisions from `base` on and the alarms, and adds the `revoked` leases with their TTLs.
 pub(super) fn cut(path: &Path, base: Revision, revoked: &[(LeaseId, i64)]) -> Result<()> {
     let file = File::options().read(true).write(true).open(path);
-    let (file, limit) = (file.map_err(io_error(path))?, base.get().to_be_bytes());
+    let file = file.map_err(io_error(path))?;
+    let limit = base.get().to_be_bytes();
     Database::open(&file)?.truncate_bucket(b"key", &limit)?;
     Database::open(&file)?.put_bucket(b"alarm", Vec::new())?;
     let database = Database::open(&file)?;
@@ -122,7 +123,8 @@ pub(super) fn check_copy(path: &Path) -> Result<String> {
 }
 
 pub(super) fn hash_prefix(file: &File, bytes: u64) -> io::Result<digest::Context> {
-    let (mut hasher, mut buffer) = (digest::Context::new(&SHA256), vec![0; BUFFER_BYTES]);
+    let mut hasher = digest::Context::new(&SHA256);
+    let mut buffer = vec![0; BUFFER_BYTES];
     for offset in (0..bytes).step_by(BUFFER_BYTES) {
         let block = &mut buffer[..(bytes - offset).min(BUFFER_BYTES as u64) as usize];
         file.read_exact_at(block, offset)?;
@@ -233,7 +235,8 @@ mod tests {
             .unwrap();
         assert_eq!(read_contents(&file).unwrap().hold, None);
         add_hold(&file, hold).unwrap();
-        let (mut actual, mut expected) = (Vec::new(), ids.map(|id| (id, 3605)).to_vec());
+        let mut actual = Vec::new();
+        let mut expected = ids.map(|id| (id, 3605)).to_vec();
         expected.insert(2, (MARKER, marker_ttl(hold)));
         for_each_lease(&Database::open(&file).unwrap(), |id, ttl| {
             actual.push((id, ttl))
@@ -244,7 +247,8 @@ mod tests {
 
     #[test]
     fn database_without_a_lease_bucket_gets_the_marker() {
-        let (file, hold) = (Database::temporary(0), Hold::of_seconds(5));
+        let file = Database::temporary(0);
+        let hold = Hold::of_seconds(5);
         add_hold(&file, hold).unwrap();
         let contents = read_contents(&file).unwrap();
         assert_eq!((contents.leases, contents.hold), (0, Some(hold)));

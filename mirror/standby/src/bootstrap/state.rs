@@ -96,7 +96,8 @@ fn list_files(root: &Path, relative: &Path) -> io::Result<BTreeMap<PathBuf, File
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(root.join(relative))? {
         let entry = entry?;
-        let (path, metadata) = (relative.join(entry.file_name()), entry.metadata()?);
+        let path = relative.join(entry.file_name());
+        let metadata = entry.metadata()?;
         if metadata.is_dir() {
             files.extend(list_files(root, &path)?);
         }

@@ -149,7 +149,8 @@ impl LeaseKeeper {
             promoted: false.into(),
             no_hold_warning: Once::new(),
         });
-        let (this, token) = (keeper.clone(), tasks.token());
+        let this = keeper.clone();
+        let token = tasks.token();
         tasks.spawn("leases", async move {
             let loops = futures_util::future::join(this.renew_loop(), this.sync_loop());
             token.run_until_cancelled(loops).await;
@@ -346,7 +347,8 @@ impl LeaseKeeper {
         if self.access() != Access::Checked {
             return Err(unavailable("the standby has not been checked yet"));
         }
-        let (marker, hold) = (self.marker(), self.configured_hold);
+        let marker = self.marker();
+        let hold = self.configured_hold;
         match self.standby.lease_grant(marker, marker_ttl(hold)).await {
             // Another mirror was first, or an earlier response was lost.
             Err(error) if is_lease_id_taken(&error) => {
@@ -502,7 +504,8 @@ impl LeaseKeeper {
 
     async fn renew(&self, ids: &[LeaseId], hold: Hold) -> Result<usize, CallError> {
         let renewals = renew_batch(&self.standby, ids).await;
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         if renewals.is_err() {
             ids.iter().for_each(|id| table.renew_at(*id, now));
         }
@@ -530,7 +533,10 @@ impl LeaseKeeper {
 
     async fn sync_loop(&self) {
         let mut backoff = Retry::with_delays(200, 5000).backoff();
-        let (mut round, mut failures, mut marker_misses, mut previous) = (0, 0, 0, Duration::ZERO);
+        let mut round = 0;
+        let mut failures = 0;
+        let mut marker_misses = 0;
+        let mut previous = Duration::ZERO;
         while !self.was_promoted() {
             // Until a logical mirror has checked its standby, that cluster could be the home itself.
             if self.logical_name.is_some() && self.access() != Access::Checked {
@@ -679,7 +685,8 @@ impl LeaseKeeper {
 
     /// Stores an override if a promotion would otherwise give the lease the wrong TTL.
     async fn update_override(&self, id: LeaseId) -> Result<(), CallError> {
-        let (standby, hold) = (&self.standby, self.effective_hold().await?);
+        let standby = &self.standby;
+        let hold = self.effective_hold().await?;
         let original = self.home_ttl(id).await?;
         let Some((original, granted)) = original.zip(granted_ttl(standby, id).await?) else {
             return Ok(());
@@ -770,7 +777,8 @@ mod tests {
     async fn foreign_lease_is_not_queried_again() {
         let tasks = TaskGroup::root("test");
         let cluster = Cluster::new(EmbeddedHome::start(&tasks), None);
-        let (foreign, hold) = (LeaseId::new(7), Duration::from_secs(100));
+        let foreign = LeaseId::new(7);
+        let hold = Duration::from_secs(100);
         for (id, ttl) in [(foreign, 600), (LOGICAL_MARKER, marker_ttl(Hold::of(hold)))] {
             cluster.lease_grant(id, ttl).await.unwrap();
         }

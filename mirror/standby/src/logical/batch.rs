@@ -176,7 +176,8 @@ impl<'a> Batcher<'a> {
     }
 
     fn fill(&mut self) {
-        let (batch, limits) = (&mut self.batch, self.limits);
+        let batch = &mut self.batch;
+        let limits = self.limits;
         while let Some((commit, ops)) = self.queue.front_mut() {
             // More operations do not fit anyway, and adding them up for each part would take quadratic time.
             let counted = ops.iter().take(limits.ops);
@@ -242,7 +243,9 @@ mod tests {
     /// Returns the log from revision 2 on, and the store at each revision.
     fn log(history: &[Vec<Write>]) -> (Vec<Commit>, Vec<Store>) {
         let mut versions: BTreeMap<Vec<u8>, (i64, Revision)> = BTreeMap::new();
-        let (mut commits, mut stores, mut store) = (vec![], vec![Store::new()], Store::new());
+        let mut commits = vec![];
+        let mut stores = vec![Store::new()];
+        let mut store = Store::new();
         for writes in history {
             let revision = Revision::new(commits.len() as i64 + 2);
             let mut records: Vec<Record> = vec![];
@@ -327,7 +330,9 @@ mod tests {
             batch in 1usize..7,
         ) {
             let (commits, stores) = log(&history);
-            let (rules, trust, mut store) = (rules(), Trust::without_ca(), Store::new());
+            let rules = rules();
+            let trust = Trust::without_ca();
+            let mut store = Store::new();
             let mut saved = Checkpoint { home_revision: 1, ..Checkpoint::default() };
             while saved.home_revision <= commits.len() as i64 {
                 let mut batcher = Batcher::new(&rules, limits(ops, bytes), saved.position(), &trust);
@@ -356,7 +361,9 @@ mod tests {
             let put = |n| put_record(format!("a/{n}"), &vec![7; bytes], revision);
             commit(revision, (0..keys).map(put).collect())
         };
-        let (rules, trust, mut saved) = (rules(), Trust::without_ca(), Checkpoint::default());
+        let rules = rules();
+        let trust = Trust::without_ca();
+        let mut saved = Checkpoint::default();
         let mut batcher = Batcher::new(&rules, limits(100, 1000), saved.position(), &trust);
         batcher.push(vec![puts(1, 1, 0), puts(2, 13, 50), puts(3, 2, 5000)]);
         for expected in [(1, 1, 0), (13, 2, 0), (1, 2, 1), (1, 3, 0)] {

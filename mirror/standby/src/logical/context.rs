@@ -234,7 +234,8 @@ impl Context {
     pub(super) fn shrink_batches(&self, reason: &str) {
         let (limits, changed) = &mut *self.limits.lock();
         (*limits, *changed) = (limits.halved(), Instant::now());
-        let (mirror, bytes) = (&self.config.name, limits.bytes);
+        let mirror = &self.config.name;
+        let bytes = limits.bytes;
         tracing::warn!(%mirror, bytes, reason, "batch size reduced");
     }
 
@@ -307,13 +308,15 @@ impl Context {
         stored: Option<Record>,
     ) -> Result<(Option<Checkpoint>, ResponseHeader), Stop> {
         self.check_no_overlap().await?;
-        let (home, name) = (self.home_header().await?, self.config.name.clone());
+        let home = self.home_header().await?;
+        let name = self.config.name.clone();
         let Some(checkpoint) = self.parse_checkpoint(stored.as_ref())? else {
             return Ok((None, home));
         };
         let rules = self.config.rules.describe();
         if checkpoint.rules != rules {
-            let (was, now) = (checkpoint.rules.join(", "), rules.join(", "));
+            let was = checkpoint.rules.join(", ");
+            let now = rules.join(", ");
             return Err(LogicalError::RulesChanged { name, was, now }.into());
         }
         if let Some(change) = checkpoint.lost {
@@ -334,7 +337,8 @@ impl Context {
     }
 
     async fn check_no_overlap(&self) -> Result<(), LogicalError> {
-        let (prefix, targets) = (reserved::checkpoint(""), self.config.rules.targets());
+        let prefix = reserved::checkpoint("");
+        let targets = self.config.rules.targets();
         let mut page = self.read_page(KeyRange::prefix(&prefix), MIRRORS_MAX).await;
         page.records.retain(|r| r.key() != self.checkpoint_key);
         for record in page.records {
@@ -358,7 +362,8 @@ impl Context {
         checkpoint: &Checkpoint,
         home: &ResponseHeader,
     ) -> Result<(), LogicalError> {
-        let (old, new) = (&checkpoint.home_cluster, format!("{:x}", home.cluster_id));
+        let old = &checkpoint.home_cluster;
+        let new = format!("{:x}", home.cluster_id);
         if home.cluster_id == 0 || *old == new {
             return Ok(());
         }
@@ -385,7 +390,8 @@ impl Context {
         checkpoint: &Checkpoint,
         home: &ResponseHeader,
     ) -> Result<History, Stop> {
-        let (copied, current) = (Revision::new(checkpoint.home_revision), home.revision);
+        let copied = Revision::new(checkpoint.home_revision);
+        let current = home.revision;
         let change = if is_implausible(copied, current) {
             format!("is at revision {current}, but revision {copied} was copied")
         } else {

@@ -50,14 +50,17 @@ pub(super) async fn copy_snapshot(
         commit: context.digest_at(snapshot.revision, None).await?,
         ..writer.checkpoint.clone()
     };
-    let (epoch, total) = (AtomicU64::new(0), snapshot.keys_total);
+    let epoch = AtomicU64::new(0);
+    let total = snapshot.keys_total;
     let pages = snapshot.pages.inspect_ok(|page| {
         if let Some(topology) = topology_in(page, &context.source.trust) {
             epoch.store(topology.epoch.get(), Ordering::Relaxed);
         }
     });
     let mut merge = merge_with_standby(context, pages.boxed());
-    let (limits, mut pending, mut is_complete) = (context.limits(), Vec::new(), false);
+    let limits = context.limits();
+    let mut pending = Vec::new();
+    let mut is_complete = false;
     loop {
         if writer.is_idle() && !pending.is_empty() {
             let count = limits.count_fitting(pending.iter());

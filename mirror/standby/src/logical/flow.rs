@@ -93,7 +93,7 @@ pub(super) fn find_loop<'a>(rules: &[Flow], back: &'a [Flow]) -> Option<&'a Flow
     }
     // Each round removes the paths that end after one more step. What remains leads into a loop.
     for _ in rules {
-        let ends = Vec::from_iter(readers.iter().map(|readers| readers.is_empty()));
+        let ends: Vec<_> = readers.iter().map(|readers| readers.is_empty()).collect();
         for readers in &mut readers {
             readers.retain(|next, _| !ends[*next]);
         }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     fn flows(text: &str) -> Vec<Flow> {
-        let rules = Vec::from_iter(text.split(", ").map(str::to_owned));
+        let rules: Vec<_> = text.split(", ").map(str::to_owned).collect();
         let targets = rules
             .iter()
             .filter_map(|rule| Some(rule.split_once(" -> ")?.1.to_owned()));
@@ -114,7 +114,7 @@ mod tests {
             name: "one".into(),
             home: "1".into(),
         };
-        Flow::of_rules(&mirror, &rules, &Vec::from_iter(targets))
+        Flow::of_rules(&mirror, &rules, &targets.collect::<Vec<_>>())
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub(super) async fn check(context: &Context) -> Result<Vec<Flow>, Stop> {
             .is_some_and(|first| first.home == standby)
     });
     if let Some(flow) = find_loop(&rules, &back) {
-        let names = Vec::from_iter(flow.mirrors.iter().map(|hop| hop.name.clone()));
+        let names: Vec<_> = flow.mirrors.iter().map(|hop| hop.name.clone()).collect();
         return Err(Stop::Fatal(LogicalError::Loop {
             name: name.clone(),
             others: names.join("` and `"),

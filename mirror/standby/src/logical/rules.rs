@@ -133,7 +133,8 @@ fn check_pair(one: &Rule, other: &Rule) -> Result<(), RulesError> {
         return Err(RulesError::Overlap(text(&one.prefix), text(&other.prefix)));
     }
     if overlap(one.target(), other.target()) {
-        let (one, other) = (text(one.target()), text(other.target()));
+        let one = text(one.target());
+        let other = text(other.target());
         return Err(RulesError::TargetOverlap(one, other));
     }
     Ok(())
@@ -267,7 +268,8 @@ mod tests {
         ) {
             let made = pairs.into_iter().map(|(prefix, to)| Rule { prefix, to }).collect();
             let Ok(rules) = Rules::new(made, exclude) else { return Ok(()) };
-            let (ranges, mut last) = (rules.ranges(Side::Standby), None);
+            let ranges = rules.ranges(Side::Standby);
+            let mut last = None;
             for key in keys {
                 let Some(target) = rules.target(&key) else { continue };
                 prop_assert_eq!(rules.home_key(Side::Standby, &target), Some(key));

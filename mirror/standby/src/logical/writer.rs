@@ -160,7 +160,8 @@ async fn write(
     ops: Vec<WriteOp>,
 ) -> Result<(Checkpoint, Revision), Stop> {
     next.at_unix = unix_secs();
-    let (ids, bytes) = (attached_leases(&ops), ops.iter().map(WriteOp::bytes).sum());
+    let ids = attached_leases(&ops);
+    let bytes = ops.iter().map(WriteOp::bytes).sum();
     let request = CheckpointedWrite {
         checkpoint: context.checkpoint_key.clone(),
         after,

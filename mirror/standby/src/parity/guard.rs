@@ -57,9 +57,10 @@ impl Guard {
         Self {
             mod_revision: fields.mod_revision,
             version: fields.version,
-            offset: match is_revocation {
-                true => at.get() - fields.version,
-                false => offset_in(fields.value),
+            offset: if is_revocation {
+                at.get() - fields.version
+            } else {
+                offset_in(fields.value)
             },
             is_inherited: !is_revocation
                 && guard.is_some_and(|guard| {
@@ -191,7 +192,8 @@ fn miscounted_since(guard: &Record) -> Option<Revision> {
 ///
 /// etcd allows that only after a delete without an upper bound (`etcdctl del --from-key`).
 pub(super) fn unbounded_deletes(records: &[Record]) -> BTreeSet<usize> {
-    let (mut deletes, mut later_puts) = (BTreeSet::new(), HashSet::new());
+    let mut deletes = BTreeSet::new();
+    let mut later_puts = HashSet::new();
     if !records.iter().any(Record::is_tombstone) {
         return deletes;
     }
@@ -225,7 +227,8 @@ impl StandbyState {
     /// number of keys in the range between them.
     pub async fn read(standby: &Cluster) -> Result<Self, CallError> {
         let (header, guard) = standby.get(GUARD).await?;
-        let (revision, guard) = (header.revision, guard.as_ref());
+        let revision = header.revision;
+        let guard = guard.as_ref();
         let topology = get_at(standby, topology::KEY, revision).await?;
         let is_guarded = guard.is_some_and(|guard| guard.mod_revision() == revision);
         let is_revocation = !is_guarded && is_announced(standby, revision).await?;

@@ -52,8 +52,10 @@ pub(crate) struct PlannedRevision {
 
 impl PlannedRevision {
     pub(crate) fn new(commit: &Commit, before: &Guard) -> Self {
-        let (records, mut keys) = (&commit.records, HashSet::new());
-        let (expect, after) = (before.conditions(), before.after(commit));
+        let records = &commit.records;
+        let mut keys = HashSet::new();
+        let expect = before.conditions();
+        let after = before.after(commit);
         let mut ops = replay_ops(records);
         write_guard(&mut ops, &after);
         Self {
@@ -125,7 +127,8 @@ fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
             ops.push(replay_op(key, record));
             continue;
         }
-        let (key, end) = (key.into(), UNBOUNDED);
+        let key = key.into();
+        let end = UNBOUNDED;
         ops.push(WriteOp::DeleteRange { key, end });
         // Skip the other keys that this delete removed.
         while let Some((_, next)) =
@@ -170,7 +173,8 @@ pub(super) fn next_batch(
     queue: &VecDeque<PlannedRevision>,
     width: usize,
 ) -> Vec<Vec<&PlannedRevision>> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for (index, planned) in queue.iter().enumerate().take(width) {
         let mut txn = vec![planned];
         for earlier in queue.range(..index).rev().take(ALTERNATIVES_MAX) {
@@ -240,7 +244,10 @@ mod tests {
                 WriteOp::Delete { key } => format!("-{}", key.escape_ascii()),
                 WriteOp::DeleteRange { key, .. } => format!("-{}..", key.escape_ascii()),
             });
-            assert_eq!(Vec::from_iter(ops).join(" ").replace(guard, "G"), expected);
+            assert_eq!(
+                ops.collect::<Vec<_>>().join(" ").replace(guard, "G"),
+                expected
+            );
         }
     }
 

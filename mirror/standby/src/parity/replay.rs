@@ -102,7 +102,9 @@ impl Target {
             let status = call_within(MEMBER_STATUS_TIMEOUT, member.status());
             responses.push(async move { (member, status.await) });
         }
-        let (mut member, mut header, mut proposer) = (&context.standby.cluster, None, None);
+        let mut member = &context.standby.cluster;
+        let mut header = None;
+        let mut proposer = None;
         while let Some((candidate, status)) = responses.next().await {
             let Ok(status) = status else { continue };
             let is_leader = status.leader == Some(status.header.member_id);
@@ -339,7 +341,8 @@ impl<'a> Replay<'a> {
         } else if self.context.tracker.behind_for() < STALL_TIMEOUT {
             self.set_state(State::Following, "");
         } else {
-            let (at, home) = (self.revision, self.context.tracker.status().home_revision);
+            let at = self.revision;
+            let home = self.context.tracker.status().home_revision;
             let message = format!("the log has stalled at revision {at}; the home is at {home}");
             self.set_state(State::Waiting, message);
         }
@@ -424,7 +427,8 @@ impl<'a> Replay<'a> {
     /// Sends the next revision, which fits into no transaction, as the revocation of a lease or as a raft
     /// proposal. Returns whether the standby has advanced.
     async fn send_oversized(&self) -> Result<bool, CallError> {
-        let (front, standby) = (&self.queue.revisions[0], &self.target.member);
+        let front = &self.queue.revisions[0];
+        let standby = &self.target.member;
         let lease = ended_lease(&front.commit, standby).await?;
         let has_advanced = || async { Ok(standby.read_index().await?.revision > self.revision) };
         // If an earlier attempt or another mirror has revoked the lease, the guard would still match.
@@ -458,7 +462,8 @@ impl<'a> Replay<'a> {
     /// Sends all revisions but the last to the peer port, which gives no responses. The last goes
     /// to the client port. Its guard matches only if all the others were applied.
     async fn send_proposals(&mut self) -> Result<Option<BatchResult>, Stop> {
-        let (queue, started) = (&self.queue.revisions, Instant::now());
+        let queue = &self.queue.revisions;
+        let started = Instant::now();
         let Some(proposer) = &self.target.proposer else {
             return Ok(None);
         };
@@ -501,7 +506,8 @@ impl<'a> Replay<'a> {
             responses
                 .push(async move { (txn, call_within(limit, member.commit_step(&steps)).await) });
         }
-        let (mut result, mut failures) = (BatchResult::default(), Vec::new());
+        let mut result = BatchResult::default();
+        let mut failures = Vec::new();
         while let Some((txn, response)) = responses.next().await {
             let (actual, taken) = match response {
                 Ok(response) => (response.header.revision, response.committed_step),
@@ -547,7 +553,8 @@ impl<'a> Replay<'a> {
                 "the standby was rebuilt; checking it again".into(),
             ));
         }
-        let (confirmed, actual) = (self.revision, state.revision);
+        let confirmed = self.revision;
+        let actual = state.revision;
         if actual < confirmed {
             return Err(Stop::Unavailable(format!(
                 "the standby went back from revision {confirmed} to {actual}; checking it \

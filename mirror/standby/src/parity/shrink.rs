@@ -40,7 +40,8 @@ struct Surroundings<'a> {
 pub(super) async fn shrink(commit: &Commit, standby: &Cluster) -> Result<Vec<WriteOp>, CallError> {
     let mut state = Surroundings::read(commit, standby).await?;
     let records = commit.records.iter().filter(|record| record.key() != GUARD);
-    let (mut records, mut ops) = (records.peekable(), Vec::new());
+    let mut records = records.peekable();
+    let mut ops = Vec::new();
     while let Some(record) = records.next() {
         if !record.is_tombstone() {
             ops.push(state.put(record));
@@ -60,7 +61,8 @@ pub(super) async fn shrink(commit: &Commit, standby: &Cluster) -> Result<Vec<Wri
 impl<'a> Surroundings<'a> {
     /// Scans the standby at the previous revision, and skips the stretches that the commit does not touch.
     async fn read(commit: &'a Commit, standby: &Cluster) -> Result<Self, CallError> {
-        let (mut state, at) = (Self::default(), commit.revision.previous());
+        let mut state = Self::default();
+        let at = commit.revision.previous();
         // Each key of the commit, and the record that puts it.
         let mut touched = BTreeMap::from([(GUARD, None)]);
         for record in &commit.records {
@@ -74,8 +76,9 @@ impl<'a> Surroundings<'a> {
             let mut rest = touched.range::<[u8], _>((Included(from), Unbounded));
             rest.next().map(|(key, put)| (*key, *put))
         };
-        let (mut scan, mut last, mut may_skip) =
-            (standby.scan(&KeyRange::all(), at), Bytes::new(), true);
+        let mut scan = standby.scan(&KeyRange::all(), at);
+        let mut last = Bytes::new();
+        let mut may_skip = true;
         while let Some((next, _)) = next_touched(&last) {
             let start = &next[..next.len().min(SKIP_PREFIX_BYTES)];
             if may_skip && *start > *last {
@@ -101,7 +104,8 @@ impl<'a> Surroundings<'a> {
                     may_skip = false;
                 }
                 if let Some(Some(put)) = touched.get(stored.key()) {
-                    let (old, new) = (stored.fields(), put.fields());
+                    let old = stored.fields();
+                    let new = put.fields();
                     // Version 1 means that the commit has deleted the stored key first.
                     let keeps_value =
                         new.version > 1 && !new.value.is_empty() && new.value == old.value;
@@ -124,7 +128,8 @@ impl<'a> Surroundings<'a> {
     }
 
     fn put(&mut self, record: &Record) -> WriteOp {
-        let (key, fields) = (Bytes::copy_from_slice(record.key()), record.fields());
+        let key = Bytes::copy_from_slice(record.key());
+        let fields = record.fields();
         let (keeps_value, keeps_lease) = self.keeps.remove(record.key()).unwrap_or_default();
         self.pending.remove(record.key());
         self.live.insert(key.clone());
@@ -144,12 +149,13 @@ impl<'a> Surroundings<'a> {
         let low = below.next_back().map_or(&[][..], |key| key);
         let Some(high) = self.live_after(run[0]) else {
             let key = separator(low, run[0]);
-            return ops.push(match self.pending.contains(run[0]) {
-                true => WriteOp::DeleteRange {
+            return ops.push(if self.pending.contains(run[0]) {
+                WriteOp::DeleteRange {
                     key,
                     end: UNBOUNDED,
-                },
-                false => shortest_delete(run, key, UNBOUNDED),
+                }
+            } else {
+                shortest_delete(run, key, UNBOUNDED)
             });
         };
         let pending = |low: &[u8], high: &[u8]| {
@@ -159,7 +165,8 @@ impl<'a> Surroundings<'a> {
             between.copied()
         };
         for part in run.chunk_by(|a, b| pending(a, b).next().is_none()) {
-            let (first, last) = (part[0], part[part.len() - 1]);
+            let first = part[0];
+            let last = part[part.len() - 1];
             let key = separator(pending(low, first).next_back().unwrap_or(low), first);
             let end = separator(last, pending(last, high).next().unwrap_or(high));
             ops.push(shortest_delete(part, key, end));

@@ -175,7 +175,8 @@ pub(super) async fn check_standby(
 /// A guard that is older than the standby's revision is accepted if the home has the same one,
 /// because the standby then got it from the home's snapshot.
 async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
-    let (at, mirrored) = (state.revision, state.guard.mod_revision);
+    let at = state.revision;
+    let mirrored = state.guard.mod_revision;
     let is_stale = state.has_guard() && mirrored != at;
     let Some(from) = is_stale
         .then_some(mirrored.next())

@@ -271,7 +271,8 @@ impl StatusTracker {
 
     pub(crate) fn set_home_revision(&self, revision: Revision) {
         let mut inner = self.0.lock();
-        let (revision, now) = (revision.get(), Instant::now());
+        let revision = revision.get();
+        let now = Instant::now();
         if revision <= inner.status.home_revision {
             return;
         }

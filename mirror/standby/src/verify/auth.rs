@@ -130,7 +130,8 @@ fn drift(home: &AuthInventory, standby: &AuthInventory) -> Vec<String> {
     let mut lines = Vec::new();
     let state = |enabled| if enabled { "enabled" } else { "disabled" };
     if home.enabled != standby.enabled {
-        let (home, standby) = (state(home.enabled), state(standby.enabled));
+        let home = state(home.enabled);
+        let standby = state(standby.enabled);
         lines.push(format!(
             "authentication is {home} on the home, {standby} on the standby"
         ));

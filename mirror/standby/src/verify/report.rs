@@ -304,7 +304,8 @@ impl ReportBuilder {
     }
 
     pub(super) fn progress(&self) -> VerifyProgress {
-        let (keys, differences) = (self.report.home_keys, self.report.counts.keys);
+        let keys = self.report.home_keys;
+        let differences = self.report.counts.keys;
         VerifyProgress::Compared { keys, differences }
     }
 
@@ -317,7 +318,8 @@ impl ReportBuilder {
 }
 
 fn metadata(fields: Fields<'_>) -> [i64; 4] {
-    let (created, modified) = (fields.create_revision.get(), fields.mod_revision.get());
+    let created = fields.create_revision.get();
+    let modified = fields.mod_revision.get();
     [created, modified, fields.version, fields.lease.get()]
 }
 

@@ -111,7 +111,8 @@ async fn start_and_check(home: &TestCluster, mut standby: Etcd) -> TestCluster {
         assert!(!name.contains(".new-") && !name.contains(".old-"), "{name}");
     }
     standby.start_all().await.unwrap();
-    let (standby, at) = (TestCluster::attach(standby).await, home.revision().await);
+    let standby = TestCluster::attach(standby).await;
+    let at = home.revision().await;
     let checked = check(&home.as_source(), &standby.as_standby())
         .await
         .unwrap();
@@ -193,7 +194,8 @@ async fn printed_commands_restore_an_empty_home() {
 #[ignore = "the child process of killed_bootstrap_can_be_run_again"]
 async fn child() {
     let var = |name| std::env::var(name).unwrap();
-    let (tasks, members) = (TaskGroup::root("test"), var("BOOTSTRAP_MEMBERS"));
+    let tasks = TaskGroup::root("test");
+    let members = var("BOOTSTRAP_MEMBERS");
     let home = connect(RemoteConfig::of([var("BOOTSTRAP_HOME")]), None, &tasks).await;
     let members = members.split(',').map(|m| m.parse().unwrap()).collect();
     let options = options(newest(), &PathBuf::from(var("BOOTSTRAP_DIR")), members);
@@ -216,7 +218,7 @@ async fn killed_bootstrap_can_be_run_again() {
         .args(["--exact", "bootstrap::child", "--ignored"])
         .env("BOOTSTRAP_HOME", &home.endpoints()[0])
         .env("BOOTSTRAP_DIR", standby.dir())
-        .env("BOOTSTRAP_MEMBERS", Vec::from_iter(members).join(","))
+        .env("BOOTSTRAP_MEMBERS", members.collect::<Vec<_>>().join(","))
         .stdout(Stdio::null());
     // Each run is killed a little later than the one before.
     for kills in 0.. {

@@ -145,8 +145,8 @@ impl MutingProxy {
                 let Ok(far) = TcpStream::connect(&address).await else {
                     continue;
                 };
-                let ((near_in, near_out), (far_in, far_out)) =
-                    (near.into_split(), far.into_split());
+                let (near_in, near_out) = near.into_split();
+                let (far_in, far_out) = far.into_split();
                 tokio::spawn(forward_requests(near_in, far_out));
                 tokio::spawn(forward_responses(far_in, near_out, state.subscribe()));
             }

@@ -23,10 +23,8 @@ fn id(n: i64) -> LeaseId {
 #[tokio::test]
 async fn lease_keeps_its_id_and_gets_an_extended_ttl() {
     for release in releases() {
-        let (home, standby) = (
-            TestCluster::etcd(release).await,
-            TestCluster::etcd(release).await,
-        );
+        let home = TestCluster::etcd(release).await;
+        let standby = TestCluster::etcd(release).await;
         home.grant(7, 45).await;
         let tasks = TaskGroup::root("mirror");
         let keeper = LeaseKeeper::start(None, &home, &standby, seconds(3600), &tasks);
@@ -69,10 +67,8 @@ async fn lease_keeps_its_id_and_gets_an_extended_ttl() {
 
 #[tokio::test]
 async fn lease_revoked_on_the_standby_is_granted_again() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     let tasks = TaskGroup::root("mirror");
     let keeper = LeaseKeeper::start(None, &home, &standby, seconds(3600), &tasks);
     home.grant(7, 600).await;
@@ -87,10 +83,8 @@ async fn lease_revoked_on_the_standby_is_granted_again() {
 
 #[tokio::test]
 async fn leases_survive_a_mirror_outage_longer_than_their_ttl() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     let tasks = TaskGroup::root("mirror");
     let keeper = LeaseKeeper::start(None, &home, &standby, seconds(100), &tasks);
     home.grant(7, 2).await;
@@ -113,7 +107,8 @@ async fn leases_survive_a_mirror_outage_longer_than_their_ttl() {
 
 #[tokio::test]
 async fn leases_are_renewed_while_the_mirror_runs() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::etcd(newest()).await);
+    let home = TestCluster::embedded();
+    let standby = TestCluster::etcd(newest()).await;
     // Simulates a lease from the snapshot.
     standby.grant(6, 8).await;
     standby.put_leased("from the snapshot", "1", 6).await;
@@ -137,10 +132,8 @@ async fn leases_are_renewed_while_the_mirror_runs() {
 
 #[tokio::test]
 async fn unchecked_cluster_is_not_touched() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     home.grant(7, 60).await;
     standby.grant(50, 3).await;
     let tasks = TaskGroup::root("mirror");
@@ -162,10 +155,8 @@ async fn unchecked_cluster_is_not_touched() {
 
 #[tokio::test]
 async fn client_leases_are_released_after_divergence() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     let tasks = TaskGroup::root("mirror");
     let keeper = LeaseKeeper::start(None, &home, &standby, seconds(100), &tasks);
     home.grant(7, 60).await;
@@ -198,10 +189,8 @@ async fn client_leases_are_released_after_divergence() {
 
 #[tokio::test]
 async fn logical_mirror_ignores_foreign_leases() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     standby.grant(50, 4).await;
     standby.grant(51, 600).await;
     home.grant(7, 20).await;
@@ -224,7 +213,8 @@ async fn logical_mirror_ignores_foreign_leases() {
 
 #[tokio::test]
 async fn restarted_logical_mirror_adopts_only_its_own_leases() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let tasks = TaskGroup::root("mirror");
     // A promoted mirror's lease, this mirror's lease, and a client's lease under its target.
     for (lease, ttl, key) in [(1, 60, "a/1"), (2, 160, "b/1"), (3, 60, "b/lock")] {
@@ -243,10 +233,8 @@ async fn restarted_logical_mirror_adopts_only_its_own_leases() {
 
 #[tokio::test]
 async fn ended_lease_is_revoked_only_once_it_has_no_keys() {
-    let (home, standby) = (
-        TestCluster::etcd(newest()).await,
-        TestCluster::etcd(newest()).await,
-    );
+    let home = TestCluster::etcd(newest()).await;
+    let standby = TestCluster::etcd(newest()).await;
     let tasks = TaskGroup::root("mirror");
     let keeper = LeaseKeeper::start(None, &home, &standby, Duration::from_secs(600), &tasks);
     let ids = [7, 8, 9].map(LeaseId::new);
@@ -294,7 +282,8 @@ async fn ended_lease_is_revoked_only_once_it_has_no_keys() {
 async fn leases_of_a_large_batch_need_one_round_trip_to_the_home() {
     /// The protobuf tag of the ID in a `LeaseTimeToLiveRequest`.
     const ID_TAG: &str = "\x08";
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let (release, released) = watch::channel(false);
     let far_home = delaying(home.home(), ID_TAG, released);
     let tasks = TaskGroup::root("mirror");
@@ -317,7 +306,8 @@ async fn leases_of_a_large_batch_need_one_round_trip_to_the_home() {
 async fn sweep_does_not_wait_for_a_copy_of_other_leases() {
     /// The `LeaseTimeToLiveRequest` for lease 9.
     const SLOW_LOOKUP: &str = "\x08\x09";
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let (release, released) = watch::channel(false);
     let far_home = delaying(home.home(), SLOW_LOOKUP, released);
     let tasks = TaskGroup::root("mirror");

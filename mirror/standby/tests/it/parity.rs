@@ -71,13 +71,12 @@ impl Pair {
             ..self.home.as_source()
         };
         let cluster = Cluster::new(self.chaos.clone(), None);
-        let member = match self.use_peer_port {
-            true => {
-                let url = self.standby.etcd.as_ref().unwrap().peer_url(0);
-                let port = PeerPort::new(&url, None);
-                cluster.clone().with_peer_port(port.unwrap())
-            }
-            false => cluster.clone(),
+        let member = if self.use_peer_port {
+            let url = self.standby.etcd.as_ref().unwrap().peer_url(0);
+            let port = PeerPort::new(&url, None);
+            cluster.clone().with_peer_port(port.unwrap())
+        } else {
+            cluster.clone()
         };
         let standby = Standby {
             members: vec![member],
@@ -148,7 +147,8 @@ async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
     let mut log = Follower::open(cluster, Revision::new(2), None, TIMEOUT)
         .await
         .unwrap();
-    let (mut commits, count) = (Vec::new(), until.get() as usize - 1);
+    let mut commits = Vec::new();
+    let count = until.get() as usize - 1;
     while commits.len() < count {
         commits.extend(timeout(TIMEOUT, log.next()).await.unwrap().unwrap());
     }
@@ -162,7 +162,8 @@ async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
 async fn assert_identical(home: &Cluster, standby: &TestCluster, at: Revision) {
     assert_eq!(standby.revision().await, at);
     assert_eq!(records(home, at).await, records(standby, at).await);
-    let (ours, theirs) = (commits(home, at).await, commits(standby, at).await);
+    let ours = commits(home, at).await;
+    let theirs = commits(standby, at).await;
     for (home, standby) in ours.iter().zip(&theirs) {
         assert_eq!(home, standby);
     }

@@ -397,7 +397,8 @@ async fn former_home_of_a_site_gets_its_original_ttls() {
 
 #[tokio::test]
 async fn promoting_one_logical_mirror_leaves_the_others_running() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let tasks = TaskGroup::root("mirrors");
     let keeper = |name: &str| {
         LeaseKeeper::start(
@@ -555,7 +556,8 @@ async fn lease_id_reused_while_the_mirror_is_down_gets_the_new_ttl() {
 
 #[tokio::test]
 async fn lease_id_reused_while_the_mirror_runs_gets_the_new_ttl() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let tasks = TaskGroup::root("mirror");
     let keeper = LeaseKeeper::start(None, &home, &standby, Duration::from_secs(600), &tasks);
     let lease = LeaseId::new(1);
@@ -578,7 +580,8 @@ async fn lease_id_reused_while_the_mirror_runs_gets_the_new_ttl() {
 
 #[tokio::test]
 async fn fallback_ttl_is_corrected_when_the_home_returns() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     home.grant(1, 900).await;
     let budget = Arc::new(AtomicU32::new(0));
     let unreachable = with_budget(home.home(), budget.clone());

@@ -199,7 +199,8 @@ impl TestCluster {
 
     /// Returns all keys except the mirrors' own.
     pub(crate) async fn all(&self) -> Vec<Record> {
-        let (mut scan, mut all) = (self.scan(&KeyRange::all(), self.revision().await), vec![]);
+        let mut scan = self.scan(&KeyRange::all(), self.revision().await);
+        let mut all = vec![];
         while let Some(page) = scan.next_page().await.unwrap() {
             all.extend(page);
         }

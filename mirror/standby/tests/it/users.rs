@@ -14,12 +14,11 @@ use meridian_testkit::{Etcd, EtcdConfig, Release};
 
 fn random_change(rng: &mut fastrand::Rng) -> Call {
     let mut pick = |names: &[&str]| names[rng.usize(..names.len())].to_owned();
-    let (name, role) = (pick(&["ann", "bob"]), pick(&["app", "meridian-direct"]));
-    let (password, key, range_end) = (
-        pick(&["one", "two"]),
-        pick(&["a", "b"]).into(),
-        pick(&["", "c", "d"]).into(),
-    );
+    let name = pick(&["ann", "bob"]);
+    let role = pick(&["app", "meridian-direct"]);
+    let password = pick(&["one", "two"]);
+    let key = pick(&["a", "b"]).into();
+    let range_end = pick(&["", "c", "d"]).into();
     match rng.u8(..16) {
         0 | 1 => {
             let options = Some(authpb::UserAddOptions {
@@ -87,10 +86,8 @@ fn random_change(rng: &mut fastrand::Rng) -> Call {
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_and_standby_follow_any_sequence_of_changes() {
     let config = EtcdConfig::new(Release::newest().unwrap(), 1).flag("--bcrypt-cost=4");
-    let (servers, tasks) = (
-        tokio::try_join!(Etcd::start(&config), Etcd::start(&config)).unwrap(),
-        TaskGroup::root("test"),
-    );
+    let servers = tokio::try_join!(Etcd::start(&config), Etcd::start(&config)).unwrap();
+    let tasks = TaskGroup::root("test");
     servers.0.etcdctl(&["user", "add", "root:secret"]).unwrap();
     servers
         .0
@@ -102,11 +99,10 @@ async fn cache_and_standby_follow_any_sequence_of_changes() {
     let connect =
         |etcd: &Arc<dyn Home>| Cluster::new(etcd.clone(), Some(Credentials::new("root", "secret")));
     let stored = async |etcd| UserStore::new(connect(etcd)).read().await.unwrap();
-    let (client, mut rng) = (connect(&home), fastrand::Rng::with_seed(1));
-    let (source, copy) = (
-        UserStore::new(client.clone()),
-        UserStore::new(connect(&standby)),
-    );
+    let client = connect(&home);
+    let mut rng = fastrand::Rng::with_seed(1);
+    let source = UserStore::new(client.clone());
+    let copy = UserStore::new(connect(&standby));
     let mut snapshots = 0;
     for step in 0..300 {
         snapshots += u32::from(source.observe().await.unwrap().users.is_none());

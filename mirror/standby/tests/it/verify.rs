@@ -128,7 +128,8 @@ async fn every_corruption_is_reported() {
     ));
     let [home, standby] = LEASES;
     assert_eq!(faults("/lease"), Fault::Lease { home, standby });
-    let (home, standby) = (3, 2);
+    let home = 3;
+    let standby = 2;
     assert_eq!(faults("/version"), Fault::Version { home, standby });
     assert!(matches!(faults("/other-name"), Fault::Missing { .. }));
     assert!(matches!(faults("/wrong-name"), Fault::Extra { .. }));
@@ -268,7 +269,8 @@ async fn copy(standby: &TestCluster, home: Revision, phase: &str, ops: Vec<Write
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_copy_is_compared_at_its_checkpoint() {
-    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let home = TestCluster::embedded();
+    let standby = TestCluster::embedded();
     let copied = |key: &str, value: &str, lease| leased_put(key, value.as_bytes(), lease);
     let options = Options::of(Subject::Logical {
         name: "m".to_owned(),

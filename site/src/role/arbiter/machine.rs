@@ -205,7 +205,8 @@ impl Machine {
 
     /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
     pub(super) fn superseded_by(&self) -> Option<Epoch> {
-        let (own, record) = (self.home_epoch()?, self.record()?);
+        let own = self.home_epoch()?;
+        let record = self.record()?;
         let is_foreign = record.epoch == own && record.home != self.region;
         (record.epoch > own || is_foreign).then_some(record.epoch)
     }
@@ -253,9 +254,10 @@ impl Machine {
         let continues = self.config.continue_without_standby;
         if !self.config.has_arbiter {
             let all_are_lost = self.others.iter().all(|region| self.is_lost(region));
-            let standbys = match continues && all_are_lost {
-                true => RequiredStandbys::All(BTreeSet::new()),
-                false => RequiredStandbys::Any,
+            let standbys = if continues && all_are_lost {
+                RequiredStandbys::All(BTreeSet::new())
+            } else {
+                RequiredStandbys::Any
             };
             return Policy {
                 lease: Deadline::Never,
@@ -268,9 +270,10 @@ impl Machine {
             .map_or(&self.others, |leadership| &leadership.required);
         Policy {
             lease: self.lease_end().map_or(Deadline::Expired, Deadline::At),
-            standbys: match required.is_empty() && !continues {
-                true => RequiredStandbys::Any,
-                false => RequiredStandbys::All(required.clone()),
+            standbys: if required.is_empty() && !continues {
+                RequiredStandbys::Any
+            } else {
+                RequiredStandbys::All(required.clone())
             },
         }
     }
@@ -320,7 +323,8 @@ impl Machine {
         revision: Revision,
         position: impl Fn(&str) -> Revision,
     ) {
-        let (required, waits) = (self.policy().standbys, self.waits_for_standby());
+        let required = self.policy().standbys;
+        let waits = self.waits_for_standby();
         let timeout = self.timeouts.standby_timeout;
         let Some(leadership) = &mut self.leadership else {
             return;
@@ -344,9 +348,10 @@ impl Machine {
             }
             let has_reached = standby.position > Revision::ZERO && standby.position >= target;
             standby.is_current = has_reached && standby.lag <= timeout / 2;
-            match has_reached {
-                true => (standby.target, standby.lag) = (Some(revision), Duration::ZERO),
-                false => standby.lag += elapsed,
+            if has_reached {
+                (standby.target, standby.lag) = (Some(revision), Duration::ZERO);
+            } else {
+                standby.lag += elapsed;
             }
         }
         leadership.candidate.take_if(|Candidate { region, .. }| {
@@ -439,9 +444,10 @@ impl Machine {
         let has_majority = self
             .majority_seen
             .is_some_and(|seen| now - seen < self.timeouts.silent_after);
-        match has_majority {
-            true => self.timeouts.majority_wait,
-            false => self.timeouts.election_wait,
+        if has_majority {
+            self.timeouts.majority_wait
+        } else {
+            self.timeouts.election_wait
         }
     }
 
@@ -453,7 +459,8 @@ impl Machine {
         sent: Instant,
         length: Duration,
     ) {
-        let (is_lagging, end) = (self.is_lagging(region), sent + length.min(self.lease()));
+        let is_lagging = self.is_lagging(region);
+        let end = sent + length.min(self.lease());
         if let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.epoch == epoch)
             // A lagging standby that may still take over must not extend the lease. This limits the
             // asynchronous writes that a failover to it would lose.

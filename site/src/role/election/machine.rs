@@ -193,9 +193,10 @@ impl Machine {
 
     fn confirm(&mut self, sent: Duration, now: Duration) {
         // Before `exclusive_until`, no other hub's ticket can have become valid, so there is no need to wait.
-        let ready_at = match now < self.exclusive_until {
-            true => sent,
-            false => now + with_drift(self.timeouts.hub_lease),
+        let ready_at = if now < self.exclusive_until {
+            sent
+        } else {
+            now + with_drift(self.timeouts.hub_lease)
         };
         planted!(ElectedWithoutWaiting, self.ready_at = Some(sent));
         self.role = ElectionRole::Candidate;

@@ -119,12 +119,11 @@ impl Simulator {
     }
 
     fn wake(&mut self, index: usize) {
-        let (crashes, resigns, freezes) = (
-            self.is_unlucky(150),
-            self.is_unlucky(30),
-            self.is_unlucky(60),
-        );
-        let (hub, fresh_ticket) = (&mut self.hubs[index], self.counter);
+        let crashes = self.is_unlucky(150);
+        let resigns = self.is_unlucky(30);
+        let freezes = self.is_unlucky(60);
+        let hub = &mut self.hubs[index];
+        let fresh_ticket = self.counter;
         let now = Duration::from_micros(self.now * hub.rate);
         if freezes {
             hub.frozen_until = self.now + self.rng.u64(..3_000);
@@ -183,7 +182,8 @@ impl Simulator {
             return self.wake(index);
         };
         let (_, number, request) = self.network.swap_remove(index);
-        let (response, arrival) = (self.execute(request), self.arrival());
+        let response = self.execute(request);
+        let arrival = self.arrival();
         if let Some(hub) = self
             .hubs
             .iter_mut()
@@ -248,7 +248,8 @@ fn only_the_successor_of_a_resigned_hub_is_elected_without_waiting() {
         (true, ElectionRole::Elected),
         (false, ElectionRole::Candidate),
     ] {
-        let (mut machine, candidacy) = (Machine::default(), Candidacy::default());
+        let mut machine = Machine::default();
+        let candidacy = Candidacy::default();
         let at = |millis| {
             (
                 Duration::from_millis(millis),

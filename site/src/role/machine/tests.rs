@@ -63,7 +63,8 @@ fn stale_read_is_repeated_once() {
 #[test]
 fn home_pauses_when_it_finds_a_foreign_record() {
     let (mut site, first) = leading();
-    let (to, id) = ("b".to_owned(), "another's".to_owned());
+    let to = "b".to_owned();
+    let id = "another's".to_owned();
     let fenced = first.with_phase(Phase::Fenced {
         to: to.clone(),
         id: id.clone(),
@@ -138,7 +139,8 @@ fn empty_cluster_does_not_replace_the_home() {
 /// Returns site `b`, and the record that hands over to it.
 fn successor() -> (Machine, Topology) {
     let (_, first) = leading();
-    let (to, id) = ("b".to_owned(), "m".to_owned());
+    let to = "b".to_owned();
+    let id = "m".to_owned();
     let mut site = Machine::new(config("b"));
     site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     (site, first.with_phase(Phase::HandedOver { to, id }))
@@ -268,7 +270,8 @@ fn every_failure_before_the_hand_over_resumes_writes_without_waiting_for_the_clu
         })
     };
     let (mut site, _) = leading();
-    let (to, id) = ("b".to_owned(), "m".to_owned());
+    let to = "b".to_owned();
+    let id = "m".to_owned();
     site.apply(Event::Switchover { to, id });
     assert_eq!(resumes(&site), [true; 3], "while the fence is written");
     site.apply(Event::WriteFinished(WriteOutcome::Applied(at(6))));

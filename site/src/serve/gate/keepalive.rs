@@ -38,7 +38,8 @@ enum StreamEnd {
 
 /// Serves `call` until the home ends it or the replies are dropped.
 pub(super) fn start(gate: Arc<Gate>, call: StreamCall) -> Replies {
-    let ((responses, receiver), tasks) = (mpsc::channel(RESPONSES_MAX), gate.tasks.clone());
+    let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
+    let tasks = gate.tasks.clone();
     let proxy = KeepAliveProxy {
         gate,
         metadata: call.metadata,
@@ -121,7 +122,8 @@ impl KeepAliveProxy {
             .map_ok(|replies| replies.messages)
             .try_flatten_stream()
             .boxed();
-        let (mut sender, mut moved) = (Some(sender), moved.boxed());
+        let mut sender = Some(sender);
+        let mut moved = moved.boxed();
         loop {
             tokio::select! {
                 biased;

@@ -96,9 +96,10 @@ impl Layer for RequestSize {
         let is_too_large = exchange.is_write
             && mirrored_bytes > gate.standby_request_bytes.load(Ordering::Relaxed)
             && gate.standbys.exist();
-        match is_too_large {
-            true => Err(EtcdError::REQUEST_TOO_LARGE.into()),
-            false => Ok(()),
+        if is_too_large {
+            Err(EtcdError::REQUEST_TOO_LARGE.into())
+        } else {
+            Ok(())
         }
     }
 }
@@ -164,9 +165,10 @@ impl Gate {
             known_version: self.standbys.holds(|holds| holds.policy_version)?,
             max_age_ms: 0,
         };
-        let version = match is_certain {
-            true => 0,
-            false => (self.etcd.auth_policy(request).await).map_or(0, |policy| policy.version),
+        let version = if is_certain {
+            0
+        } else {
+            (self.etcd.auth_policy(request).await).map_or(0, |policy| policy.version)
         };
         self.standbys.change_users(version)
     }
@@ -177,9 +179,10 @@ pub(super) struct Space;
 
 impl Layer for Space {
     fn before(&self, exchange: &mut Exchange<'_>, _: &mut Call) -> Result<(), CallError> {
-        match exchange.needs_space && exchange.gate.space_alarm.is_raised() {
-            true => Err(EtcdError::NO_SPACE.into()),
-            false => Ok(()),
+        if exchange.needs_space && exchange.gate.space_alarm.is_raised() {
+            Err(EtcdError::NO_SPACE.into())
+        } else {
+            Ok(())
         }
     }
 

@@ -160,7 +160,8 @@ impl Table {
             return 0;
         }
         let original = self.original_ttl(id, granted);
-        let (ttl, now) = (original.unwrap_or(granted), Instant::now());
+        let ttl = original.unwrap_or(granted);
+        let now = Instant::now();
         let end = now + seconds(ttl);
         let entry = self.entry(id, end.min(now + CHECK_INTERVAL_MAX));
         if entry.is_revoking {
@@ -285,7 +286,8 @@ impl Leases {
         }
         match call.method {
             Method::LeaseGrant => rewrite(response, |granted: &mut LeaseGrantResponse| {
-                let (id, mut table) = (LeaseId::new(granted.id), self.table.lock());
+                let id = LeaseId::new(granted.id);
+                let mut table = self.table.lock();
                 table.remove(id);
                 table.revoked.remove(&id);
                 // The next hub must not apply the override of an earlier lease with this id.
@@ -297,14 +299,16 @@ impl Leases {
             }),
             Method::LeaseRevoke => {
                 if let Ok(LeaseRevokeRequest { id }) = Message::decode(&call.message[..]) {
-                    let (id, mut table) = (LeaseId::new(id), self.table.lock());
+                    let id = LeaseId::new(id);
+                    let mut table = self.table.lock();
                     if !table.is_revoking(id) {
                         table.remove(id);
                     }
                 }
             }
             Method::LeaseTimeToLive => rewrite(response, |lease: &mut LeaseTimeToLiveResponse| {
-                let (id, table) = (LeaseId::new(lease.id), self.table.lock());
+                let id = LeaseId::new(lease.id);
+                let table = self.table.lock();
                 if lease.granted_ttl > 0
                     && let Some(ttl) = table.original_ttl(id, lease.granted_ttl)
                 {
@@ -350,7 +354,7 @@ impl Leases {
         let table = self.table.lock();
         let plain = table.entries.iter();
         let plain = plain.filter(|(_, entry)| entry.expires_in_etcd);
-        Vec::from_iter(BTreeSet::from_iter(plain.map(|(id, _)| *id)))
+        Vec::from_iter(plain.map(|(id, _)| *id).collect::<BTreeSet<_>>())
     }
 
     /// Why leases do not expire.
@@ -399,11 +403,14 @@ impl Leases {
         mut ids: Vec<LeaseId>,
         is_first: bool,
     ) -> Result<(), CallError> {
-        let overridden = Vec::from_iter(self.table.lock().overrides.keys().copied());
+        let overridden: Vec<_> = self.table.lock().overrides.keys().copied().collect();
         let mut listed: BTreeSet<LeaseId> = ids.iter().copied().collect();
         // Only a mirror grants overrides, so none appears while this cluster is the home.
         let paired = ids.iter().copied().filter(|_| is_first);
-        for id in Vec::from_iter(paired.filter(|id| listed.contains(&override_id(*id)))) {
+        for id in paired
+            .filter(|id| listed.contains(&override_id(*id)))
+            .collect::<Vec<_>>()
+        {
             let lease = with_timeout(cluster.lease_time_to_live(id, false)).await?;
             if let Some(ttl) = lease.and_then(|lease| override_ttl(lease.granted_ttl)) {
                 self.table.lock().overrides.insert(override_id(id), ttl);
@@ -489,14 +496,17 @@ impl Gate {
     }
 
     async fn check_due(&self, leases: &Leases, cluster: &Cluster) {
-        let (mut ticks, mut checks) = (ticker(TICK), FuturesUnordered::new());
-        let (mut last, mut resumed) = (Instant::now(), Instant::now());
+        let mut ticks = ticker(TICK);
+        let mut checks = FuturesUnordered::new();
+        let mut last = Instant::now();
+        let mut resumed = Instant::now();
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 Some(()) = checks.next() => {}
             }
-            let (now, validity) = (Instant::now(), self.authority.state().authority.validity());
+            let now = Instant::now();
+            let validity = self.authority.state().authority.validity();
             let renewal = Checks::of(Method::LeaseKeepAlive);
             // New keepalive streams wait for the end of a switchover.
             let is_drained = matches!(

@@ -78,9 +78,10 @@ impl Exchange<'_> {
                 .await
                 .map_err(|_| not_released(None, Outcome::Unknown))?;
         }
-        let condition = match needs_standby {
-            true => Condition::Durable(revision),
-            false => Condition::Released(revision),
+        let condition = if needs_standby {
+            Condition::Durable(revision)
+        } else {
+            Condition::Released(revision)
         };
         if let (Some(early), Ok(reply)) = (&call.early_reply, response)
             // These are never sent again, so the call cannot end with another response.
@@ -105,9 +106,10 @@ impl Exchange<'_> {
         // If etcd has lost the revision meanwhile, another commit with its number was released.
         let has_waited = checks.lease && revision > Revision::ZERO;
         planted!(ReleasesAnotherHistory, return Ok(()));
-        match has_waited && self.history != standbys.history() {
-            true => Err(CallError::connection_lost()),
-            false => Ok(()),
+        if has_waited && self.history != standbys.history() {
+            Err(CallError::connection_lost())
+        } else {
+            Ok(())
         }
     }
 }
@@ -135,12 +137,13 @@ impl Gate {
             permit.confirm(checks, responded).await;
             self.standbys.wait(condition).await;
         };
-        match held.is_ok() && timeout(limit, Box::pin(released)).await.is_ok() {
-            true => Ok(()),
-            false => Err(not_released(
+        if held.is_ok() && timeout(limit, Box::pin(released)).await.is_ok() {
+            Ok(())
+        } else {
+            Err(not_released(
                 permit.failure(checks, responded),
                 Outcome::Unknown,
-            )),
+            ))
         }
     }
 
@@ -182,7 +185,8 @@ impl Gate {
         permit: Permit,
         call: StreamCall,
     ) -> Result<Replies, CallError> {
-        let (method, gate) = (call.method, self.this());
+        let method = call.method;
+        let gate = self.this();
         let Replies {
             mut metadata,
             messages,

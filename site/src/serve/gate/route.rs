@@ -87,7 +87,8 @@ impl Gate {
         L: Future<Output = Result<T, CallError>>,
         F: Future<Output = Result<T, CallError>>,
     {
-        let (started, mut unchecked) = (Instant::now(), request.call);
+        let started = Instant::now();
+        let mut unchecked = request.call;
         let has_time = || {
             request
                 .deadline
@@ -174,7 +175,8 @@ impl Gate {
     }
 
     pub(super) fn try_admit(&self, request: AdmissionRequest<'_>) -> Result<Route<'_>, Obstacle> {
-        let (state, is_write) = (self.authority.state(), request.class.is_write());
+        let state = self.authority.state();
+        let is_write = request.class.is_write();
         let (cluster, mut validity, writes) = match &state.authority {
             Authority::Closed => return Err(Obstacle::Authority),
             Authority::Forward if !*self.uplink.is_connected.borrow() => {
@@ -236,9 +238,10 @@ impl Gate {
         mut obstacle: Obstacle,
     ) -> Result<Route<'_>, CallError> {
         let _waiting = self.waiting.add(request.call)?;
-        let (mut states, mut uplink) =
-            (self.authority.subscribe(), self.uplink.is_connected.clone());
-        let (started, mut since) = (Instant::now(), Instant::now());
+        let mut states = self.authority.subscribe();
+        let mut uplink = self.uplink.is_connected.clone();
+        let started = Instant::now();
+        let mut since = Instant::now();
         loop {
             states.mark_unchanged();
             uplink.mark_unchanged();

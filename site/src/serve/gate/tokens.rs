@@ -62,9 +62,10 @@ impl TokenChecker {
         call: &Call,
         class: CallClass,
     ) -> Result<(), CallError> {
-        match epoch <= Epoch::FIRST {
-            true => self.check_with_read(epoch, call, class).await,
-            false => self.probe_token(epoch, &call.metadata).await,
+        if epoch <= Epoch::FIRST {
+            self.check_with_read(epoch, call, class).await
+        } else {
+            self.probe_token(epoch, &call.metadata).await
         }
     }
 

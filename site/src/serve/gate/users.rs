@@ -32,9 +32,10 @@ pub(crate) struct UserLayer {
 
 impl UserLayer {
     async fn send(&self, call: Call) -> Result<Reply, CallError> {
-        match changes_users(call.method) {
-            true => Box::pin(self.change_users(call)).await,
-            false => self.etcd.unary(call).await,
+        if changes_users(call.method) {
+            Box::pin(self.change_users(call)).await
+        } else {
+            self.etcd.unary(call).await
         }
     }
 
@@ -129,9 +130,10 @@ impl Home for UserLayer {
         let Some(presented) = self.users.logins.find(&call.metadata) else {
             return self.send(call).await;
         };
-        let reply = match self.is_from_former_home(&presented) {
-            true => Box::pin(self.send_as(&presented, call)).await?.0,
-            false => self.send(call).await?,
+        let reply = if self.is_from_former_home(&presented) {
+            Box::pin(self.send_as(&presented, call)).await?.0
+        } else {
+            self.send(call).await?
         };
         self.users.logins.note_use(&presented);
         Ok(reply)
@@ -149,7 +151,8 @@ impl Home for UserLayer {
             set_token(&mut call.metadata, token);
         }
         let is_renewal = call.method == Method::LeaseKeepAlive;
-        let (mut replies, users) = (self.etcd.stream(call).await?, self.users.clone());
+        let mut replies = self.etcd.stream(call).await?;
+        let users = self.users.clone();
         if is_renewal {
             let note_use = move |_: &_| users.logins.note_use(&presented);
             replies.messages = replies.messages.inspect_ok(note_use).boxed();

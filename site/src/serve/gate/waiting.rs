@@ -82,9 +82,10 @@ impl WaitingCalls {
         let own = state.clients.get(&client).copied().unwrap_or_default();
         let own = own.plus_call(bytes);
         let total = state.total.plus_call(bytes);
-        let limit = match own.fits(CLIENT_SHARE) {
-            true => HARD_LIMIT,
-            false => SOFT_LIMIT,
+        let limit = if own.fits(CLIENT_SHARE) {
+            HARD_LIMIT
+        } else {
+            SOFT_LIMIT
         };
         if !total.fits(limit) {
             return Err(CallError::etcd(
@@ -139,9 +140,11 @@ mod tests {
                 call.origin.connection = connection;
                 waiting.add(Some(&call)).ok()
             };
-            let hostile = Vec::from_iter((1..50_000).map_while(|connection| add(1, connection)));
+            let hostile: Vec<_> = (1..50_000)
+                .map_while(|connection| add(1, connection))
+                .collect();
             assert_eq!(hostile.len(), room);
-            let others = Vec::from_iter((2..50_000).map_while(|address| add(address, 1)));
+            let others: Vec<_> = (2..50_000).map_while(|address| add(address, 1)).collect();
             assert_eq!(others.len(), room);
             drop((hostile, others));
             assert_eq!(waiting.count(), 0);

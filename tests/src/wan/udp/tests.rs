@@ -20,10 +20,8 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Result<Self> {
-        let (client, server) = (
-            UdpSocket::bind("127.0.0.1:0")?,
-            UdpSocket::bind("127.0.0.1:0")?,
-        );
+        let client = UdpSocket::bind("127.0.0.1:0")?;
+        let server = UdpSocket::bind("127.0.0.1:0")?;
         for socket in [&client, &server] {
             socket.set_read_timeout(Some(TIMEOUT))?;
         }
@@ -38,7 +36,8 @@ impl Fixture {
 
     /// Returns the round-trip time of one datagram.
     fn echo(&self, text: &[u8]) -> Result<Duration> {
-        let (started, mut buffer) = (Instant::now(), [0; 2_000]);
+        let started = Instant::now();
+        let mut buffer = [0; 2_000];
         self.client.send(text)?;
         let (len, from) = self
             .server
@@ -58,7 +57,8 @@ impl Fixture {
     fn burst(&self, n: u64) -> Result<Vec<u64>> {
         self.server
             .set_read_timeout(Some(Duration::from_millis(20)))?;
-        let (deadline, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
+        let deadline = Instant::now() + TIMEOUT;
+        let mut seen = Vec::new();
         for k in 0..n {
             let mut datagram = [0; 500];
             datagram[..8].copy_from_slice(&k.to_le_bytes());
@@ -207,10 +207,8 @@ impl Fixture {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let forward = self.wan.forward();
-            let (lost, through) = (
-                forward.lost - before.lost,
-                forward.delivered - before.delivered,
-            );
+            let lost = forward.lost - before.lost;
+            let through = forward.delivered - before.delivered;
             if lost.packets + through.packets >= n {
                 return Ok(through.packets);
             }

@@ -87,12 +87,13 @@ impl Kind {
             Self::Queries => ("query", "ID"),
             Self::Keys => ("kv/?keys", ""),
         };
-        let checks = match skip_agents && self.is_catalog() {
-            true => client.get("health/state/any", datacenter).await?,
-            false => Value::Null,
+        let checks = if skip_agents && self.is_catalog() {
+            client.get("health/state/any", datacenter).await?
+        } else {
+            Value::Null
         };
         let agents = items(&checks).filter(|check| check["CheckID"] == "serfHealth");
-        let agents = BTreeSet::from_iter(agents.map(|check| text(&check["Node"])));
+        let agents: BTreeSet<_> = agents.map(|check| text(&check["Node"])).collect();
         let listed = client.get(path, datacenter).await?;
         let listed = items(&listed).filter(|item| {
             (item["Local"] == true) == (self == Self::LocalTokens)
@@ -113,11 +114,10 @@ impl Kind {
         names: &[String],
     ) -> Result<Records> {
         if self == Self::Keys && !names.is_empty() {
-            let gets = Value::from_iter(
-                names
-                    .iter()
-                    .map(|key| json!({"KV": {"Verb": "get", "Key": key}})),
-            );
+            let gets: Value = names
+                .iter()
+                .map(|key| json!({"KV": {"Verb": "get", "Key": key}}))
+                .collect();
             if let Ok(response) = client
                 .send(Method::PUT, "txn", datacenter, gets.to_string().into())
                 .await?
@@ -203,7 +203,7 @@ impl Kind {
     ) -> Result<Vec<(String, String)>> {
         if self == Self::Keys && !records.is_empty() {
             let sets = records.iter().map(|(key, entry)| json!({"KV": {"Verb": "set", "Key": key, "Value": entry["Value"], "Flags": entry["Flags"]}}));
-            let body = Value::from_iter(sets).to_string();
+            let body = sets.collect::<Value>().to_string();
             if body.len() <= BODY_BYTES_MAX
                 && client
                     .send(Method::PUT, "txn", region, body.into())
@@ -215,7 +215,8 @@ impl Kind {
         }
         let mut refused = Vec::new();
         for (name, record) in records {
-            let (old, mut body) = (existing.get(&name), record.to_string().into_bytes());
+            let old = existing.get(&name);
+            let mut body = record.to_string().into_bytes();
             let update = |path: &str, id: &str| match old {
                 Some(old) => format!("{path}/{}", text(&old[id])),
                 None => path.to_owned(),
@@ -279,7 +280,7 @@ pub(super) fn difference(wanted: &Value, existing: Option<&Value>) -> Option<Str
         .filter_map(Value::as_object)
         .flat_map(|record| record.keys());
     let different = fields.filter(|field| comparable(wanted, field) != comparable(existing, field));
-    let different = Vec::from_iter(BTreeSet::from_iter(different.map(String::as_str)));
+    let different = Vec::from_iter(different.map(String::as_str).collect::<BTreeSet<_>>());
     (!different.is_empty()).then(|| format!("the gateway has another {}", different.join(", ")))
 }
 
@@ -360,11 +361,10 @@ fn select(record: &Value, fields: &str) -> Value {
             _ => !(value.is_null() || *value == "" || *value == 0 || *value == false),
         }
     }
-    let mut selected = Value::from_iter(
-        fields
-            .split(' ')
-            .map(|field| (field, record[field].clone())),
-    );
+    let mut selected: Value = fields
+        .split(' ')
+        .map(|field| (field, record[field].clone()))
+        .collect();
     keep("", &mut selected);
     selected
 }

@@ -56,13 +56,14 @@ impl Source {
         target_token: Option<String>,
     ) -> Result<Self> {
         let all = client.get("catalog/datacenters", "").await?;
-        let all = Vec::from_iter(items(&all).map(|name| text(name).to_owned()));
+        let all: Vec<_> = items(&all).map(|name| text(name).to_owned()).collect();
         ensure!(
             !all.is_empty(),
             "--from lists no datacenters. Use the address of Consul's HTTP API"
         );
-        let (mut regions, mut omissions, mut deleting_sessions) =
-            (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let mut regions = BTreeMap::new();
+        let mut omissions = BTreeSet::new();
+        let mut deleting_sessions = BTreeSet::new();
         for choice in if selected.is_empty() { &all } else { selected } {
             let (name, region) = choice.split_once('=').unwrap_or((choice, choice));
             ensure!(
@@ -168,7 +169,7 @@ impl Source {
                 advice
             );
             let known = target.get("catalog/datacenters", "").await?;
-            let mut others = Vec::from_iter(items(&known).map(text));
+            let mut others: Vec<_> = items(&known).map(text).collect();
             others.retain(|name| self.regions.values().all(|region| region != name));
             if !others.is_empty() {
                 self.warnings.push(format!(

@@ -44,9 +44,10 @@ impl Wake for Shared {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, stream: F) {
-        match self.0.is_next_short.load(Relaxed) {
-            true => self.0.short.lock().push(Box::pin(stream)),
-            false => drop(tokio::spawn(self.0.account.meter(stream))),
+        if self.0.is_next_short.load(Relaxed) {
+            self.0.short.lock().push(Box::pin(stream))
+        } else {
+            drop(tokio::spawn(self.0.account.meter(stream)))
         }
     }
 }
@@ -69,7 +70,8 @@ impl Executor {
 
     /// Runs `connection` and its short streams. Their responses leave together, in the next poll of `connection`.
     pub async fn drive(&self, connection: impl Future<Output = ()>) {
-        let (mut connection, waker) = (pin!(connection), Waker::from(Arc::clone(&self.0)));
+        let mut connection = pin!(connection);
+        let waker = Waker::from(Arc::clone(&self.0));
         let mut batching = Batching::default();
         poll_fn(|cx| {
             // Short streams have no other task to wait for.
@@ -143,7 +145,9 @@ mod tests {
             let executor = Executor::new(Arc::clone(&account));
             let connection = async move {
                 let (sender, mut inline) = mpsc::channel(3);
-                let (id, accepting, mut count) = (task::id(), executor.clone(), 0);
+                let id = task::id();
+                let accepting = executor.clone();
+                let mut count = 0;
                 let accept = async {
                     accepting.expect_short(true);
                     for sender in vec![sender; 3] {

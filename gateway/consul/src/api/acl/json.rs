@@ -22,7 +22,8 @@ pub(super) fn render(
     entry: &AclEntry,
     shows_secret: bool,
 ) -> Map<String, Value> {
-    let (record, mut body) = (&entry.record, entry.record.identities.clone());
+    let record = &entry.record;
+    let mut body = entry.record.identities.clone();
     let mut set = |name: &str, value: Value| body.insert(name.to_owned(), value);
     let time = |nanos| {
         json!(humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string())
@@ -65,7 +66,7 @@ pub(super) fn render(
             .iter()
             .filter_map(find)
             .map(|other| json!({"ID": other.record.id, "Name": other.record.name}));
-        let links = Vec::from_iter(links);
+        let links: Vec<_> = links.collect();
         if !links.is_empty() {
             set(field, links.into());
         }

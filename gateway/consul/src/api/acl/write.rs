@@ -154,7 +154,9 @@ impl Input {
 
 /// Creates a record, or replaces the one whose id is in the path.
 pub(in crate::api) async fn put(request: &ApiRequest, kind: Kind) -> Result<Response> {
-    let (input, is_new, word) = (Input::of(request)?, request.name.is_empty(), kind.as_str());
+    let input = Input::of(request)?;
+    let is_new = request.name.is_empty();
+    let word = kind.as_str();
     let given = if kind == Kind::Token {
         &input.accessor_id
     } else {
@@ -248,7 +250,8 @@ fn updated(kind: Kind, old: &AclRecord, new: AclRecord) -> Result<AclRecord> {
 }
 
 pub(in crate::api) async fn clone_token(request: &ApiRequest) -> Result<Response> {
-    let (input, id) = (Input::of(request)?, random_uuid());
+    let input = Input::of(request)?;
+    let id = random_uuid();
     catch_up(request).await?;
     let source = request.store.catalog.read(|index| {
         index
@@ -275,10 +278,8 @@ pub(in crate::api) async fn clone_token(request: &ApiRequest) -> Result<Response
 
 /// Creates the first management token.
 pub(in crate::api) async fn bootstrap(request: &ApiRequest) -> Result<Response> {
-    let (id, secret) = (
-        random_uuid(),
-        or_default(&Input::of(request)?.bootstrap_secret, &random_uuid()).to_owned(),
-    );
+    let id = random_uuid();
+    let secret = or_default(&Input::of(request)?.bootstrap_secret, &random_uuid()).to_owned();
     ensure!(
         is_uuid(&secret),
         "Invalid Token: BootstrapSecret is not a valid UUID"
@@ -306,7 +307,8 @@ pub(in crate::api) async fn bootstrap(request: &ApiRequest) -> Result<Response> 
 }
 
 pub(in crate::api) async fn delete(request: &ApiRequest, kind: Kind) -> Result<Response> {
-    let (word, id) = (kind.as_str(), request.required_name("ID")?.to_lowercase());
+    let word = kind.as_str();
+    let id = request.required_name("ID")?.to_lowercase();
     ensure!(
         kind.built_in(&id).is_none(),
         "Delete operation not permitted on a builtin {word}"
@@ -338,10 +340,8 @@ pub(in crate::api) async fn delete_settings(request: &ApiRequest) -> Result<Resp
 
 /// Keeps the settings at the home at least as strict as this gateway's, so that no other gateway serves without them.
 pub(crate) async fn record_settings(store: Arc<Store>, config: Arc<AclConfig>) {
-    let (key, waiter) = (
-        keys::acl(&["settings"]),
-        store.catalog.waiter([Topic::Permissions]),
-    );
+    let key = keys::acl(&["settings"]);
+    let waiter = store.catalog.waiter([Topic::Permissions]);
     let mut has_warned = false;
     loop {
         let (wanted, recorded, is_bootstrapped) = store.catalog.read(|index| {
@@ -388,9 +388,10 @@ async fn catch_up(request: &ApiRequest) -> Result<()> {
 /// Requires `acl:write` wherever a record applies: in all datacenters, unless it is a local token of the request's.
 fn require_scope(request: &ApiRequest, record: &AclRecord) -> Result<()> {
     let permissions = request.permissions();
-    match record.local_to == Some(request.region()?) {
-        true => permissions.require_write(Resource::Acl, ""),
-        false => permissions.require_everywhere(Resource::Acl, ""),
+    if record.local_to == Some(request.region()?) {
+        permissions.require_write(Resource::Acl, "")
+    } else {
+        permissions.require_everywhere(Resource::Acl, "")
     }
 }
 
@@ -401,13 +402,18 @@ async fn save(
     id: &str,
     build: impl Fn(&mut Draft, Option<&AclRecord>) -> Result<AclRecord>,
 ) -> Result<Map<String, Value>> {
-    let (store, key) = (&request.store, keys::acl(&[kind.as_str(), id]));
+    let store = &request.store;
+    let key = keys::acl(&[kind.as_str(), id]);
     let plan = |draft: &mut Draft| {
         if kind == Kind::Token {
-            for expired in store
-                .catalog
-                .read(|index| Vec::from_iter(index.acls.expired().take(SWEEP_MAX).cloned()))
-            {
+            for expired in store.catalog.read(|index| {
+                index
+                    .acls
+                    .expired()
+                    .take(SWEEP_MAX)
+                    .cloned()
+                    .collect::<Vec<_>>()
+            }) {
                 remove(draft, kind, &expired);
             }
         }
@@ -471,7 +477,11 @@ fn name_key(kind: Kind, name: &str) -> Vec<u8> {
     );
     keys::acl(&[
         "name",
-        &String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}"))),
+        &hash
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>(),
     ])
 }
 
@@ -479,9 +489,12 @@ fn name_key(kind: Kind, name: &str) -> Vec<u8> {
 fn resolve(request: &ApiRequest, kind: Kind, links: &[Link]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for Link { id, name } in links {
-        let found = request.store.catalog.read(|index| match id.is_empty() {
-            true => index.acls.named(kind, name).cloned(),
-            false => index.acls.get(kind, &id.to_lowercase()).cloned(),
+        let found = request.store.catalog.read(|index| {
+            if id.is_empty() {
+                index.acls.named(kind, name).cloned()
+            } else {
+                index.acls.get(kind, &id.to_lowercase()).cloned()
+            }
         });
         let (field, value) = if id.is_empty() {
             ("name", name)

@@ -63,7 +63,8 @@ fn zone_with(fixture: &Fixture, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
     config.name_servers = vec![CLIENT];
     config.ttls.services = [("web*".to_owned(), Duration::from_secs(5))].into();
     change(&mut config);
-    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
+    let catalog = Arc::clone(&fixture.catalog);
+    let regions = Arc::clone(&fixture.regions);
     Zone::new(config, catalog, regions, || true).unwrap()
 }
 
@@ -555,7 +556,8 @@ fn malformed_queries_are_refused_or_ignored() {
 #[test]
 fn incomplete_replica_returns_servfail() {
     let fixture = fixture();
-    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
+    let catalog = Arc::clone(&fixture.catalog);
+    let regions = Arc::clone(&fixture.regions);
     let zone = Zone::new(ZoneConfig::new("us", "a"), catalog, regions, || false).expect("a zone");
     let reply = resolve(&zone, &udp("web.service.consul.", RecordType::A));
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
@@ -564,7 +566,8 @@ fn incomplete_replica_returns_servfail() {
         recursion: true,
         ..ZoneConfig::new("us", "a")
     };
-    let (catalog, regions) = (Arc::clone(&fixture.catalog), Arc::clone(&fixture.regions));
+    let catalog = Arc::clone(&fixture.catalog);
+    let regions = Arc::clone(&fixture.regions);
     let zone = Zone::new(config, catalog, regions, || false).expect("a zone");
     let foreign = packet(&udp("1.2.0.192.in-addr.arpa.", RecordType::PTR));
     let disposition = zone.answer(&foreign, CLIENT, Transport::Udp, &mut Vec::new());

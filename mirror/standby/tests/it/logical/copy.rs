@@ -127,7 +127,8 @@ async fn dry_run_reports_changes_without_writing() {
     let before = clusters.standby.revision().await;
     let rules = rules(&[("app/", "copy/")], &[]);
     let config = clusters.config("one", rules.clone());
-    let (source, target) = (clusters.source(), clusters.target());
+    let source = clusters.source();
+    let target = clusters.target();
     let report = logical::dry_run(config, source, target).await.unwrap();
     assert_eq!((report.equal, report.created.count), (1, 28));
     assert_eq!(report.changed.first, ["copy/000002"]);
@@ -138,7 +139,8 @@ async fn dry_run_reports_changes_without_writing() {
     clusters.assert_mirrored(&mirror, &rules, &[]).await;
     mirror.kill().await;
     let config = clusters.config("one", rules);
-    let (source, target) = (clusters.source(), clusters.target());
+    let source = clusters.source();
+    let target = clusters.target();
     let report = logical::dry_run(config, source, target).await.unwrap();
     assert_eq!(
         report.follows_from,
@@ -196,7 +198,8 @@ async fn killed_mirror_resumes_from_its_checkpoint() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_keep_their_leases_and_end_with_them() {
     let clusters = Clusters::start(newest(), 1).await;
-    let (home, standby) = (&clusters.home, &clusters.standby);
+    let home = &clusters.home;
+    let standby = &clusters.standby;
     home.lease_grant(LeaseId::new(1234), 60).await.unwrap();
     clusters
         .home

@@ -49,7 +49,8 @@ async fn mirrors_share_a_standby_unless_their_targets_overlap() {
         clusters.home.put(format!("a/{n}"), "v").await;
         clusters.home.put(format!("b/{n}"), "v").await;
     }
-    let (left, right) = (rules(&[("a/", "x/a/")], &[]), rules(&[("b/", "x/b/")], &[]));
+    let left = rules(&[("a/", "x/a/")], &[]);
+    let right = rules(&[("b/", "x/b/")], &[]);
     let one = clusters.mirror("left", left.clone());
     one.wait_for_revision(clusters.home.revision().await).await;
     let two = clusters.mirror("right", right.clone());
@@ -84,7 +85,8 @@ async fn changed_rules_are_refused_until_the_checkpoint_is_deleted() {
     let clusters = Clusters::start(newest(), 1).await;
     clusters.home.put("a/1", "v").await;
     clusters.home.put("b/1", "v").await;
-    let (was, now) = (rules(&[("a/", "x/")], &[]), rules(&[("b/", "x/")], &[]));
+    let was = rules(&[("a/", "x/")], &[]);
+    let now = rules(&[("b/", "x/")], &[]);
     let mirror = clusters.mirror("one", was.clone());
     clusters.assert_mirrored(&mirror, &was, &[]).await;
     mirror.kill().await;
@@ -145,7 +147,8 @@ async fn blocked_mirror_resumes_after_the_fix() {
 async fn a_cluster_is_not_mirrored_into_itself() {
     let mut clusters = Clusters::start(newest(), 1).await;
     clusters.standby.cluster = clusters.home.cluster.clone();
-    let (lease, marker) = (LeaseId::new(7), LOGICAL_MARKER);
+    let lease = LeaseId::new(7);
+    let marker = LOGICAL_MARKER;
     clusters.home.lease_grant(lease, 3).await.unwrap();
     clusters.home.write(vec![leased_put("a/1", b"v", 7)]).await;
     let tasks = TaskGroup::root("mirror");

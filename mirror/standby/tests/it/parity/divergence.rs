@@ -143,7 +143,8 @@ async fn foreign_write_is_detected_while_all_transactions_are_lost() {
 async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
     let pair = Pair::embedded(6);
     let mirror = pair.mirror("m");
-    let (guard, mark) = (Bytes::from_static(GUARD), Bytes::from_static(MARKER_CHECK));
+    let guard = Bytes::from_static(GUARD);
+    let mark = Bytes::from_static(MARKER_CHECK);
     for keys in [vec![guard.clone()], vec![guard, mark]] {
         for key in [MARKER_CHECK, GUARD] {
             pair.home.put(key, "v").await;
@@ -179,7 +180,8 @@ async fn home_configured_as_its_own_standby_is_not_touched() {
     );
     pair.chaos = ChaosHome::new(pair.home.home().clone(), 3);
     // An earlier mirror may have left a marker.
-    let (hold, client) = (Hold::of_seconds(1), LeaseId::new(7));
+    let hold = Hold::of_seconds(1);
+    let client = LeaseId::new(7);
     let marker = pair.home.lease_grant(MARKER, marker_ttl(hold)).await;
     marker.unwrap();
     pair.home.lease_grant(client, 4).await.unwrap();

@@ -63,7 +63,8 @@ fn put(key: &[u8], request: PutRequest) -> RequestOp {
 }
 
 fn delete(key: &[u8], end: &[u8]) -> RequestOp {
-    let (key, range_end) = (key.to_vec().into(), end.to_vec().into());
+    let key = key.to_vec().into();
+    let range_end = end.to_vec().into();
     op(Request::RequestDeleteRange(DeleteRangeRequest {
         key,
         range_end,
@@ -117,7 +118,8 @@ impl Family {
 
     /// Puts one or two keys per group. Every other group has the lease.
     async fn fill(&self, home: &TestCluster, limit: usize, rng: &mut Rng) {
-        let (mut ops, value) = (Vec::new(), vec![b'v'; self.value_bytes]);
+        let mut ops = Vec::new();
+        let value = vec![b'v'; self.value_bytes];
         for group in 0..self.groups {
             let lease = LEASE * (group % 2) as i64;
             ops.extend((0..rng.u8(1..=2)).map(|n| leased_put(&self.key(group, n), &value, lease)));
@@ -129,13 +131,14 @@ impl Family {
 
     /// Returns operations of up to `bytes` bytes, in runs that etcd accepts as nested transactions.
     fn operations(&self, round: usize, mut bytes: usize, rng: &mut Rng) -> Vec<Vec<RequestOp>> {
-        let mut groups = Vec::from_iter(0..self.groups);
+        let mut groups: Vec<_> = (0..self.groups).collect();
         match rng.u8(..3) {
             0 => groups.reverse(),
             1 => rng.shuffle(&mut groups),
             _ => {}
         }
-        let (mut runs, mut kinds) = (vec![Vec::new()], 0..[3, 9, 9][round % 4]);
+        let mut runs = vec![Vec::new()];
+        let mut kinds = 0..[3, 9, 9][round % 4];
         if round % 4 == 2 {
             // Only this kind of delete lets the transaction put keys in its range, old ones or new ones.
             runs[0].push(delete(&self.group(rng.usize(..self.groups / 2)), b"\0"));
@@ -143,7 +146,9 @@ impl Family {
             kinds = [6..7, 6..9][rng.usize(..2)].clone();
         }
         for group in groups {
-            let (start, end, key) = (self.group(group), self.group(group + 1), self.key(group, 0));
+            let start = self.group(group);
+            let end = self.group(group + 1);
+            let key = self.key(group, 0);
             let keep = |ignore_value, ignore_lease| PutRequest {
                 ignore_value,
                 ignore_lease,
@@ -180,7 +185,7 @@ fn nest(runs: Vec<Vec<RequestOp>>) -> Vec<RequestOp> {
     let levels = (1..)
         .find(|n| (36_usize / n).pow(*n as u32) >= runs.len())
         .unwrap();
-    let mut level = Vec::from_iter(runs.into_iter().map(nested));
+    let mut level: Vec<_> = runs.into_iter().map(nested).collect();
     for _ in 1..levels {
         level = level
             .chunks(36 / levels)
@@ -199,7 +204,9 @@ async fn send_largest(
     rng: &mut Rng,
 ) {
     let padded = |bytes| {
-        let value = Vec::from_iter(std::iter::repeat_n(rng.clone().u8(..), bytes)).into();
+        let value = std::iter::repeat_n(rng.clone().u8(..), bytes)
+            .collect::<Vec<_>>()
+            .into();
         let padding = put(
             b"padding",
             PutRequest {
@@ -210,9 +217,10 @@ async fn send_largest(
         txn([&ops[..], &[padding]].concat())
     };
     let call = Call::encode(Method::KvTxn, &padded(0));
-    let margin = match is_direct {
-        true => 0,
-        false => MIRROR_MARGIN_BYTES + 2 * Inspection::of(&call).unwrap().nested_ops,
+    let margin = if is_direct {
+        0
+    } else {
+        MIRROR_MARGIN_BYTES + 2 * Inspection::of(&call).unwrap().nested_ops
     };
     for bytes in (0..=limit - margin - call.message.len()).rev() {
         match home
@@ -230,17 +238,17 @@ async fn check_largest_revisions(use_peer_port: bool) {
     let seed = setting("MERIDIAN_SEED").map_or_else(|| fastrand::u64(..), |seed| seed as u64);
     let limit = setting("MERIDIAN_REQUEST_BYTES").unwrap_or(25_000);
     eprintln!("MERIDIAN_SEED={seed} MERIDIAN_REQUEST_BYTES={limit}");
-    let (mut rng, pair) = (Rng::with_seed(seed), start_pair(limit, seed).await);
-    let (pair, mut record) = (
-        Pair {
-            use_peer_port,
-            ..pair
-        },
-        Topology::first("us", Revision::new(1), 7, BTreeMap::new()),
-    );
+    let mut rng = Rng::with_seed(seed);
+    let pair = start_pair(limit, seed).await;
+    let pair = Pair {
+        use_peer_port,
+        ..pair
+    };
+    let mut record = Topology::first("us", Revision::new(1), 7, BTreeMap::new());
     // The mirror's conditions then cannot contain the whole record.
     record.sites.insert("us".into(), vec!["hub:1".repeat(1000)]);
-    let (home, mut mirror) = (&pair.home, pair.mirror("m"));
+    let home = &pair.home;
+    let mut mirror = pair.mirror("m");
     for round in 0..ROUNDS {
         drop(home.lease_grant(LeaseId::new(LEASE), 3600).await);
         let family = Family::new(round, limit, &mut rng);

@@ -109,7 +109,8 @@ impl Operation {
             Self::Txn(parts) => write(home, distinct_writes(parts)).await,
             Self::TxnWithRepeats(parts, from) => write(home, repeated_writes(parts, *from)).await,
             Self::DeleteRange(from, to) => {
-                let (from, to) = (KEYS[*from.min(to)], KEYS[*from.max(to)]);
+                let from = KEYS[*from];
+                let to = KEYS[*to];
                 let range = WriteOp::DeleteRange {
                     key: Bytes::from_static(from.min(to)),
                     end: Bytes::from_static(from.max(to)),
@@ -152,7 +153,8 @@ fn distinct_writes(parts: &[(usize, Option<Vec<u8>>)]) -> Vec<WriteOp> {
 
 /// etcd allows one put per key, and a put after a delete only if the delete was unbounded.
 fn repeated_writes(parts: &[(usize, Option<Vec<u8>>)], from: Option<usize>) -> Vec<WriteOp> {
-    let (mut put_before, mut deleted) = (Vec::new(), Vec::new());
+    let mut put_before = Vec::new();
+    let mut deleted = Vec::new();
     let mut ops = Vec::new();
     for (place, (key, value)) in parts.iter().enumerate() {
         if let Some(from) = from.filter(|_| place == parts.len() / 2) {

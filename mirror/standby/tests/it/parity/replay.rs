@@ -169,7 +169,8 @@ async fn resent_transactions_change_nothing() {
     }
     // The same, concurrently with new revisions.
     let calls = pair.chaos.recorded();
-    let (home, standby) = (&pair.home, pair.standby.home());
+    let home = &pair.home;
+    let standby = pair.standby.home();
     let resending = async {
         for call in calls {
             standby.unary(call).await.unwrap();
@@ -227,7 +228,8 @@ fn delete_from(key: &'static str) -> WriteOp {
 }
 
 async fn check_repeated_keys(pair: Pair) {
-    let (mirror, put) = (pair.mirror("m"), |key: &str| crate::support::put(key, b"v"));
+    let mirror = pair.mirror("m");
+    let put = |key: &str| crate::support::put(key, b"v");
     for ops in [
         vec![put("a"), put("b"), put("z")],
         vec![put("a"), delete("a")],
@@ -266,7 +268,8 @@ async fn writes_after_a_handover_are_not_mirrored() {
         Some(1),
         "the topology record restarts the count"
     );
-    let (to, id) = ("eu".to_owned(), "m1".to_owned());
+    let to = "eu".to_owned();
+    let id = "m1".to_owned();
     let handed = first.with_phase(Phase::HandedOver { to, id });
     let last = pair.home.put(KEY, handed.to_bytes()).await;
     pair.home.put(b"a", b"expired".to_vec()).await;
@@ -295,7 +298,8 @@ async fn consecutive_topology_records_are_applied_once_each() {
             if turn % 2 == 1 {
                 pair.home.put(b"a", vec![turn]).await;
             }
-            let (to, id) = ("eu".to_owned(), "m1".to_owned());
+            let to = "eu".to_owned();
+            let id = "m1".to_owned();
             record = match record.phase {
                 Phase::Open => record.with_phase(Phase::Fenced { to, id }),
                 Phase::Fenced { .. } | Phase::HandedOver { .. } => record.with_phase(Phase::Open),
@@ -339,7 +343,8 @@ impl Log for TestLog {
 async fn write(pair: &Pair, count: usize) {
     for key in 0..count {
         let value = b"v".to_vec();
-        let (key, lease) = (key % 5, None);
+        let key = key % 5;
+        let lease = None;
         Operation::Put { key, value, lease }.apply(&pair.home).await;
     }
 }

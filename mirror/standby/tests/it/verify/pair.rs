@@ -27,10 +27,8 @@ impl Pair {
         let tasks = TaskGroup::root("test");
         let mut home = TestCluster::with_members(releases[0], 1).await;
         write_history(&home).await;
-        let (config, snapshot) = (
-            EtcdConfig::new(releases[1], 1),
-            home.process().snapshot().unwrap(),
-        );
+        let config = EtcdConfig::new(releases[1], 1);
+        let snapshot = home.process().snapshot().unwrap();
         let standby = TestCluster::attach(Etcd::restore(&config, &snapshot).await.unwrap()).await;
         start_replay(&home, &standby, corrupt, &tasks).await;
         Self {

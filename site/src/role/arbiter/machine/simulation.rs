@@ -73,7 +73,8 @@ impl Site {
 
 /// Returns the number of takeovers.
 fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
-    let (mut random, start) = (Rng::with_seed(seed), Instant::now());
+    let mut random = Rng::with_seed(seed);
+    let start = Instant::now();
     let config = FailoverConfig {
         has_arbiter: true,
         durability: Durability::Standby,
@@ -125,15 +126,18 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
     sites
         .iter_mut()
         .for_each(|site| site.set_record(start, first.clone()));
-    let (mut stored, mut mod_revision) = (None::<Record>, Revision::ZERO);
+    let mut stored = None::<Record>;
+    let mut mod_revision = Revision::ZERO;
     // Each message with the true time of its arrival, and the site that it concerns.
     let mut network: Vec<(u64, usize, Message)> = Vec::new();
-    let (mut released, mut takeovers) = (Revision::ZERO, 0);
+    let mut released = Revision::ZERO;
+    let mut takeovers = 0;
 
     for time in (0..RUN_MS).step_by(STEP_MS as usize) {
         let mut homes = 0;
         for (me, site) in sites.iter_mut().enumerate() {
-            let (now, mut outgoing) = (start + Duration::from_micros(time * site.rate), Vec::new());
+            let now = start + Duration::from_micros(time * site.rate);
+            let mut outgoing = Vec::new();
             match random.u32(..900) {
                 0 => site.frozen_until = time + random.u64(..4_000),
                 1 => site.cut_until = [time + random.u64(..6_000); 3],
@@ -297,10 +301,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
 #[test]
 fn seeded_drift_gives_no_two_sites_a_lease_and_loses_no_released_revision() {
     // These runs are much cheaper than those of whole sites, whose settings they share.
-    let (first, count) = (
-        setting("SEED").unwrap_or(0) * SEEDS,
-        setting("SEEDS").unwrap_or(1) * SEEDS,
-    );
+    let first = setting("SEED").unwrap_or(0) * SEEDS;
+    let count = setting("SEEDS").unwrap_or(1) * SEEDS;
     let takeovers = (first..first + count)
         .map(|seed| run(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
     let takeovers = takeovers.map(u64::from).sum::<u64>();

@@ -74,6 +74,6 @@ mod tests {
             overdue.push(owner, LeaseId::new(id));
         }
         let order = std::iter::from_fn(|| overdue.pop()).map(LeaseId::get);
-        assert_eq!(Vec::from_iter(order), [1, 5, 4, 2, 3]);
+        assert_eq!(order.collect::<Vec<_>>(), [1, 5, 4, 2, 3]);
     }
 }
