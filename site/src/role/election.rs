@@ -157,6 +157,7 @@ impl Election {
         loop {
             command = match command {
                 Command::TakeToken(ticket) => {
+                    // Only one revocation succeeds, so only one hub skips the wait.
                     if member
                         .lease_revoke(LeaseId::for_hub_election(ticket))
                         .await?

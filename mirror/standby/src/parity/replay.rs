@@ -389,6 +389,7 @@ impl<'a> Replay<'a> {
         };
         self.context.tracker.add_refused(result.refused);
         result.applied.sort_unstable();
+        // A revision that no response accounts for may be another client's write. Only the standby's guard can show that.
         let expected = (self.revision.next().get()..=result.highest.get()).map(Revision::new);
         if result.failure.is_none() && !result.applied.is_empty() && expected.eq(result.applied) {
             self.confirm(result.highest);
@@ -436,6 +437,7 @@ impl<'a> Replay<'a> {
             return Ok(true);
         }
         if let Some(id) = lease {
+            // Announced first: after a crash, a revision without the guard would otherwise look like a foreign write.
             announce_revocation(standby, front.revision).await?;
             self.context.leases.invalidate(id);
             standby.lease_revoke(id).await?;
@@ -548,6 +550,7 @@ impl<'a> Replay<'a> {
     /// Reads the standby's state, and continues from there if it is the predicted one.
     async fn resync(&mut self) -> Result<(), Stop> {
         let (state, had_outage) = self.read_standby().await?;
+        // In another cluster, or after a restore, the same revision can have other contents.
         if state.cluster_id != self.cluster_id {
             return Err(Stop::Unavailable(
                 "the standby was rebuilt; checking it again".into(),

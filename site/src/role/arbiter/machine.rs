@@ -242,6 +242,7 @@ impl Machine {
                 .iter()
                 .map(|region| (region.clone(), StandbyProgress::default()))
                 .collect(),
+            // Until this hub has written the record, a predecessor's delayed write could name any standby.
             required: self.others.clone(),
             candidate: None,
             released: Revision::ZERO,
@@ -283,6 +284,7 @@ impl Machine {
             .leadership
             .as_ref()
             .filter(|_| self.superseded_by().is_none())?;
+        // An operator can make any site take over, so the earliest promise counts, and a missing one gives no lease.
         let promises = leadership.standbys.values().map(|standby| standby.promise);
         // Without another site, nobody has to promise anything.
         let promised = promises
@@ -358,6 +360,7 @@ impl Machine {
             leadership.standbys[region].lag >= timeout || self.stopping.contains(region)
         });
         if let Some(candidate) = &mut leadership.candidate {
+            // Revisions up to this one may have been released without the candidate, so it must store them first.
             candidate.barrier.get_or_insert(revision);
         } else if self.is_connected {
             leadership.choose_candidate(
@@ -399,9 +402,11 @@ impl Machine {
             self.handle_home_running(now);
         }
         let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
+        // A site that is, or is becoming, a later home must not keep an earlier one alive.
         if is_outdated || can_replace || !self.is_standby || self.is_claiming() {
             return None;
         }
+        // The home counts from when it sent the heartbeat, so its lease ends before this.
         self.promises_expire = now + with_drift(lease);
         Some(lease)
     }
@@ -522,6 +527,7 @@ impl Machine {
 
     /// Returns the epoch with which this site may now take over.
     pub(super) fn granted_epoch(&self, now: Instant) -> Option<Epoch> {
+        // The claim stops further renewals, but the old home serves until its last one has expired.
         self.own_claim().filter(|_| self.have_leases_expired(now))
     }
 
@@ -533,6 +539,7 @@ impl Machine {
             None => self.claim_record(now),
         };
         record.map_or(ArbiterRequest::Read, |record| {
+            // Conditional, so that of a renewal and a claim that race, only one succeeds.
             ArbiterRequest::Write(record, self.mod_revision)
         })
     }
@@ -561,6 +568,7 @@ impl Machine {
                 // A recovery starts an epoch without the arbiter, whose record then says nothing about the standbys.
                 let last_failover = topology.succession.iter().rfind(|entry| entry.lossy);
                 self.should_take_over(now)
+                    // A standby with less than it once had has lost writes that were acknowledged.
                     && at.get() >= record.revision
                     && last_failover.is_none_or(|entry| entry.epoch <= record.epoch)
             }
@@ -649,6 +657,7 @@ impl Machine {
                     let lease = record
                         .as_ref()
                         .map(|record| Duration::from_millis(record.lease_ms.into()));
+                    // The write was sent at some time before `now`, and its writer may have a longer lease than this site.
                     self.renewals_expire = self
                         .renewals_expire
                         .max(now + with_drift(lease.unwrap_or(self.lease())));
@@ -661,6 +670,7 @@ impl Machine {
                     .as_mut()
                     .filter(|leadership| leadership.epoch == record.epoch && !record.claimed)
                 {
+                    // Not `now`: a standby may have read the record, and begun to count, before the response arrived.
                     leadership.renewed = Some(sent);
                     // The mod revision has changed, so no delayed write can record another standby.
                     leadership.required = leadership.required_after(&record);

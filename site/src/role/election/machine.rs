@@ -196,17 +196,20 @@ impl Machine {
         let ready_at = if now < self.exclusive_until {
             sent
         } else {
+            // Every read of an earlier ticket was sent before `now`, so its validity has ended by then.
             now + with_drift(self.timeouts.hub_lease)
         };
         planted!(ElectedWithoutWaiting, self.ready_at = Some(sent));
         self.role = ElectionRole::Candidate;
         if sent >= *self.ready_at.get_or_insert(ready_at) {
+            // Counted from `sent`, because the ticket may have been replaced while the response was on its way.
             (self.role, self.exclusive_until) =
                 (ElectionRole::Elected, sent + self.timeouts.hub_lease);
         }
     }
 
     fn claim(&mut self, fresh_ticket: Ticket) -> Ticket {
+        // A reused ticket could return through a delayed grant, after another hub was elected in between.
         (self.ticket, self.ready_at) = (Some(fresh_ticket), None);
         if self.role == ElectionRole::Waiting {
             self.role = ElectionRole::Candidate;
@@ -236,6 +239,7 @@ impl Machine {
         let was_elected = std::mem::take(&mut self.role) == ElectionRole::Elected;
         let was_confirmed = self.ready_at.take().is_some();
         self.exclusive_until = Duration::ZERO;
+        // A candidate's token would let the successor skip the wait for an earlier hub that may still serve.
         self.ticket.take().filter(|_| was_elected && was_confirmed)
     }
 }

@@ -203,6 +203,7 @@ pub(super) struct SendDeadline;
 impl Layer for SendDeadline {
     fn before(&self, exchange: &mut Exchange<'_>, sent: &mut Call) -> Result<(), CallError> {
         if exchange.class.is_write() {
+            // The call may wait for a connection, and etcd cannot refuse the write of a replaced hub.
             sent.send_by = match exchange.gate.send_deadline() {
                 Deadline::Expired => return Err(CallError::no_connection()),
                 Deadline::At(end) => Some(end),

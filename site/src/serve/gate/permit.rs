@@ -119,6 +119,7 @@ impl Permit {
             () = self.revoked() => return None,
             result = work => result,
         };
+        // Another thread may have changed the authority while `work` was finishing.
         (!self.is_revoked(&self.authority.state())).then_some(result)
     }
 

@@ -56,6 +56,7 @@ impl Exchange<'_> {
             ..
         } = *self;
         let standbys = &gate.standbys;
+        // The authority must cover this instant. Otherwise a successor may have writes that the response lacks.
         let responded = Instant::now();
         let (revealed, lease) = match response {
             _ if call.is_unreplicated() => (Some(Revision::ZERO), None),
@@ -71,6 +72,7 @@ impl Exchange<'_> {
             Err(_) => (None, None),
         };
         let revision = gate.revision_or_read_index(revealed).await?;
+        // A grant, or the revocation of an empty lease, creates no revision, so no position shows that a standby has it.
         if let Some(change) = lease.filter(|_| needs_standby || standbys.is_synchronous()) {
             let epoch = self.permit.cluster.epoch;
             let storing = Box::pin(standbys.store_lease(change, epoch, revision, needs_standby));
@@ -215,6 +217,7 @@ impl Gate {
             let renewal = renewal.insert(decode_response(&message)?);
             self.leases.rewrite_renewal(renewal).await;
             if self.standbys.is_gated() {
+                // A renewal does not wait for a release, so it must not show a revision that a failover could lose.
                 renewal.header.revision = renewal.header.revision.min(self.standbys.released());
             }
             message = encode_response(renewal);

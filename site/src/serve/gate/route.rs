@@ -97,6 +97,7 @@ impl Gate {
         let mut next_turn = None;
         loop {
             // A call gives up its turn if it has to wait again, or goes elsewhere.
+            // The authority is read again, because it may have ended while the call waited for that turn.
             let (route, turn) = match next_turn
                 .take()
                 .and_then(|turn| Some((self.try_admit(request).ok()?, turn)))
@@ -155,6 +156,7 @@ impl Gate {
                 None => match request.class {
                     CallClass::Reads | CallClass::LeaseReads => {}
                     CallClass::Waits => self.has_cancelled_lock.store(true, Ordering::Relaxed),
+                    // etcd may have applied it, so another attempt could apply it twice.
                     CallClass::Writes | CallClass::Maintenance => {
                         return Err(CallError::connection_lost());
                     }
