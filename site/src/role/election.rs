@@ -8,7 +8,7 @@ mod machine;
 #[cfg(test)]
 mod simulation;
 
-use std::time::Duration;
+use std::{convert::Infallible, future::pending, time::Duration};
 
 use aws_lc_rs::digest;
 use futures_util::{StreamExt, stream::FuturesUnordered};
@@ -19,7 +19,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_standby::Standby;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use self::machine::{Command, Lease, Machine, Ticket};
 use crate::{config::Timeouts, role::record::with_timeout};
@@ -49,6 +49,8 @@ pub(crate) struct Election {
     hedge_delay: Duration,
     next_read: Instant,
     next_renewal: Instant,
+    /// The lease's id in the last successful read, and when that ended.
+    last_read: Option<(LeaseId, Instant)>,
     revision: Revision,
     /// When this hub has first read the ticket of the present holder.
     holder_since: Instant,
@@ -76,6 +78,7 @@ impl Election {
             hedge_delay: timeouts.election_hedge,
             next_read: now,
             next_renewal: now,
+            last_read: None,
             revision: Revision::ZERO,
             holder_since: now,
         }
@@ -107,7 +110,12 @@ impl Election {
         sleep_until(self.next_read).await;
         let hedge = self.timeouts.election_hedge;
         self.next_read = Instant::now() + hedge;
-        let reading = with_timeout(self.read_from_any()).await?;
+        let reading = tokio::select! {
+            biased;
+            reading = with_timeout(self.read_from_any()) => reading?,
+            never = self.renew_during_slow_read() => match never {},
+        };
+        self.last_read = Some((reading.id, Instant::now()));
         (self.member, self.revision) = (reading.member, reading.revision);
         if self.renews_at(reading.sent) {
             self.next_renewal = reading.sent + self.timeouts.election_renewal;
@@ -150,6 +158,24 @@ impl Election {
 
     fn renews_at(&self, time: Instant) -> bool {
         self.machine.has_ticket() && time >= self.next_renewal
+    }
+
+    /// Keeps this hub's lease from looking idle while its member is behind, for up to `election_grace`.
+    ///
+    /// The other hubs read at their own members, so they see no slowness. They would replace this hub, which fails all its
+    /// writes in flight. A member passes a renewal on to etcd's leader without catching up, unless it is frozen or cut off.
+    /// A renewal elects nobody, so safety does not depend on this.
+    async fn renew_during_slow_read(&self) -> Infallible {
+        if let Some((id, read_at)) = self.last_read.filter(|_| self.machine.has_ticket()) {
+            let renewing = async {
+                loop {
+                    sleep(self.timeouts.election_renewal).await;
+                    let _ = self.members[self.member].lease_keep_alive(&[id]).await;
+                }
+            };
+            let _ = timeout_at(read_at + self.timeouts.election_grace, renewing).await;
+        }
+        pending().await
     }
 
     async fn perform(&mut self, mut command: Command, id: LeaseId) -> Result<(), CallError> {

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -20,8 +20,8 @@ use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_etcd_api::Latency;
 use meridian_etcd_client::SEND_DELAY_MAX;
 use meridian_home::{
-    Call, CallClass, CallError, EtcdError, Home, Inspection, Outcome, RangeChanges, ReadIndex,
-    Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    Call, CallClass, CallError, EtcdError, Home, Inspection, Method, Outcome, RangeChanges,
+    ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
     cluster::{Cluster, RangeRead, is_compacted, is_future_revision},
 };
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
@@ -70,6 +70,8 @@ pub(super) struct Etcd {
     /// The most time that a call takes longer.
     slowdowns: Rules<Duration>,
     interceptors: Rules<Interceptor>,
+    /// The member of the hub at this address applies nothing, so its reads wait. It still passes renewals on to the leader.
+    pub(super) lagging_members: Rules<IpAddr>,
     /// A watch that starts at or before the revision delivers nothing for that long.
     pub(super) slow_history: Rules<(Revision, Duration)>,
     /// Called when a hub has checked the deadline of a write, and has not sent it yet.
@@ -101,6 +103,7 @@ impl Etcd {
             stalls: Rules::default(),
             slowdowns: Rules::default(),
             interceptors: Rules::default(),
+            lagging_members: Rules::default(),
             slow_history: Rules::default(),
             before_sending: Rules::default(),
             delayed: Mutex::default(),
@@ -392,6 +395,10 @@ impl Home for Client {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        let is_own = |ip: &IpAddr| (*ip == self.address.ip()).then_some(());
+        while call.method == Method::KvRange && self.etcd.lagging_members.find(is_own).is_some() {
+            sleep(ms(10)).await;
+        }
         call.check_sendable()?;
         let limit = match call.deadline {
             Some(deadline) => deadline - Instant::now(),

@@ -198,3 +198,26 @@ fn crashed_hub_is_replaced_soon_after_etcd_has_a_leader_again() {
         });
     }
 }
+
+/// The elected hub's member has the most work, above all just after a hand-over.
+#[test]
+fn hub_whose_member_lags_fails_no_write_and_is_replaced_only_if_that_lasts() {
+    let setup = Setup {
+        hubs: 3,
+        ..AUTOMATIC
+    };
+    scenario(setup, async |world| {
+        let hub = world.hub(US);
+        let lag = async |time| {
+            let _lagging = world.etcd[US].lagging_members.add(Arc::new(hub.ip));
+            sleep(time).await;
+            world.hub(US).ip == hub.ip
+        };
+        let (has_stayed, writes) = write_during(world, lag(ms(2_500))).await;
+        assert!(has_stayed && writes.failed == 0, "{writes:?}");
+        let (has_stayed, _) = write_during(world, lag(ms(6_000))).await;
+        assert!(!has_stayed);
+        assert_eq!(world.home(), Some(US));
+        Ok(())
+    });
+}
