@@ -3,7 +3,7 @@
 //! One [`Record`] lists all machines. Hubs store it in the home's etcd and serve it on their TCP port. Each node keeps
 //! a copy in its [`Directory`], so it can start without the home.
 //!
-//! `planner` is the state machine. From the record, the machine's disk and what etcd and the peers report, it derives
+//! `duties` has the state machine. From the record, the machine's disk and what etcd and the peers report, it derives
 //! the next step: start or stop a member, join, replace data, move a seat, renew a certificate, or wait and say why.
 //! The [`Driver`] collects those facts and performs the steps. It uses the outside world only through traits, so
 //! `tests` runs it on virtual time and crashes it after every step.
@@ -22,7 +22,7 @@ mod authorities;
 mod clients;
 mod directory;
 mod disk;
-mod driver;
+mod duties;
 mod endorsement;
 pub mod etcd;
 mod fuzz;
@@ -31,7 +31,6 @@ mod invitation;
 mod keys;
 mod local;
 mod permissions;
-mod planner;
 mod protocol;
 mod record;
 mod server;
@@ -46,9 +45,14 @@ pub use directory::{
     layout::{Layout, LinkLayout, SiteLayout, SiteMember},
     restore::{Backup, prepare_image},
 };
-pub use driver::{
+pub use duties::{
     Driver, RecordFollower,
-    rollout::editor::{Editor, LocalNode},
+    recovery::plan::Order,
+    rollout::{
+        editor::{Editor, LocalNode},
+        plan::Health,
+        turn::RESTART_TIMEOUT,
+    },
 };
 pub use endorsement::{endorse, has_same_issuer};
 pub use fuzz::fuzz;
@@ -56,10 +60,6 @@ pub use hub::site::{HomeConnector, SiteHub};
 pub use invitation::{Grant, Invitation};
 pub use keys::{Key, PublicKey, request::RequestedKey};
 pub use local::LocalRecord;
-pub use planner::{
-    recovery::Order,
-    rollout::{Health, RESTART_TIMEOUT},
-};
 pub use protocol::{
     HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
 };

@@ -17,7 +17,7 @@ use tokio::{io::AsyncReadExt, time::timeout};
 
 use crate::{
     directory::{CERTIFICATE, Directory},
-    driver::{Driver, HubMachine},
+    duties::{Driver, HubMachine},
     endorsement,
     keys::PublicKey,
     local::Commit,

@@ -1,4 +1,4 @@
-//! Runs whole installations on virtual time: the real planner, driver, record, directories and requests.
+//! Runs whole installations on virtual time: the real plans, drivers, record, directories and requests.
 //!
 //! The disks, clocks, network and etcd processes are fakes. The hubs are a model that follows the rules for the home,
 //! its lease and its standbys; `site` has the simulation of the real ones.

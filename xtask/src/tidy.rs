@@ -22,6 +22,9 @@ const NONDETERMINISTIC: &[&str] = &[
     "TcpListener",
 ];
 
+/// What the plan of an installation's duty leaves to its driver.
+const NOT_IN_PLANS: &[&str] = &["await", "tracing", "elapsed", "unix_ms", "blocking"];
+
 /// Interfaces that only Linux has, and the code that may use them. `cargo xtask check-macos` finds the others,
 /// but not a file that is missing at run time.
 const LINUX_ONLY: &[&str] = &["target_os", "\"/proc", "\"/sys"];
@@ -97,6 +100,7 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         report(1, &format!("`{name}` is vague: name it after its contents"));
     }
     let deterministic = DETERMINISTIC.iter().any(|prefix| path.starts_with(prefix));
+    let is_plan = path.starts_with("installation/src/duties/") && path.ends_with("/plan.rs");
     let is_portable = !path.split('/').any(|name| name == "tests")
         && !MAY_NEED_LINUX.iter().any(|prefix| path.starts_with(prefix));
     for (number, line) in (1..).zip(text.lines()) {
@@ -109,7 +113,11 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         if is_portable && LINUX_ONLY.iter().any(|text| code.contains(text)) {
             report(number, "move what depends on Linux to meridian_runtime::os");
         }
-        for word in words(code).filter(|word| deterministic && NONDETERMINISTIC.contains(word)) {
+        let is_forbidden = |word: &&str| {
+            deterministic && NONDETERMINISTIC.contains(word)
+                || is_plan && NOT_IN_PLANS.contains(word)
+        };
+        for word in words(code).filter(is_forbidden) {
             report(
                 number,
                 &format!(
@@ -138,6 +146,11 @@ mod tests {
             ("a/src/utils/b.rs", "//! A.", "`utils` is vague"),
             ("a/src/b.rs", &unfinished, ":2: name an owner"),
             ("crates/revlog/a.rs", "//! A.\nuse tokio::a;", ":2: `tokio`"),
+            (
+                "installation/src/duties/a/plan.rs",
+                "//! A.\na.await",
+                ":2: `await`",
+            ),
             ("a/src/b.rs", "//! A.\nread(\"/proc/stat\");", ":2: move"),
         ] {
             let problems = check_source(path, text);

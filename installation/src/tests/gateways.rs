@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::{Shape, secs, simulate, state::State, world::World};
 use crate::{
-    Grant, HubRequest, Invitation, Role, keys::check_prefixes, planner::upkeep::GONE_AFTER,
+    Grant, HubRequest, Invitation, Role, duties::upkeep::plan::GONE_AFTER, keys::check_prefixes,
     protocol::hash,
 };
 

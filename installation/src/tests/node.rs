@@ -209,7 +209,7 @@ fn ip_address(host: usize) -> IpAddr {
     [192, 0, 2, u8::try_from(host).unwrap()].into()
 }
 
-/// A node that exchanges settings, but does not run with them. `planner::rollout` has the simulation of that.
+/// A node that exchanges settings, but does not run with them. `rollout::plan` has the simulation of that.
 struct AnySettings;
 
 #[async_trait]

@@ -1,0 +1,595 @@
+//! The state machine that says what this machine runs (decision 0036).
+//!
+//! A machine has several *duties*, which must not wait for each other: a download of gigabytes must not keep the
+//! arbiter's member from restarting. Each has a folder. Its `plan` decides, does no I/O and reads no clock. Its `drive`
+//! decides nothing, and repeats:
+//!
+//! 1. It collects the duty's `Facts`.
+//! 2. It passes them to the plan.
+//! 3. It performs the step that it gets, or waits.
+//! 4. It reports an outcome that the next facts will not show.
+//!
+//! A plan stores nothing. After a crash, the facts alone decide whether an operation continues or starts again.
+
+mod arbiter;
+pub(crate) mod exchange;
+mod member;
+mod readiness;
+pub(crate) mod recovery;
+mod removal;
+mod repair;
+pub(crate) mod rollout;
+pub(crate) mod upkeep;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+    future::pending,
+    path::PathBuf,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use async_trait::async_trait;
+use meridian_revlog::Epoch;
+use meridian_runtime::{Backoff, Failure, TaskGroup};
+use meridian_site::Outlook;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{oneshot, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use self::{
+    arbiter::drive::Arbiter,
+    exchange::drive::Exchange,
+    member::{
+        drive::Member,
+        plan::{REMOVAL_TIMEOUT, Replacement},
+    },
+    repair::drive::Repair,
+    upkeep::drive::{Certificate, Configuration, RecordUpkeep},
+};
+use crate::{
+    directory::Directory,
+    disk::{Disk, LocalDisk, blocking},
+    etcd::{
+        Kind, Launch, MemberOptions, Members,
+        api::{Etcd, STOP_TIMEOUT},
+        files::{Database, MemberFiles},
+        process::{StockEtcd, find_etcd},
+    },
+    hub::{Hub, site::SiteHub},
+    local::LocalRecord,
+    protocol::{HubRequest, Refusal},
+    record::{Machine, Record, Role},
+    settings::Digest,
+};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+
+/// Bounds the rate of a step that succeeds without any effect.
+const STEP_DELAY: Duration = Duration::from_millis(10);
+
+/// The part of a node that depends on the other machines.
+#[async_trait]
+pub trait RecordFollower: Send + Sync {
+    /// Applies the [`Layout`](crate::Layout) of `record` to the hub and the links.
+    async fn apply(&mut self, record: &Record) -> Result<()>;
+}
+
+/// What a duty does next.
+#[derive(Debug)]
+pub(crate) enum Next<Step> {
+    Do(Step),
+    /// Something is wrong that no step can change now. The text says what, and how an operator can end the wait.
+    Wait(String),
+    /// All is well.
+    Idle,
+}
+
+impl<Step> Next<Step> {
+    fn wait(reason: impl Into<String>) -> Self {
+        Self::Wait(reason.into())
+    }
+}
+
+/// One of the things that a machine keeps in order.
+#[async_trait]
+trait Duty: Send {
+    type Facts: Send + Sync;
+    type Step: Debug + Send;
+
+    /// The time between two checks while all is well.
+    const INTERVAL: Duration;
+    const RETRY_DELAY_MAX: Duration;
+
+    /// Starts the sentence that reports a problem.
+    fn subject(&self) -> &'static str;
+
+    async fn observe(&mut self) -> Result<Self::Facts>;
+
+    fn next(&mut self, facts: &Self::Facts, now: Instant) -> Next<Self::Step>;
+
+    async fn perform(&mut self, step: Self::Step, facts: &Self::Facts) -> Result<()>;
+
+    /// Returns when the facts have probably changed. Cancel-safe.
+    async fn changed(&mut self) {
+        pending().await
+    }
+}
+
+/// What the other duties need to know about a member.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct MemberState {
+    /// The generation in which it runs or may be starting. `None` if it is neither running nor configured.
+    generation: Option<i64>,
+    /// The [`Record::restart_version`] with which it has started.
+    restart_version: i64,
+    is_running: bool,
+    is_voting: bool,
+    /// Whether its process has ended by itself since it last had a quorum.
+    has_ended: bool,
+    needs_snapshot: bool,
+    has_failed_to_found: bool,
+    /// Whether it has accepted a restored database, and does not use it yet.
+    is_restoring: bool,
+    /// Since when it has waited for other members to form a quorum.
+    lacks_peers_since: Option<Instant>,
+}
+
+struct CachedBackup {
+    /// Identifies the record and the settings that it was made from.
+    version: (i64, Option<Digest>),
+    text: Arc<str>,
+}
+
+/// A repair's request to the site's member.
+struct ReplacementRequest {
+    replacement: Replacement,
+    reply: oneshot::Sender<Result<()>>,
+}
+
+/// Runs a machine's etcd members, repairs its site, and keeps it in step with the record.
+///
+/// Call [`start`](Self::start) before the node starts, then [`attach`](Self::attach) if it has a hub, then
+/// [`run`](Self::run) and [`follow_settings`](Self::follow_settings). Call [`stop`](Self::stop) after the node has stopped.
+pub struct Driver {
+    pub(crate) local: Arc<LocalRecord>,
+    /// The record with which the node has started.
+    initial_record: Arc<Record>,
+    hub: OnceLock<Arc<dyn Hub>>,
+    exchange: OnceLock<Arc<Exchange>>,
+    disk: Arc<dyn Disk>,
+    etcd: Arc<dyn Etcd>,
+    member_options: MemberOptions,
+    members: watch::Sender<Members>,
+    site_member: watch::Sender<MemberState>,
+    arbiter_member: watch::Sender<MemberState>,
+    replacement: watch::Sender<Option<ReplacementRequest>>,
+    repair_needs_operator: AtomicBool,
+    /// Whether the machine has started during an outage that it cannot end alone.
+    is_outage: AtomicBool,
+    is_stopping: AtomicBool,
+    /// Held while an operator's order is being decided.
+    ordering: tokio::sync::Mutex<()>,
+    /// By the subject of the duty.
+    problems: Mutex<BTreeMap<&'static str, String>>,
+    unacknowledged: Mutex<Vec<PathBuf>>,
+    backup: Mutex<Option<CachedBackup>>,
+    member_tasks: TaskGroup,
+}
+
+impl Driver {
+    /// Starts the machine's members. Fails if it has one, and etcd is missing.
+    pub async fn start(local: Arc<LocalRecord>, options: MemberOptions) -> Result<Arc<Self>> {
+        if local.me.in_site_cluster() || local.get().arbiter().any(|one| one.key == local.me.key) {
+            find_etcd(options.binary.as_deref()).await?;
+        }
+        // One thread that lives as long as the members: the kernel ties them to it. It may block on their disk.
+        let tasks = TaskGroup::root("etcd").child_with_threads("etcd", 1);
+        let tasks = tasks.context("cannot start a thread")?;
+        let etcd = Arc::new(StockEtcd::new(tasks.clone()));
+        Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)
+    }
+
+    pub(crate) fn start_with(
+        local: Arc<LocalRecord>,
+        member_options: MemberOptions,
+        disk: Arc<dyn Disk>,
+        etcd: Arc<dyn Etcd>,
+        member_tasks: TaskGroup,
+    ) -> Result<Arc<Self>> {
+        let initial_record = local.get();
+        let members = local.dir.members(&initial_record, &member_options)?;
+        let state = |kind| {
+            watch::Sender::new(MemberState {
+                generation: members.get(kind).map(|config| config.launch.generation),
+                ..MemberState::default()
+            })
+        };
+        let driver = Arc::new(Self {
+            initial_record,
+            member_options,
+            local,
+            hub: OnceLock::new(),
+            exchange: OnceLock::new(),
+            disk,
+            etcd,
+            site_member: state(Kind::Site),
+            arbiter_member: state(Kind::Arbiter),
+            members: watch::Sender::new(members),
+            replacement: watch::Sender::new(None),
+            repair_needs_operator: AtomicBool::new(false),
+            is_outage: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            ordering: tokio::sync::Mutex::default(),
+            problems: Mutex::default(),
+            unacknowledged: Mutex::default(),
+            backup: Mutex::default(),
+            member_tasks,
+        });
+        for kind in [Kind::Site, Kind::Arbiter] {
+            let this = driver.clone();
+            driver
+                .member_tasks
+                .spawn_permanent(kind.name(), async move {
+                    let mut member = Member::new(this.clone(), kind);
+                    let stop = this.member_tasks.token();
+                    stop.run_until_cancelled(this.drive(&mut member)).await;
+                    member.stop(STOP_TIMEOUT).await;
+                });
+        }
+        Ok(driver)
+    }
+
+    /// Gives the driver its machine's hub. Later calls are ignored.
+    pub fn attach(&self, hub: SiteHub) {
+        self.attach_hub(Arc::new(hub));
+    }
+
+    pub(crate) fn attach_hub(&self, hub: Arc<dyn Hub>) {
+        let _ = self.hub.set(hub);
+        blocking(|| self.find_unacknowledged());
+    }
+
+    /// Performs all other duties, until this future is dropped or the machine is removed from the installation.
+    pub async fn run(
+        self: &Arc<Self>,
+        node: Box<dyn RecordFollower>,
+        tasks: &TaskGroup,
+    ) -> Result<()> {
+        let tasks = tasks.child("installation");
+        let _stop = tasks.token().drop_guard();
+        if let Some(hub) = self.hub.get() {
+            self.spawn("repair", Repair::new(self.clone(), hub.clone()), &tasks);
+        }
+        let local = &self.local;
+        let configuration = Configuration::new(self.clone(), local.clone(), node);
+        self.spawn("configuration", configuration, &tasks);
+        self.spawn("certificate", Certificate::new(local.clone()), &tasks);
+        if let Ok(hub) = self.as_hub() {
+            self.spawn("record", RecordUpkeep::new(hub.clone()), &tasks);
+            self.spawn("arbiter", Arbiter::new(hub), &tasks);
+        }
+        let reason = tokio::select! {
+            reason = local.follow() => reason,
+            never = local.announce_address() => match never {},
+        };
+        tracing::warn!("{reason}");
+        local.dir.write(Directory::REMOVED, reason.to_string())
+    }
+
+    /// Waits until a member's task has failed.
+    pub async fn failed(&self) -> Failure {
+        self.member_tasks.failed().await
+    }
+
+    /// Stops the members. Those of a removed machine leave their clusters first.
+    pub async fn stop(&self) {
+        self.is_stopping.store(true, Relaxed);
+        if self.local.dir.has(Directory::REMOVED) {
+            self.members.send_replace(Members::default());
+            let left = async {
+                for member in [&self.site_member, &self.arbiter_member] {
+                    let _ = member
+                        .subscribe()
+                        .wait_for(|state| state.generation.is_none())
+                        .await;
+                }
+            };
+            let _ = timeout(REMOVAL_TIMEOUT, left).await;
+        }
+        self.member_tasks.clone().stop(STOP_TIMEOUT).await;
+    }
+
+    /// Leaves the installation, because the site has more machines than its size. Retries for up to `limit`. Call
+    /// [`Self::stop`] afterwards.
+    pub async fn leave_as_surplus(&self, limit: Duration) -> Result<()> {
+        let local = &self.local;
+        ensure!(
+            self.unacknowledged().is_empty(),
+            "it may have the last copy of a write. See `meridian lost-writes`"
+        );
+        match local.call_any(&HubRequest::Leave, limit).await {
+            // The response to an earlier attempt was lost.
+            Ok(_) | Err(Refusal::Removed) => blocking(|| local.dir.mark_surplus()),
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// Returns the newest record.
+    pub fn record(&self) -> Arc<Record> {
+        self.local.get()
+    }
+
+    /// Returns the machine's directory.
+    pub fn directory(&self) -> &Directory {
+        &self.local.dir
+    }
+
+    /// Returns the installation's [`Backup`](crate::Backup) as text, if this machine is a hub. It is cheap unless that
+    /// has changed.
+    pub fn backup(&self) -> Option<Arc<str>> {
+        let local = &self.local;
+        if local.me.role != Role::Site {
+            return None;
+        }
+        let settings = self.exchange.get().map(|it| it.current().digest());
+        let version = (local.get().version, settings);
+        let mut cached = self.backup.lock();
+        if cached.as_ref().is_none_or(|old| old.version != version) {
+            match blocking(|| local.dir.backup()) {
+                Ok(text) => {
+                    *cached = Some(CachedBackup { version, text });
+                    self.problems.lock().remove("backup");
+                }
+                Err(error) => {
+                    let problem =
+                        format!("the archive lacks the newest settings and CAs: {error:#}");
+                    self.problems.lock().insert("backup", problem);
+                }
+            }
+        }
+        cached.as_ref().map(|it| it.text.clone())
+    }
+
+    /// Returns the key prefixes of the Consul and ZooKeeper frontends in all regions, if this machine is a hub.
+    pub fn frontend_prefixes(&self) -> BTreeSet<String> {
+        let settings = match self.exchange.get() {
+            Some(exchange) => Some(exchange.current()),
+            None => blocking(|| self.local.dir.settings()).ok().map(Arc::new),
+        };
+        settings
+            .map(|it| it.frontend_prefixes())
+            .unwrap_or_default()
+    }
+
+    /// Whether the node's certificate and its members follow the roots and revocations in `record`.
+    pub(crate) fn enforces(&self, record: &Record) -> bool {
+        let has_restarted = |kind, state: MemberState| {
+            state.generation.is_none() || state.restart_version == record.restart_version(kind)
+        };
+        let site = *self.site_member.borrow();
+        let arbiter = *self.arbiter_member.borrow();
+        has_restarted(Kind::Site, site)
+            && has_restarted(Kind::Arbiter, arbiter)
+            && blocking(|| self.local.check_certificate()).is_ok()
+    }
+
+    /// Describes the restore that this machine is performing.
+    fn restore_progress(&self) -> Option<&'static str> {
+        let member = *self.site_member.borrow();
+        let has_old_data = member.generation > Some(0);
+        member.is_restoring.then_some(if member.has_failed_to_found && has_old_data {
+            "a restore has failed, and is being repeated. To cancel it and keep the previous data, run `meridian recover` on that machine"
+        } else {
+            "a restore is replacing this site's data"
+        })
+    }
+
+    /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
+        problems.extend(self.restore_progress().map(str::to_owned));
+        problems.extend(self.local.rejoin_problem.lock().clone());
+        problems.extend(self.local.second_home_problem());
+        problems.extend(self.local.distrust_problems());
+        problems.extend(self.unacknowledged().iter().map(|path| {
+            let review = match path.extension() {
+                Some(_) => "list them with `meridian lost-writes`",
+                None => "examine or copy this etcd data directory (docs/operations.md), which can be deleted once it is acknowledged",
+            };
+            format!(
+                "{} may have acknowledged writes that the home lacks. On that machine, {review}, then run \
+                 `meridian lost-writes --acknowledge`",
+                path.display()
+            )
+        }));
+        problems
+    }
+
+    /// On a hub, the witnesses that are in contact with it, as `region/name`.
+    pub fn witnesses(&self) -> Option<Vec<String>> {
+        let local = self.hub.get().map(|_| &self.local)?;
+        let record = local.get();
+        let seen = record
+            .machines
+            .iter()
+            .filter(|one| local.has_seen_witness(&one.key));
+        Some(seen.map(|one| one.id().to_string()).collect())
+    }
+
+    /// The saved tails and the kept data directories.
+    pub fn unacknowledged(&self) -> Vec<PathBuf> {
+        self.unacknowledged.lock().clone()
+    }
+
+    /// Takes the saved tails and the kept data directories out of the status. Returns how many there were.
+    pub fn acknowledge(&self) -> Result<usize> {
+        blocking(|| {
+            let count = self.find_unacknowledged();
+            for path in self.hub.get().iter().flat_map(|hub| hub.saved_files()) {
+                let renamed = self
+                    .disk
+                    .rename(&path, &path.with_added_extension("acknowledged"));
+                renamed.with_context(|| format!("cannot rename {}", path.display()))?;
+            }
+            self.site_files()
+                .iter()
+                .try_for_each(MemberFiles::acknowledge)?;
+            self.find_unacknowledged();
+            Ok(count)
+        })
+    }
+
+    pub(crate) fn as_hub(self: &Arc<Self>) -> Result<HubMachine> {
+        let hub = self
+            .hub
+            .get()
+            .context("this node is not a site's machine")?;
+        Ok(HubMachine {
+            driver: self.clone(),
+            local: self.local.clone(),
+            hub: hub.clone(),
+        })
+    }
+
+    fn spawn(self: &Arc<Self>, name: &str, mut duty: impl Duty + 'static, tasks: &TaskGroup) {
+        let this = self.clone();
+        tasks.spawn_until_stopped(name, async move { this.drive(&mut duty).await });
+    }
+
+    /// Never returns.
+    async fn drive<D: Duty>(&self, duty: &mut D) {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, D::RETRY_DELAY_MAX);
+        let subject = duty.subject();
+        loop {
+            let turn = async {
+                let facts = duty.observe().await?;
+                match duty.next(&facts, Instant::now()) {
+                    Next::Do(step) => {
+                        tracing::debug!(?step, "{subject}");
+                        duty.perform(step, &facts).await?;
+                        Ok(STEP_DELAY)
+                    }
+                    Next::Wait(reason) => Err(anyhow::Error::msg(reason)),
+                    Next::Idle => {
+                        self.problems.lock().remove(subject);
+                        backoff.reset();
+                        Ok(D::INTERVAL)
+                    }
+                }
+            };
+            let delay = turn.await.unwrap_or_else(|error| {
+                self.report(subject, format!("{subject}: {error:#}"));
+                backoff.next()
+            });
+            tokio::select! {
+                biased;
+                () = duty.changed() => {}
+                () = sleep(delay) => {}
+            }
+        }
+    }
+
+    fn report(&self, subject: &'static str, text: String) {
+        let before = self.problems.lock().insert(subject, text.clone());
+        if before.as_ref() != Some(&text) {
+            tracing::warn!("{text}");
+        }
+    }
+
+    fn member_state(&self, kind: Kind) -> &watch::Sender<MemberState> {
+        match kind {
+            Kind::Site => &self.site_member,
+            Kind::Arbiter => &self.arbiter_member,
+        }
+    }
+
+    fn site_launch(&self) -> Option<Launch> {
+        Some(self.members.borrow().get(Kind::Site)?.launch.clone())
+    }
+
+    fn site_files(&self) -> Option<MemberFiles> {
+        Some(self.files(&self.members.borrow().get(Kind::Site)?.launch))
+    }
+
+    fn files(&self, launch: &Launch) -> MemberFiles {
+        MemberFiles::new(&self.disk, &launch.dir, launch.kind)
+    }
+
+    /// Lists the files that wait for an operator, and returns their number. Blocks.
+    fn find_unacknowledged(&self) -> usize {
+        let mut paths = self
+            .hub
+            .get()
+            .map(|hub| hub.saved_files())
+            .unwrap_or_default();
+        paths.extend(self.site_files().iter().flat_map(MemberFiles::kept));
+        let count = paths.len();
+        *self.unacknowledged.lock() = paths;
+        count
+    }
+}
+
+/// The driver of a machine that is a hub of an installation.
+#[derive(Clone)]
+pub(crate) struct HubMachine {
+    driver: Arc<Driver>,
+    pub(crate) local: Arc<LocalRecord>,
+    pub(crate) hub: Arc<dyn Hub>,
+}
+
+impl HubMachine {
+    /// What the hub sees, and what the machine has. It needs neither a quorum nor an election.
+    pub(crate) async fn outlook(&self) -> Outlook {
+        let driver = &self.driver;
+        let mut outlook = self.hub.outlook().await;
+        outlook.needs_operator |= driver.repair_needs_operator.load(Relaxed);
+        if !outlook.has_quorum {
+            // A member that has started without a quorum answers no request.
+            let database = blocking(|| driver.site_files()?.best_database(&*driver.etcd));
+            outlook.copy = database.map(
+                |Database {
+                     revision,
+                     generation,
+                     ..
+                 }| {
+                    let Some(generation) = generation else {
+                        return (Epoch::ZERO, revision.get());
+                    };
+                    let estimate = self.hub.epoch_at(revision);
+                    let limit = self
+                        .local
+                        .get()
+                        .last_epoch_of(&self.local.me.region, generation);
+                    (estimate.min(limit.unwrap_or(estimate)), revision.get())
+                },
+            );
+        }
+        outlook
+    }
+
+    /// Like [`Self::outlook`], for any hub. Returns `None` if that does not respond.
+    async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
+        if hub.key == self.local.me.key {
+            Some(self.outlook().await)
+        } else {
+            self.local.outlook_of(hub).await
+        }
+    }
+
+    pub(crate) fn exchange(&self) -> Result<&Arc<Exchange>> {
+        self.driver.exchange.get().context("the hub is starting")
+    }
+
+    /// The region that is or is becoming the home.
+    pub(crate) fn home(&self) -> Option<String> {
+        self.hub.newest_home().map(|(_, home)| home)
+    }
+}

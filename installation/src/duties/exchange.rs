@@ -1,0 +1,3 @@
+//! How settings and reports travel.
+
+pub(crate) mod drive;

@@ -1,0 +1,7 @@
+//! Keeps one etcd member running and in its cluster.
+//!
+//! Each start asks the other machines first. If they have a quorum that does not list this member, or its files are
+//! missing or damaged, it joins them as a learner. That one path serves a new machine, a lost disk and a repair.
+
+pub(super) mod drive;
+pub(crate) mod plan;

@@ -1,0 +1,500 @@
+//! Decides the member's next step.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use meridian_home::cluster::MemberInfo;
+use meridian_keyspace::Revision;
+use meridian_runtime::address::HostPort;
+use tokio::time::Instant;
+
+use crate::duties::Next;
+use crate::etcd::{
+    Kind, Launch, MemberConfig,
+    api::{Exit, STOP_TIMEOUT, Status, View, client_address, minor},
+    files::{Contents, Origin},
+    split_name,
+};
+
+/// A member that is removed from a cluster that goes on to exist waits this long, so that a repair or its machine's
+/// removal can finish.
+const REJOIN_DELAY: Duration = Duration::from_secs(60);
+
+/// etcd refuses changes of its members for 5 s after one has connected.
+pub(crate) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A learner that never catches up blocks all others. Enough to receive 8 GiB at 15 MB/s.
+pub(crate) const LEARNER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Enough to hand over the leadership. etcd would then wait 7 s for the hub's watches, and the home would fail over.
+pub(crate) const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Longer than a normal start or join. Until then, a wait is no reason to advise a command.
+const ADVICE_DELAY: Duration = Duration::from_secs(20);
+
+/// Time for a member to start, and for its cluster to elect a leader.
+pub(crate) const ELECTION_TIME: Duration = Duration::from_secs(10);
+
+/// The time between the turns of two members that must restart. Each checks the others twice in it.
+const TURN_TIME: Duration = Duration::from_secs(4);
+
+/// A member then restarts even if that costs the quorum, because a removed machine may still be connected to it.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How many times in a row etcd must report damaged files.
+const DAMAGED_EXITS: u32 = 2;
+
+pub(crate) struct Facts {
+    /// `None` if this machine is not to run the member.
+    pub(crate) config: Option<MemberConfig>,
+    pub(crate) files: Contents,
+    pub(crate) process: ProcessState,
+    /// The other members that are part of a quorum of the configured generation. Not asked while this one is, too,
+    /// unless it must restart.
+    pub(crate) quorum: Vec<(HostPort, View)>,
+    /// Whether it has run since before the removal of a machine, or with a replaced root.
+    pub(crate) must_restart: bool,
+    /// Whether it is no longer configured, and a quorum of the others no longer lists it. etcd may not notice that.
+    pub(crate) is_removed: bool,
+    /// What a repair has prepared.
+    pub(crate) replacement: Option<Replacement>,
+}
+
+impl Facts {
+    /// Whether the member can do nothing until members that it has last seen return.
+    pub(crate) fn lacks_peers(&self) -> bool {
+        let is_voting = matches!(self.process, ProcessState::Voting(..));
+        !is_voting
+            && self.quorum.is_empty()
+            && !self.files.others.is_empty()
+            && self.files.permit.is_none()
+    }
+}
+
+pub(crate) enum ProcessState {
+    Stopped,
+    Ended(Exit),
+    /// It runs with other settings than the configured ones.
+    Outdated,
+    /// It runs, but does not respond. A member that has started without a quorum is like that.
+    Silent,
+    /// It responds, but is a learner or has no quorum.
+    Waiting,
+    Voting(View, Program),
+}
+
+/// The installed etcd, compared with the running one.
+pub(crate) enum Program {
+    Unchanged,
+    Unusable(String),
+    Replaced(Upgrade),
+}
+
+/// Another version of etcd has been installed.
+pub(crate) struct Upgrade {
+    pub(crate) from: String,
+    pub(crate) to: String,
+    /// The members that respond, by id.
+    pub(crate) members: BTreeMap<u64, Status>,
+}
+
+/// A data directory with which the member founds its site's next cluster. The other members then join that.
+#[derive(Clone, Debug)]
+pub(crate) struct Replacement {
+    pub(crate) data: PathBuf,
+    /// The member for which it was made.
+    pub(crate) launch: Launch,
+    /// The revision at which the old cluster must end. `None` if the member's data must be unusable.
+    pub(crate) last: Option<Revision>,
+    /// Whether the old data may have the last copy of an acknowledged write.
+    pub(crate) keep: bool,
+    pub(crate) requested: Instant,
+}
+
+#[derive(Debug)]
+pub(crate) enum Step {
+    FinishReplacement,
+    /// Makes the stopped member's database that of a new cluster.
+    FoundFromOwnData,
+    FoundFromSetAside,
+    FoundFromRestored,
+    StartEmpty,
+    Resume,
+    /// Sets the data aside, replaces this machine's entry in the member list with a learner, and starts that.
+    Join {
+        via: HostPort,
+        old_entry: Option<u64>,
+        others: Vec<HostPort>,
+        keep: bool,
+    },
+    /// With authentication only the leader can promote, so each of `via` is tried.
+    Promote {
+        id: u64,
+        via: Vec<HostPort>,
+    },
+    DropPermit,
+    SaveOthers(Vec<HostPort>),
+    SetPeerUrl(u64),
+    /// Removes the first of these members that etcd lets go. It refuses a removal that would end its quorum.
+    RemoveAny(Vec<MemberInfo>),
+    Stop(Duration),
+    /// Stops a voter, and resumes it without waiting for the others, which may be restarting too.
+    Restart,
+    Replace(Box<Replacement>),
+    RejectReplacement(&'static str),
+}
+
+#[derive(Default)]
+pub(crate) struct Planner {
+    /// The cluster in which this member last had a quorum, and when.
+    last_seen: Option<(u64, Instant)>,
+    /// When it has last asked to become a voter.
+    last_promotion: Option<Instant>,
+    damaged_exits: u32,
+    /// A learner, and since when it is one.
+    learner: Option<(u64, Instant)>,
+    needs_snapshot: bool,
+    /// Since when the member has not been a voter in a quorum.
+    waiting_since: Option<Instant>,
+    /// Since when it must restart.
+    due_since: Option<Instant>,
+    /// Since when all other voters have worked while that is so.
+    complete_since: Option<Instant>,
+}
+
+impl Planner {
+    /// Whether the member has no usable data, and may found a cluster from the home's snapshot.
+    pub(crate) fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot
+    }
+
+    /// Reports that the member's data has been replaced or set aside.
+    pub(crate) fn data_replaced(&mut self) {
+        *self = Self {
+            waiting_since: self.waiting_since,
+            ..Self::default()
+        };
+    }
+
+    /// Adds `advice` to `problem` if the member has waited for unusually long.
+    pub(crate) fn describe(&self, problem: &str, advice: &str, now: Instant) -> String {
+        if self
+            .waiting_since
+            .is_some_and(|since| now - since > ADVICE_DELAY)
+        {
+            format!("{problem}. {advice}")
+        } else {
+            problem.to_owned()
+        }
+    }
+
+    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        let Some(config) = &facts.config else {
+            return self.leave(facts, now);
+        };
+        let is_waiting = !matches!(facts.process, ProcessState::Voting(..));
+        self.waiting_since = is_waiting.then(|| self.waiting_since.unwrap_or(now));
+        if let ProcessState::Ended(exit) = &facts.process {
+            self.damaged_exits = if exit.is_damaged {
+                self.damaged_exits + 1
+            } else {
+                0
+            };
+        }
+        if let Some(replacement) = &facts.replacement
+            && let Some(next) = self.replace(replacement, config, facts, now)
+        {
+            return next;
+        }
+        if self.has_turn(config, facts, now) {
+            return Next::Do(if is_waiting {
+                Step::Stop(RESTART_TIMEOUT)
+            } else {
+                Step::Restart
+            });
+        }
+        match &facts.process {
+            ProcessState::Stopped => self.start(config, facts, now),
+            ProcessState::Ended(exit) => Next::wait(&exit.message),
+            ProcessState::Outdated => Next::Do(Step::Stop(RESTART_TIMEOUT)),
+            ProcessState::Waiting | ProcessState::Voting(..) if facts.files.permit.is_some() => {
+                Next::Do(Step::DropPermit)
+            }
+            ProcessState::Silent | ProcessState::Waiting => self.catch_up(config, facts, now),
+            ProcessState::Voting(view, program) => {
+                self.damaged_exits = 0;
+                self.needs_snapshot = false;
+                self.last_seen = Some((view.cluster_id, now));
+                match (self.maintain(config, &facts.files, view, now), program) {
+                    (Some(step), _) => Next::Do(step),
+                    (None, Program::Unusable(problem)) => Next::wait(problem),
+                    (None, Program::Replaced(upgrade)) => restart_for(upgrade, view),
+                    (None, Program::Unchanged) => Next::Idle,
+                }
+            }
+        }
+    }
+
+    /// Whether a member that must restart does so now. Voters go in the order of their ids.
+    fn has_turn(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> bool {
+        planted!(KeepsConnectionsOfARemovedMachine, return false);
+        let complete_since = self.complete_since.take().unwrap_or(now);
+        self.due_since = facts.must_restart.then(|| self.due_since.unwrap_or(now));
+        match (self.due_since, &facts.process) {
+            (None, _) => false,
+            (Some(since), _) if now - since > TURN_TIMEOUT => true,
+            (_, ProcessState::Voting(view, _))
+                if view.members.iter().any(|one| is_removed(one, config)) =>
+            {
+                false
+            }
+            // Two members have no quorum during either restart.
+            (_, ProcessState::Voting(view, _)) if view.voters().count() < 3 => true,
+            (_, ProcessState::Voting(view, _)) => {
+                planted!(RestartsAllMembersAtOnce, return true);
+                let works = |id| {
+                    id == view.member_id
+                        || facts.quorum.iter().any(|(_, other)| other.member_id == id)
+                };
+                self.complete_since = view
+                    .voters()
+                    .all(|one| works(one.id))
+                    .then_some(complete_since);
+                let earlier = view.voters().filter(|one| one.id < view.member_id);
+                let delay: Duration = earlier.map(|_| TURN_TIME).sum();
+                self.complete_since
+                    .is_some_and(|since| now - since >= delay)
+            }
+            _ => self
+                .waiting_since
+                .is_some_and(|since| now - since > ELECTION_TIME),
+        }
+    }
+
+    fn start(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> Next<Step> {
+        let launch = &config.launch;
+        let files = &facts.files;
+        self.needs_snapshot = false;
+        if files.has_next {
+            return Next::Do(Step::FinishReplacement);
+        }
+        let has_data = files.has_data && files.generation == launch.generation;
+        let is_usable = has_data && self.damaged_exits < DAMAGED_EXITS;
+        if let Some((via, view)) = facts.quorum.first() {
+            let entry = view.find(launch);
+            let was_member =
+                |(id, at): (u64, Instant)| id == view.cluster_id && now - at < REJOIN_DELAY;
+            return match entry {
+                Some(_) if is_usable => Next::Do(Step::Resume),
+                None if self.last_seen.is_some_and(was_member) => {
+                    Next::wait("it was removed from its cluster, and will join again")
+                }
+                _ => Next::Do(Step::Join {
+                    via: via.clone(),
+                    old_entry: entry.map(|entry| entry.id),
+                    others: others_in(view, launch),
+                    keep: launch.kind == Kind::Site && may_be_last_copy(files, launch),
+                }),
+            };
+        }
+        let may_found = match files.permit {
+            Some(Origin::OwnData) => return Next::Do(Step::FoundFromOwnData),
+            Some(Origin::SetAside) => return Next::Do(Step::FoundFromSetAside),
+            Some(Origin::Restored) => return Next::Do(Step::FoundFromRestored),
+            Some(Origin::Empty) if !has_data => return Next::Do(Step::StartEmpty),
+            Some(Origin::Snapshot) => true,
+            Some(Origin::Empty) | None => known_others(config, files).is_empty(),
+        };
+        self.needs_snapshot = launch.kind == Kind::Site && !is_usable && may_found;
+        match launch.kind {
+            // The files may only have seemed damaged.
+            _ if has_data => Next::Do(Step::Resume),
+            Kind::Site if may_found => {
+                Next::wait("it has no data, and waits for a snapshot of the home")
+            }
+            Kind::Site | Kind::Arbiter => self.without_quorum(
+                "it has no data, and the other members have no quorum",
+                launch.kind,
+                now,
+            ),
+        }
+    }
+
+    /// Decides for a running member that is not a voter in a quorum.
+    fn catch_up(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> Next<Step> {
+        let Some((_, view)) = facts.quorum.first() else {
+            return self.without_quorum(
+                "its cluster has no leader, or rejects this node's login",
+                config.launch.kind,
+                now,
+            );
+        };
+        match view.find(&config.launch) {
+            None => Next::Do(Step::Stop(RESTART_TIMEOUT)),
+            Some(entry) if entry.is_learner => {
+                self.last_promotion = Some(now);
+                Next::Do(Step::Promote {
+                    id: entry.id,
+                    via: facts.quorum.iter().map(|(via, _)| via.clone()).collect(),
+                })
+            }
+            Some(_) => Next::wait("it is catching up"),
+        }
+    }
+
+    fn without_quorum(&self, problem: &str, kind: Kind, now: Instant) -> Next<Step> {
+        let place = match kind {
+            Kind::Site => "here",
+            Kind::Arbiter => "on the machine that `meridian status` names",
+        };
+        let advice = format!("If most members are lost for good, run `meridian recover` {place}");
+        Next::Wait(self.describe(problem, &advice, now))
+    }
+
+    fn maintain(
+        &mut self,
+        config: &MemberConfig,
+        files: &Contents,
+        view: &View,
+        now: Instant,
+    ) -> Option<Step> {
+        let launch = &config.launch;
+        let others = others_in(view, launch);
+        if others != files.others {
+            return Some(Step::SaveOthers(others));
+        }
+        let url = launch.peer_url();
+        if !view
+            .members
+            .iter()
+            .any(|member| member.peer_urls.contains(&url))
+        {
+            return Some(Step::SetPeerUrl(view.member_id));
+        }
+        let learner = view.members.iter().find(|member| member.is_learner);
+        self.learner = learner.map(|learner| match self.learner {
+            Some((id, since)) if id == learner.id => (id, since),
+            _ => (learner.id, now),
+        });
+        let is_unwanted = |member: &&MemberInfo| {
+            let is_abandoned =
+                |(id, since): (u64, Instant)| id == member.id && now - since > LEARNER_TIMEOUT;
+            is_removed(member, config) || self.learner.is_some_and(is_abandoned)
+        };
+        let unwanted: Vec<_> = view.members.iter().filter(is_unwanted).cloned().collect();
+        (!unwanted.is_empty()).then_some(Step::RemoveAny(unwanted))
+    }
+
+    /// Removes a member that is no longer configured from its cluster, and stops it. Its files stay.
+    fn leave(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        // A member may have become a voter just as its machine was removed.
+        let last_vote = self.last_seen.map(|(_, at)| at).max(self.last_promotion);
+        let has_time = last_vote.is_some_and(|at| now - at < REMOVAL_TIMEOUT);
+        match &facts.process {
+            ProcessState::Stopped | ProcessState::Ended(_) => {
+                *self = Self::default();
+                Next::Idle
+            }
+            ProcessState::Voting(view, _) if has_time && view.members.len() > 1 => {
+                let own = view.members.iter().filter(|one| one.id == view.member_id);
+                Next::Do(Step::RemoveAny(own.cloned().collect()))
+            }
+            ProcessState::Silent | ProcessState::Waiting if has_time && !facts.is_removed => {
+                Next::wait("it needs a quorum to leave its cluster")
+            }
+            ProcessState::Voting(..)
+            | ProcessState::Silent
+            | ProcessState::Waiting
+            | ProcessState::Outdated => Next::Do(Step::Stop(STOP_TIMEOUT)),
+        }
+    }
+
+    /// Ends the old cluster, so that no other member can continue it. Of two members that try this at once, etcd
+    /// removes one first, and that one can do nothing more. Returns `None` while the member has no quorum for it.
+    fn replace(
+        &self,
+        replacement: &Replacement,
+        config: &MemberConfig,
+        facts: &Facts,
+        now: Instant,
+    ) -> Option<Next<Step>> {
+        let replace = Step::Replace(Box::new(replacement.clone()));
+        let step = match (&facts.process, replacement.last) {
+            _ if replacement.launch != config.launch => {
+                Step::RejectReplacement("the member's settings have changed")
+            }
+            (ProcessState::Voting(..), None) => Step::RejectReplacement("the member has started"),
+            (_, None) if !self.needs_snapshot || !facts.quorum.is_empty() => {
+                Step::RejectReplacement("the site's other members have a quorum")
+            }
+            (_, None) => replace,
+            (ProcessState::Voting(view, _), Some(_)) if view.members.len() == 1 => replace,
+            _ if now - replacement.requested > REMOVAL_TIMEOUT => {
+                Step::RejectReplacement("this node's member cannot remove the site's other members")
+            }
+            (ProcessState::Voting(view, _), Some(_)) => {
+                planted!(LeavesTheOldCluster, return Some(Next::Do(replace)));
+                let others = view.members.iter().filter(|one| one.id != view.member_id);
+                Step::RemoveAny(others.cloned().collect())
+            }
+            (_, Some(_)) => return None,
+        };
+        Some(Next::Do(step))
+    }
+}
+
+fn is_removed(member: &MemberInfo, config: &MemberConfig) -> bool {
+    // A member that has never started has no name.
+    let name = split_name(&member.name).0;
+    config
+        .removed
+        .iter()
+        .any(|old| old == name || member.peer_urls.contains(old))
+}
+
+/// Whether `others` working voters are a quorum after the removal of one more voter, but not before.
+pub(crate) fn needs_vote_to_remove(view: &View, others: usize) -> bool {
+    others * 2 == view.voters().count()
+}
+
+/// The other members' client ports: those configured, and those last seen in the cluster.
+pub(crate) fn known_others(config: &MemberConfig, files: &Contents) -> Vec<HostPort> {
+    let mut all = files.others.clone();
+    all.retain(|known| !config.others.contains(known));
+    all.extend_from_slice(&config.others);
+    all.retain(|other| *other != config.launch.client);
+    all
+}
+
+/// The data of a member that had no peers, or that a recovery has left out, may be in no other member.
+fn may_be_last_copy(files: &Contents, launch: &Launch) -> bool {
+    planted!(DiscardsDataThatWasLeftOut, return false);
+    files.others.is_empty() || files.generation != launch.generation
+}
+
+fn others_in(view: &View, launch: &Launch) -> Vec<HostPort> {
+    let all = view.members.iter().filter_map(client_address);
+    all.filter(|other| *other != launch.client).collect()
+}
+
+/// Members restart in the order of their ids, each while all others are healthy.
+fn restart_for(Upgrade { from, to, members }: &Upgrade, view: &View) -> Next<Step> {
+    let distance = minor(to)
+        .zip(minor(from))
+        .and_then(|(to, from)| to.checked_sub(from));
+    if distance.is_none_or(|distance| distance > 1) {
+        return Next::Wait(format!(
+            "etcd {from} cannot be replaced by {to}. Install the same or the next minor version"
+        ));
+    }
+    let is_ready = |member: &MemberInfo| {
+        members.get(&member.id).is_some_and(|status| {
+            status.has_leader && (member.id >= view.member_id || status.version == *to)
+        })
+    };
+    match view.members.iter().find(|member| !is_ready(member)) {
+        Some(MemberInfo { name, .. }) => Next::Wait(format!(
+            "the upgrade to etcd {to} waits for member {name}, which is down or comes first"
+        )),
+        None => Next::Do(Step::Stop(RESTART_TIMEOUT)),
+    }
+}

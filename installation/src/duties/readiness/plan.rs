@@ -1,0 +1,170 @@
+//! Decides whether the machine has started during an outage.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    duties::rollout::plan::Health,
+    etcd::Kind,
+    keys::PublicKey,
+    record::{Machine, Record},
+};
+
+/// How long a machine waits before it takes a lack of quorum for an outage. Longer than an election or a failover.
+pub(crate) const OUTAGE_DELAY: Duration = Duration::from_secs(8);
+
+/// How one of the machine's etcd members is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberHealth {
+    /// It is a voter in a quorum, or the machine has no such member.
+    Good,
+    /// It runs, and no other member that it reaches has a quorum.
+    LacksPeers,
+    /// It does not run, or has to catch up with the others.
+    Behind,
+}
+
+#[derive(Clone)]
+pub(crate) struct Facts {
+    pub(crate) record: Arc<Record>,
+    pub(crate) me: Machine,
+    pub(crate) site: MemberHealth,
+    pub(crate) arbiter: MemberHealth,
+    /// The node's health, apart from its members.
+    pub(crate) node: Health,
+    pub(crate) is_elected: bool,
+    pub(crate) home: Option<String>,
+    /// Whether any hub reports that a home works.
+    pub(crate) has_working_home: bool,
+    /// The other machines that respond, or whose host refuses connections because no node runs there. A machine that is
+    /// silent may be working behind a partition.
+    pub(crate) reachable: Vec<PublicKey>,
+}
+
+impl Facts {
+    /// Whether this machine does all that it can, and what it lacks is known to be missing on the others too.
+    pub(crate) fn is_outage(&self) -> bool {
+        let region = &self.me.region;
+        for (kind, member) in [(Kind::Site, self.site), (Kind::Arbiter, self.arbiter)] {
+            let is_excused = match member {
+                MemberHealth::Good => true,
+                MemberHealth::LacksPeers => {
+                    self.reaches_majority(|one| one.is_member(kind, region))
+                }
+                MemberHealth::Behind => false,
+            };
+            if !is_excused {
+                return false;
+            }
+        }
+        match self.node {
+            Health::Broken(_) => false,
+            Health::Good => true,
+            // A hub can do nothing without its cluster.
+            _ if self.site == MemberHealth::LacksPeers => true,
+            // The mirror runs on the elected hub.
+            Health::Degraded(_) if !self.is_elected => true,
+            Health::Degraded(_) | Health::Down(_) => self.is_home_down(),
+        }
+    }
+
+    fn is_home_down(&self) -> bool {
+        let home = self.home.as_ref().unwrap_or(&self.record.first);
+        let hubs: Vec<_> = self.record.site(home).collect();
+        !self.has_working_home
+            && !self.reachable.is_empty()
+            && self.reaches_majority(|one| hubs.contains(&one))
+    }
+
+    fn reaches_majority(&self, selects: impl Fn(&Machine) -> bool) -> bool {
+        let all: Vec<_> = self.record.started().filter(|one| selects(one)).collect();
+        let is_reached =
+            |one: &Machine| one.key == self.me.key || self.reachable.contains(&one.key);
+        all.iter().filter(|one| is_reached(one)).count() * 2 > all.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MemberHealth::*, *};
+    use crate::record::{Role, tests::machine};
+
+    /// Three machines in the home `us`, three in `eu`, and a witness. The first of each region has a seat at the arbiter.
+    fn facts(me: usize, reachable: &[usize]) -> Facts {
+        let mut record = Record::default();
+        for (index, region) in ["us", "us", "us", "eu", "eu", "eu", "ap"]
+            .iter()
+            .enumerate()
+        {
+            let role = if index < 6 { Role::Site } else { Role::Witness };
+            let mut one = machine(region, &format!("m{index}"), role);
+            one.state.has_started = true;
+            one.state.in_arbiter = index % 3 == 0;
+            record.machines.push(one);
+        }
+        Facts {
+            me: record.machines[me].clone(),
+            reachable: reachable
+                .iter()
+                .map(|at| record.machines[*at].key.clone())
+                .collect::<Vec<_>>(),
+            record: Arc::new(record),
+            site: Good,
+            arbiter: Good,
+            node: Health::Down(String::new()),
+            is_elected: true,
+            home: Some("us".to_owned()),
+            has_working_home: false,
+        }
+    }
+
+    #[test]
+    fn member_without_a_quorum_is_excused_only_if_it_runs_and_is_not_cut_off() {
+        for (site, reachable, expected) in [
+            (LacksPeers, &[4][..], true),
+            (LacksPeers, &[0, 1, 2], false),
+            (Behind, &[0, 1, 2, 4, 5], false),
+        ] {
+            let facts = Facts {
+                site,
+                has_working_home: true,
+                ..facts(3, reachable)
+            };
+            assert_eq!(facts.is_outage(), expected, "{site:?}, {reachable:?}");
+        }
+        for (arbiter, reachable, expected) in [
+            (LacksPeers, &[0][..], true),
+            (LacksPeers, &[1, 4], false),
+            (Behind, &[0, 3], false),
+        ] {
+            let facts = Facts {
+                arbiter,
+                node: Health::Good,
+                ..facts(6, reachable)
+            };
+            assert_eq!(facts.is_outage(), expected, "{arbiter:?}, {reachable:?}");
+        }
+    }
+
+    #[test]
+    fn node_that_does_not_serve_is_excused_only_if_the_home_is_known_to_be_down() {
+        assert!(facts(3, &[0, 1]).is_outage());
+        assert!(!facts(3, &[0, 4, 5]).is_outage());
+        assert!(!facts(0, &[]).is_outage());
+        let mut loading = facts(3, &[0, 1, 2]);
+        loading.has_working_home = true;
+        assert!(!loading.is_outage());
+    }
+
+    #[test]
+    fn mirror_that_does_not_work_holds_up_only_the_hub_that_runs_it() {
+        for is_elected in [false, true] {
+            let facts = Facts {
+                node: Health::Degraded(String::new()),
+                has_working_home: true,
+                is_elected,
+                ..facts(3, &[0, 1, 2, 4, 5])
+            };
+            assert_eq!(facts.is_outage(), !is_elected);
+        }
+    }
+}

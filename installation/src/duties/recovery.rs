@@ -1,0 +1,7 @@
+//! Decides what `meridian recover` and `meridian restore` do (decision 0035).
+//!
+//! Each action is one new record. The members and the hubs follow it as they follow any other, so it finishes even if
+//! the command or the node is interrupted.
+
+pub(super) mod drive;
+pub(crate) mod plan;

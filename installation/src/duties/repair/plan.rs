@@ -1,0 +1,221 @@
+//! Decides the repair's next step.
+
+use std::time::Duration;
+
+use meridian_keyspace::Revision;
+use meridian_site::{Comparison, LostWrites};
+use tokio::time::Instant;
+
+use crate::duties::Next;
+use crate::hub::HomeState;
+
+/// The time for a mirror to check new data. Until then, the hub may still report on the old data.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+pub(crate) struct Facts {
+    /// Whether the member has no usable data, and may found a cluster.
+    pub(crate) needs_snapshot: bool,
+    pub(crate) comparison: Comparison,
+    pub(crate) is_managed: bool,
+    /// Whether a recovery is making this site the home.
+    pub(crate) is_recovering: bool,
+    /// Whether an earlier repair has left files.
+    pub(crate) has_leftovers: bool,
+    /// This and `home` are asked only if there is a [`Facts::need`].
+    pub(crate) is_paused: bool,
+    pub(crate) home: Option<HomeState>,
+}
+
+/// Why the site needs new data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    Unusable,
+    /// The home has compacted the revision after this one.
+    Outdated(Revision),
+    Diverged(LostWrites),
+}
+
+impl Need {
+    /// The last revision of the data that is replaced.
+    pub(crate) fn last_revision(self) -> Option<Revision> {
+        match self {
+            Self::Unusable => None,
+            Self::Outdated(last) => Some(last),
+            Self::Diverged(lost) => Some(Revision::new(lost.divergence.last)),
+        }
+    }
+}
+
+impl Facts {
+    pub(crate) fn need(&self) -> Option<Need> {
+        match self.comparison {
+            _ if self.is_recovering => None,
+            _ if self.needs_snapshot => Some(Need::Unusable),
+            Comparison::Diverged(lost) => Some(Need::Diverged(lost)),
+            Comparison::Outdated(last) => Some(Need::Outdated(last)),
+            Comparison::Unknown | Comparison::Following | Comparison::Different => None,
+        }
+    }
+}
+
+/// Where the new data comes from.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Source {
+    Rewind,
+    Download,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Step {
+    Save(LostWrites),
+    Rewind(LostWrites),
+    Download,
+    Replace {
+        need: Need,
+        source: Source,
+        keep: bool,
+    },
+    /// A download that was left must not be resumed once this site has confirmed later writes.
+    RemoveLeftovers,
+}
+
+/// The result of a step.
+pub(crate) enum Outcome {
+    Saved,
+    /// The lost revisions cannot be listed, so only the old data directory has them.
+    NotSaved,
+    Prepared(Source),
+    CannotRewind,
+    Replaced(Instant),
+    Failed(String),
+}
+
+struct Attempt {
+    need: Need,
+    keep: bool,
+    step: Step,
+}
+
+#[derive(Default)]
+pub(crate) struct Planner {
+    attempt: Option<Attempt>,
+    replaced: Option<Instant>,
+    /// Why the last attempt has failed.
+    failure: Option<String>,
+    needs_operator: bool,
+}
+
+impl Planner {
+    /// Whether the site differs from the home in a way that no repair removes by itself.
+    pub(crate) fn needs_operator(&self) -> bool {
+        self.needs_operator
+    }
+
+    /// Whether the current attempt has to keep the old data directory.
+    pub(crate) fn keeps_data(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.keep)
+    }
+
+    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        let attempt = self.attempt.take();
+        self.needs_operator = false;
+        if self.replaced.is_some_and(|at| now - at < SETTLE_TIME) {
+            return Next::Idle;
+        }
+        let (Some(need), Some(home)) = (facts.need(), &facts.home) else {
+            return match facts.comparison {
+                Comparison::Following if facts.has_leftovers => Next::Do(Step::RemoveLeftovers),
+                Comparison::Different if !facts.is_recovering => self.doubt(
+                    "its etcd differs from the home for an unknown reason, and may have the last copy of a write",
+                    facts,
+                ),
+                // A failed repair command can leave etcd stopped, and then its message matters most.
+                Comparison::Unknown if !facts.is_managed => self.failure.clone().map_or(Next::Idle, Next::Wait),
+                _ => {
+                self.failure = None;
+                Next::Idle
+                }
+            };
+        };
+        match home {
+            _ if facts.is_paused => Next::wait("repairs are paused"),
+            HomeState::Here => Next::wait(
+                "it is still the home. Unless another site takes over, run `meridian recover` on a machine that has the data, or restore a backup",
+            ),
+            HomeState::Unavailable(problem) => Next::wait(problem),
+            HomeState::Restored => self.doubt(
+                "the home may have been restored from a backup, and this site may have the last copy of later writes. \
+                 If so, run `meridian recover` at the home",
+                facts,
+            ),
+            HomeState::RestoredHere if !facts.is_managed => self.doubt(
+                "its etcd seems to have been restored from a backup. To make it the home, run `meridian move pause` and `meridian recover` here",
+                facts,
+            ),
+            HomeState::RestoredHere => self.doubt("its etcd seems to have been restored from a backup", facts),
+            HomeState::Elsewhere => {
+                let attempt = attempt.filter(|attempt| attempt.need == need);
+                Next::Do(self.attempt.insert(attempt.unwrap_or(Attempt::new(need))).step)
+            }
+        }
+    }
+
+    pub(crate) fn handle(&mut self, outcome: Outcome) {
+        let Some(attempt) = &mut self.attempt else {
+            return;
+        };
+        attempt.keep |= matches!(outcome, Outcome::NotSaved);
+        match (outcome, attempt.need) {
+            (Outcome::Saved | Outcome::NotSaved, Need::Diverged(lost)) => {
+                attempt.step = Step::Rewind(lost)
+            }
+            (Outcome::Saved | Outcome::NotSaved | Outcome::CannotRewind, _) => {
+                attempt.step = Step::Download
+            }
+            (Outcome::Prepared(source), need) => {
+                let keep = attempt.keep;
+                attempt.step = Step::Replace { need, source, keep };
+            }
+            (Outcome::Replaced(at), _) => {
+                self.attempt = None;
+                self.failure = None;
+                self.replaced = Some(at);
+            }
+            (Outcome::Failed(reason), _) => {
+                self.attempt = None;
+                self.failure = Some(reason);
+            }
+        }
+    }
+
+    fn doubt(&mut self, reason: &str, facts: &Facts) -> Next<Step> {
+        self.needs_operator = true;
+        let fix = if facts.is_managed {
+            "run `meridian recover` here"
+        } else {
+            "save a snapshot of it and run `meridian mirror bootstrap`"
+        };
+        Next::Wait(format!(
+            "{reason}. To replace this site's data with the home's, {fix}"
+        ))
+    }
+}
+
+impl Attempt {
+    fn new(need: Need) -> Self {
+        Self {
+            need,
+            // Nobody has read damaged files, so nobody can say what only they contain.
+            keep: need == Need::Unusable,
+            step: first_step(need),
+        }
+    }
+}
+
+fn first_step(need: Need) -> Step {
+    planted!(RepairsWithoutSaving, return Step::Download);
+    match need {
+        Need::Diverged(lost) => Step::Save(lost),
+        Need::Unusable | Need::Outdated(_) => Step::Download,
+    }
+}

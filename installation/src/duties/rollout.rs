@@ -1,0 +1,6 @@
+//! Brings new settings into force on one machine. If they need a restart, the machine waits for its `turn`.
+
+pub(super) mod drive;
+pub(crate) mod editor;
+pub(crate) mod plan;
+pub(crate) mod turn;

@@ -1,0 +1,175 @@
+//! Checks settings on this machine before they are stored or used.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use anyhow::{Result, bail, ensure};
+use async_trait::async_trait;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_conf::Inherited;
+use meridian_runtime::unix_ms;
+use tokio::sync::Mutex;
+
+use super::plan::Health;
+use crate::{
+    directory::Directory,
+    disk::blocking,
+    record::{Machine, Role},
+    settings::{Edit, SharedSettings, Values, progress::Summary},
+};
+
+/// What settings need from the node on this machine.
+#[async_trait]
+pub trait LocalNode: Send + Sync {
+    /// Checks the configuration that the node would have with these settings. If it `runs_here`, also checks that
+    /// this machine has the ports and paths.
+    async fn check(&self, inherited: Inherited, runs_here: bool) -> Result<()>;
+
+    /// Loads the configuration, and applies what needs no restart. Blocks.
+    fn reload(&self) -> Result<()>;
+
+    /// The settings that the machine's own file or environment overrides, with secrets hidden. Blocks.
+    fn overrides(&self) -> BTreeMap<String, String>;
+
+    /// How the node is doing, apart from its etcd members.
+    fn health(&self) -> Health;
+
+    /// Whether etcd has the password in the hubs' file, or needs none. `None` if the users are not known now.
+    async fn has_valid_password(&self) -> Option<bool>;
+
+    /// Moves the home from this node's site to another.
+    async fn switch_over(&self, to: &str) -> Result<()>;
+}
+
+/// Checks and changes the settings in a directory.
+pub struct Editor {
+    dir: Directory,
+    pub(crate) node: Arc<dyn LocalNode>,
+    /// Held while the files of a candidate exist.
+    checking: Mutex<()>,
+}
+
+impl Editor {
+    /// `node` belongs to `dir`, and need not run.
+    pub fn new(dir: Directory, node: Arc<dyn LocalNode>) -> Self {
+        Self {
+            dir,
+            node,
+            checking: Mutex::default(),
+        }
+    }
+
+    /// Chooses the settings for a start of the node: the newest that may work here.
+    pub async fn prepare_start(&self) -> Result<()> {
+        self.dir
+            .prepare_start(async |values| self.objection(values, true).await.is_none())
+            .await
+    }
+
+    /// Handles a start that has failed. Returns whether the next one would have other settings.
+    pub async fn find_other_settings(&self, reason: String) -> Result<bool> {
+        self.dir
+            .find_other_settings(reason, async |values| {
+                self.objection(values, true).await.is_none()
+            })
+            .await
+    }
+
+    /// Changes the settings of a hub that does not run. The caller must hold [`Directory::try_lock`].
+    pub async fn edit_stopped(&self, edit: &Edit, is_dry_run: bool) -> Result<Summary> {
+        let (record, me) = self.dir.record()?;
+        ensure!(
+            me.role == Role::Site,
+            "no hub responds. Start one, or run the command on a machine with the role site"
+        );
+        let old = self.dir.settings_with_secrets(&me)?;
+        let mut new = old.clone();
+        let changes = new.edit(edit, &record, true, unix_ms())?;
+        self.check_change(&old, &new, &me).await?;
+        if !is_dry_run {
+            self.dir.store_settings(&new)?;
+        }
+        Ok(Summary {
+            version: new.version(),
+            values: new.displayed(),
+            changes,
+            machines: Vec::new(),
+        })
+    }
+
+    /// Fails if `new` has a problem in some region that `old` has not. An earlier problem must not block other changes.
+    pub(crate) async fn check_change(
+        &self,
+        old: &SharedSettings,
+        new: &SharedSettings,
+        me: &Machine,
+    ) -> Result<()> {
+        let mut regions = new.regions();
+        // The empty name stands for the regions without settings of their own.
+        regions.extend([me.region.as_str(), ""]);
+        for region in regions {
+            let there = Machine {
+                region: region.to_owned(),
+                ..me.clone()
+            };
+            let runs_here = region == me.region;
+            let before = old.values_for(&there);
+            let after = new.values_for(&there);
+            for (key, value) in &after {
+                ensure!(
+                    !key.ends_with(".cert")
+                        || before.get(key) == Some(value)
+                        || is_valid_now(value) != Some(false),
+                    "{key}: the certificate has expired or is not valid yet, so clients would refuse it. Use a current one"
+                );
+            }
+            if after != before
+                && let Some(problem) = self.objection(&after, runs_here).await
+                && self.objection(&before, runs_here).await.as_ref() != Some(&problem)
+            {
+                match region {
+                    "" => bail!("{problem}"),
+                    _ if runs_here => bail!("on {}, {problem}", me.id()),
+                    _ => bail!("in {region}, {problem}"),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why `values` would not work. See [`LocalNode::check`].
+    pub(crate) async fn objection(&self, values: &Values, runs_here: bool) -> Option<String> {
+        let _checking = self.checking.lock().await;
+        let checked = match blocking(|| self.dir.candidate_configuration(values)) {
+            Ok(inherited) => self.node.check(inherited, runs_here).await,
+            Err(error) => Err(error),
+        };
+        let removed = blocking(|| self.dir.remove_candidate());
+        checked.and(removed).err().map(|error| format!("{error:#}"))
+    }
+}
+
+/// Returns `None` unless `file` starts with a certificate.
+fn is_valid_now(file: &toml::Value) -> Option<bool> {
+    let text = BASE64_STANDARD.decode(file.as_str()?).ok()?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;
+    Some(pem.parse_x509().ok()?.validity().is_valid())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_valid_only_between_its_dates() {
+        for (from, until, is_valid) in
+            [(2000, 2001, false), (2000, 4000, true), (3000, 4000, false)]
+        {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(from, 1, 1);
+            params.not_after = rcgen::date_time_ymd(until, 1, 1);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+            let file = BASE64_STANDARD.encode(certificate.unwrap().pem());
+            assert_eq!(is_valid_now(&file.into()), Some(is_valid));
+        }
+    }
+}

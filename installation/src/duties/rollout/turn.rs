@@ -1,0 +1,320 @@
+//! How a hub lets one machine at a time restart. A machine needs the consent of every hub that it reaches.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::{
+    record::{Machine, Record, Role},
+    settings::{
+        SharedSettings, is_restricted,
+        progress::{Lagging, MachineReport, MachineSummary, RolloutProgress},
+    },
+};
+
+pub(crate) const IN_ORDER: &str = "other machines restart first";
+
+/// A node is back once it has served for this long. The other machines have then connected to it again.
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// How long a restart may take: enough for etcd to open 8 GiB, and for the replica to load.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Longer than an election or a failover.
+pub(crate) const OUTAGE_AFTER: Duration = Duration::from_secs(15);
+
+/// Time for a machine to check new settings, or to report that it uses its turn.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a hub has received from each machine.
+#[derive(Default)]
+pub(crate) struct Reports {
+    /// By `REGION/NAME`.
+    all: BTreeMap<String, Received>,
+    /// The machine that has last got a turn and has not used it yet, and when.
+    granted: Option<(String, Instant)>,
+    /// How long other machines have waited for each one in this rollout.
+    delays: BTreeMap<String, Duration>,
+    /// When a machine has last had to wait for another one.
+    last_delay: Option<Instant>,
+    /// When the hub's settings have last changed.
+    pub(crate) changed: Option<Instant>,
+}
+
+struct Received {
+    report: MachineReport,
+    /// A machine that runs nearly always has a request open.
+    open_requests: usize,
+    last_request: Instant,
+    unhealthy_since: Option<Instant>,
+}
+
+/// Why a machine goes before another one, strongest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Precedence {
+    HasTurn,
+    IsChecking,
+    IsWaiting,
+}
+
+/// A hub's view of the installation.
+#[derive(Clone, Copy)]
+pub(crate) struct Situation<'a> {
+    pub(crate) record: &'a Record,
+    pub(crate) settings: &'a SharedSettings,
+    pub(crate) home: Option<&'a str>,
+    pub(crate) now: Instant,
+}
+
+impl Reports {
+    /// Notes the start of a request that carries a report.
+    pub(crate) fn open(&mut self, id: &str, report: MachineReport, now: Instant) {
+        self.all
+            .retain(|_, old| old.open_requests > 0 || now - old.last_request < RESTART_TIMEOUT);
+        self.granted
+            .take_if(|(to, _)| to == id && report.progress == RolloutProgress::Restarting);
+        let open_requests = self.all.get(id).map_or(0, |old| old.open_requests) + 1;
+        let since = self.all.get(id).and_then(|old| old.unhealthy_since);
+        let unhealthy_since = (!report.is_healthy).then(|| since.unwrap_or(now));
+        self.all.insert(
+            id.to_owned(),
+            Received {
+                report,
+                open_requests,
+                last_request: now,
+                unhealthy_since,
+            },
+        );
+    }
+
+    /// Notes the end of that request.
+    pub(crate) fn close(&mut self, id: &str, now: Instant) {
+        if let Some(received) = self.all.get_mut(id) {
+            received.open_requests -= 1;
+            received.last_request = now;
+        }
+    }
+
+    /// Returns the report of a machine that runs or is restarting.
+    fn of(&self, machine: &Machine, now: Instant) -> Option<&MachineReport> {
+        let received = self.all.get(&machine.id().to_string())?;
+        let limit = match received.report.progress {
+            RolloutProgress::Restarting => RESTART_TIMEOUT,
+            _ => SETTLE_TIME,
+        };
+        (received.open_requests > 0 || now - received.last_request < limit)
+            .then_some(&received.report)
+    }
+
+    /// Whether `machine` has a request open at this hub, or had one a moment ago.
+    pub(crate) fn is_running(&self, machine: &Machine, now: Instant) -> bool {
+        let received = self.all.get(&machine.id().to_string());
+        received.is_some_and(|it| it.open_requests > 0 || now - it.last_request < SETTLE_TIME)
+    }
+
+    fn progress(&self, machine: &Machine, at: Situation<'_>) -> RolloutProgress {
+        match self.of(machine, at.now) {
+            None => RolloutProgress::Unreachable,
+            Some(report) if report.progress == RolloutProgress::Restarting => {
+                RolloutProgress::Restarting
+            }
+            Some(report) if report.digest != at.settings.digest_for(machine) => {
+                RolloutProgress::Checking
+            }
+            Some(report) => report.progress.clone(),
+        }
+    }
+
+    /// A hub that has just `started` has no reports yet, also of machines that run.
+    pub(crate) fn summary(&self, at: Situation<'_>, started: Instant) -> Vec<MachineSummary> {
+        let describe = |machine: &Machine| MachineSummary {
+            id: machine.id().to_string(),
+            is_restricted: is_restricted(machine),
+            progress: match self.progress(machine, at) {
+                RolloutProgress::Unreachable if at.now - started < REPORT_TIMEOUT => {
+                    RolloutProgress::Checking
+                }
+                reported => reported,
+            },
+            overrides: self
+                .of(machine, at.now)
+                .map(|report| report.overrides.clone())
+                .unwrap_or_default(),
+        };
+        at.record.started().map(describe).collect()
+    }
+
+    pub(crate) fn lagging(&self, access_version: i64, at: Situation<'_>) -> Lagging {
+        let mut lagging = Lagging::default();
+        for machine in at.record.started() {
+            match self.of(machine, at.now) {
+                // A later one than this hub's is from a record that only a removed hub has.
+                Some(report)
+                    if (access_version..=at.record.access_version).contains(&report.enforced) => {}
+                Some(_) => lagging.running.push(machine.id().to_string()),
+                None => lagging.unreachable.push(machine.id().to_string()),
+            }
+        }
+        lagging
+    }
+
+    /// Whether a hub other than `me` is restarting, or has failed with the settings.
+    pub(crate) fn is_tried_elsewhere(&self, me: &Machine, at: Situation<'_>) -> bool {
+        at.record.hubs().iter().any(|hub| {
+            hub.key != me.key
+                && matches!(
+                    self.progress(hub, at),
+                    RolloutProgress::Restarting | RolloutProgress::Failed(_)
+                )
+        })
+    }
+
+    /// Lets `caller` restart, or returns why it has to wait.
+    pub(crate) fn grant(&mut self, caller: &Machine, at: Situation<'_>) -> Result<(), String> {
+        let own_id = caller.id().to_string();
+        let is_recent = |time: Instant| at.now - time < REPORT_TIMEOUT;
+        // A mistake shows first where it does the least harm.
+        let rank = |one: &Machine| {
+            (
+                one.role != Role::Gateway,
+                Some(one.region.as_str()) == at.home,
+                one.id(),
+            )
+        };
+        if self
+            .last_delay
+            .take_if(|last| at.now - *last > RESTART_TIMEOUT)
+            .is_some()
+        {
+            self.delays.clear();
+        }
+        let mut ahead = Vec::new();
+        // A standby that does not work protects nothing, and the home is not healthy until it does.
+        let unhealthy_since = self.all.get(&own_id).and_then(|own| own.unhealthy_since);
+        let is_dispensable = Some(caller.region.as_str()) != at.home
+            && unhealthy_since.is_some_and(|since| at.now - since > OUTAGE_AFTER * 2);
+        let mut obstacle = None;
+        for other in at.record.started().filter(|one| one.key != caller.key) {
+            let id = other.id().to_string();
+            let has_turn = self
+                .granted
+                .as_ref()
+                .is_some_and(|(to, time)| *to == id && is_recent(*time));
+            let is_healthy = self
+                .of(other, at.now)
+                .is_some_and(|report| report.is_healthy);
+            let is_needed = caller.role != Role::Gateway
+                && (other.role == Role::Site || other.state.in_arbiter);
+            match self.progress(other, at) {
+                // A tenant's gateway must not hold up the installation.
+                _ if is_restricted(other) && !is_restricted(caller) => {}
+                RolloutProgress::Failed(_) => {
+                    return Err(format!("the settings have failed on {id}"));
+                }
+                _ if self.is_overdue(other) => {}
+                RolloutProgress::Restarting => ahead.push((Precedence::HasTurn, other)),
+                _ if has_turn => ahead.push((Precedence::HasTurn, other)),
+                RolloutProgress::Unreachable if is_needed => {
+                    obstacle = Some(format!(
+                        "{id} does not respond. Start it, or run `meridian remove {id}`"
+                    ));
+                }
+                _ if is_needed && !is_healthy && !is_dispensable => {
+                    obstacle.get_or_insert(format!(
+                        "{id} cannot stand in for it. See `meridian status`"
+                    ));
+                }
+                RolloutProgress::Checking if self.changed.is_some_and(is_recent) => {
+                    ahead.push((Precedence::IsChecking, other))
+                }
+                // An unhealthy machine goes first, because the others wait for it.
+                RolloutProgress::Waiting(_)
+                    if self.of(caller, at.now).is_none_or(|own| own.is_healthy)
+                        && is_healthy
+                        && rank(other) < rank(caller) =>
+                {
+                    ahead.push((Precedence::IsWaiting, other));
+                }
+                RolloutProgress::Checking
+                | RolloutProgress::Waiting(_)
+                | RolloutProgress::Unreachable
+                | RolloutProgress::Applied => {}
+            }
+        }
+        let first = ahead
+            .into_iter()
+            .min_by_key(|(precedence, one)| (*precedence, rank(one)));
+        match (first, obstacle) {
+            (Some((Precedence::HasTurn, other)), _) | (Some((_, other)), None) => {
+                let last = self
+                    .last_delay
+                    .replace(at.now)
+                    .filter(|last| is_recent(*last));
+                *self.delays.entry(other.id().to_string()).or_default() +=
+                    at.now - last.unwrap_or(at.now);
+                Err(IN_ORDER.to_owned())
+            }
+            (_, Some(reason)) => Err(reason),
+            (None, None) => {
+                if !is_restricted(caller) && !self.is_overdue(caller) {
+                    self.granted = Some((own_id, at.now));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether `machine` is a gateway that has held up the others for longer than any restart takes, with the time to
+    /// report a failure. It may be stolen.
+    fn is_overdue(&self, machine: &Machine) -> bool {
+        let delay = self.delays.get(&machine.id().to_string());
+        machine.role == Role::Gateway && delay.is_some_and(|delay| *delay > RESTART_TIMEOUT * 2)
+    }
+
+    /// Describes a removal that a recovery has undone. A gateway or witness that remembers it may be lying, so only an
+    /// operator can repeat it.
+    pub(crate) fn find_missed_removal(&self, at: Situation<'_>) -> Option<String> {
+        at.record.started().filter(|one| one.role != Role::Site).find_map(|one| {
+            let key = self.of(one, at.now)?.missed_removal.as_ref()?;
+            Some(format!(
+                "{0} reports that {1} was removed, and that a recovery has brought it back. If so, run `meridian remove {1}` again, \
+                 with --stolen if it was stolen. Otherwise remove {0}",
+                one.id(),
+                at.record.machine(key)?.id()
+            ))
+        })
+    }
+
+    /// Describes a setting that differs between hubs, or from the installation's, because a machine overrides it.
+    pub(crate) fn find_drift(&self, at: Situation<'_>) -> Option<String> {
+        let reports = || {
+            at.record
+                .started()
+                .filter_map(|one| Some((one, &self.of(one, at.now)?.overrides)))
+        };
+        for (machine, overrides) in reports() {
+            for (key, value) in overrides.iter().filter(|(key, _)| must_agree(key)) {
+                let mut hubs = reports().filter(|(other, _)| other.role == Role::Site);
+                if hubs.any(|(_, theirs)| theirs.get(key) != Some(value))
+                    || at.settings.values_for(machine).contains_key(key)
+                {
+                    return Some(format!(
+                        "{} has its own {key}. Remove it from meridian.toml or the environment there, restart that node, and \
+                         use `meridian config set KEY=VALUE`",
+                        machine.id()
+                    ));
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Whether a difference in this key would change the service when the home moves.
+fn must_agree(key: &str) -> bool {
+    use meridian_conf::{Kind, Scope, Setting, is_within};
+    Setting::find(key).is_ok_and(|setting| {
+        setting.kind != Kind::File
+            && (setting.scope == Scope::Installation || is_within(key, "quotas"))
+    })
+}

@@ -1,0 +1,318 @@
+//! The duties of applying the record, of renewing the certificate, and of changing the record without an operator.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use meridian_home::Durability;
+use meridian_revlog::Epoch;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use super::plan::{
+    ConfigurationFacts, ConfigurationStep, RecordFacts, RecordStep, configure, maintain_record,
+};
+use crate::{
+    disk::blocking,
+    duties::{Driver, Duty, HubMachine, MemberState, Next, RecordFollower},
+    etcd::Kind,
+    local::{CHANGE_TIMEOUT, Commit, KEEP_ONE_HOME, LocalRecord},
+    protocol::HubRequest,
+    record::Record,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct Configuration {
+    driver: Arc<Driver>,
+    local: Arc<LocalRecord>,
+    node: Box<dyn RecordFollower>,
+    records: watch::Receiver<Arc<Record>>,
+    member: watch::Receiver<MemberState>,
+    of_members: Arc<Record>,
+    of_node: Arc<Record>,
+}
+
+impl Configuration {
+    pub(crate) fn new(
+        driver: Arc<Driver>,
+        local: Arc<LocalRecord>,
+        node: Box<dyn RecordFollower>,
+    ) -> Self {
+        Self {
+            records: local.subscribe(),
+            member: driver.site_member.subscribe(),
+            of_members: driver.initial_record.clone(),
+            of_node: driver.initial_record.clone(),
+            driver,
+            local,
+            node,
+        }
+    }
+}
+
+#[async_trait]
+impl Duty for Configuration {
+    type Facts = ConfigurationFacts;
+    type Step = ConfigurationStep;
+
+    const INTERVAL: Duration = CHECK_INTERVAL;
+    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
+
+    fn subject(&self) -> &'static str {
+        "cannot apply the installation's changes"
+    }
+
+    async fn observe(&mut self) -> Result<ConfigurationFacts> {
+        Ok(ConfigurationFacts {
+            newest: self.records.borrow_and_update().clone(),
+            me: self.local.me.key.clone(),
+            of_members: self.of_members.clone(),
+            of_node: self.of_node.clone(),
+            active_generation: self.member.borrow_and_update().generation,
+        })
+    }
+
+    fn next(&mut self, facts: &ConfigurationFacts, _: Instant) -> Next<ConfigurationStep> {
+        configure(facts)
+    }
+
+    async fn perform(&mut self, step: ConfigurationStep, _: &ConfigurationFacts) -> Result<()> {
+        match step {
+            ConfigurationStep::ConfigureMembers => self.local.while_unchanged(|record| {
+                // The hub must not serve an earlier epoch from the cluster that a recovery is about to start.
+                if let Some(hub) = self.driver.hub.get() {
+                    hub.observe_epoch(record.recovery_epoch());
+                }
+                let options = &self.driver.member_options;
+                let members = self.local.dir.members(record, options)?;
+                self.driver.members.send_replace(members);
+                self.of_members = record.clone();
+                Ok(())
+            }),
+            ConfigurationStep::ConfigureNode => {
+                self.node.apply(&self.of_members).await?;
+                self.of_node = self.of_members.clone();
+                Ok(())
+            }
+        }
+    }
+
+    async fn changed(&mut self) {
+        tokio::select! {
+            _ = self.records.changed() => {}
+            _ = self.member.changed() => {}
+        }
+    }
+}
+
+pub(crate) struct Certificate {
+    local: Arc<LocalRecord>,
+    records: watch::Receiver<Arc<Record>>,
+}
+
+impl Certificate {
+    pub(crate) fn new(local: Arc<LocalRecord>) -> Self {
+        Self {
+            records: local.subscribe(),
+            local,
+        }
+    }
+}
+
+#[async_trait]
+impl Duty for Certificate {
+    /// Why it should be renewed.
+    type Facts = Option<String>;
+    type Step = ();
+
+    const INTERVAL: Duration = CHECK_INTERVAL;
+    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
+
+    fn subject(&self) -> &'static str {
+        "cannot renew this node's certificate"
+    }
+
+    async fn observe(&mut self) -> Result<Option<String>> {
+        let checked = blocking(|| self.local.check_certificate());
+        Ok(checked.err().map(|reason| reason.to_string()))
+    }
+
+    fn next(&mut self, reason: &Option<String>, _: Instant) -> Next<()> {
+        reason.as_ref().map_or(Next::Idle, |_| Next::Do(()))
+    }
+
+    async fn perform(&mut self, (): (), reason: &Option<String>) -> Result<()> {
+        self.local.renew_certificate().await?;
+        tracing::info!(reason, "certificate renewed");
+        Ok(())
+    }
+
+    async fn changed(&mut self) {
+        let _ = self.records.changed().await;
+    }
+}
+
+pub(crate) struct RecordUpkeep {
+    machine: HubMachine,
+    records: watch::Receiver<Arc<Record>>,
+    /// The hub's newest epoch when it has learned that it is suspended. No removed hub can have begun a later one.
+    epoch_when_suspended: Option<Epoch>,
+}
+
+impl RecordUpkeep {
+    pub(crate) fn new(machine: HubMachine) -> Self {
+        Self {
+            records: machine.local.subscribe(),
+            epoch_when_suspended: None,
+            machine,
+        }
+    }
+
+    /// Drops what a removed hub may have sent this suspended one, and ends the suspension.
+    async fn catch_up(&self, record: &Record) -> Result<()> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        let suspended_in = record
+            .machine(&local.me.key)
+            .and_then(|me| me.state.suspended_in);
+        let mut epoch_max = record
+            .recovery_epoch()
+            .max(suspended_in.unwrap_or(Epoch::ZERO));
+        let mut others = local.trusted_hubs(record);
+        others.retain(|other| other.key != local.me.key);
+        let mut answer = None;
+        for other in &others {
+            if let Ok(reply) = local.call(other, &HubRequest::CatchUp).await {
+                answer = reply.settings.zip(reply.outlook);
+                break;
+            }
+        }
+        if !others.is_empty() {
+            let (settings, outlook) = answer.context(
+                "this machine has missed the removal of a hub, and none of those that know of it responds. Start one, or run `meridian recover` here",
+            )?;
+            self.machine.exchange()?.replace(&settings)?;
+            epoch_max = epoch_max.max(outlook.epoch);
+        }
+        ensure!(
+            self.epoch_when_suspended <= Some(epoch_max) || others.is_empty(),
+            "there may be two homes: this machine has missed the removal of a hub, and has followed a move that the others have not. {KEEP_ONE_HOME}"
+        );
+        if hub.is_home() {
+            let resume = |record: &mut Record| {
+                record.resume(&local.me.key);
+                Ok(())
+            };
+            local.change(&**hub, Commit::Normal, resume).await?;
+            return Ok(());
+        }
+        // It has no link to the home yet.
+        for other in others {
+            if let Ok(reply) = local.call(other, &HubRequest::Resume).await {
+                return local.adopt(reply.record.context("the hub sent no record")?);
+            }
+        }
+        bail!("this machine has missed the removal of a hub, and catches up when the home works")
+    }
+}
+
+#[async_trait]
+impl Duty for RecordUpkeep {
+    type Facts = RecordFacts;
+    type Step = RecordStep;
+
+    const INTERVAL: Duration = CHECK_INTERVAL;
+    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
+
+    fn subject(&self) -> &'static str {
+        "cannot change the installation record"
+    }
+
+    async fn observe(&mut self) -> Result<RecordFacts> {
+        let HubMachine { driver, local, hub } = &self.machine;
+        self.records.mark_unchanged();
+        // A hub may have failed between its write to etcd and its response.
+        if hub.is_home()
+            && let Ok(Err(error)) =
+                timeout(CHANGE_TIMEOUT, local.read(&**hub, Durability::Standby)).await
+        {
+            tracing::warn!("cannot read the installation record: {error:#}");
+        }
+        let record = local.get();
+        let is_suspended = record
+            .machine(&local.me.key)
+            .is_some_and(|me| me.state.suspended_in.is_some());
+        self.epoch_when_suspended =
+            is_suspended.then(|| self.epoch_when_suspended.unwrap_or(self.machine.epoch()));
+        let member = *driver.site_member.borrow();
+        let is_current = member.generation == Some(record.generation(Kind::Site, &local.me.region));
+        Ok(RecordFacts {
+            is_paused: member.lacks_peers_since.is_some() && hub.is_paused().await,
+            gateway_contacts: local.gateway_contacts(&**hub),
+            missed_removals: local.missed_removals(),
+            missed_revocations: local.missed_revocations(),
+            is_suspended,
+            lacks_secrets: hub.is_home()
+                && driver
+                    .exchange
+                    .get()
+                    .is_some_and(|it| it.current().lacks_secrets(record.rotations)),
+            unlisted: blocking(|| local.dir.unlisted_files()),
+            record,
+            me: local.me.clone(),
+            home: self.machine.home(),
+            lacks_peers_since: member.lacks_peers_since.filter(|_| is_current),
+        })
+    }
+
+    fn next(&mut self, facts: &RecordFacts, now: Instant) -> Next<RecordStep> {
+        maintain_record(facts, now)
+    }
+
+    async fn perform(&mut self, step: RecordStep, facts: &RecordFacts) -> Result<()> {
+        let HubMachine { local, hub, .. } = &self.machine;
+        match step {
+            RecordStep::CatchUp => self.catch_up(&facts.record).await,
+            RecordStep::CreateSecrets => self.machine.exchange()?.rotate(facts.record.rotations),
+            RecordStep::Remove(removals) => {
+                let stored = self
+                    .machine
+                    .store_removals(None, &removals, Commit::Normal)
+                    .await;
+                stored.context("this hub refuses a machine that is still listed. If that has stopped the home, run `meridian recover`")?;
+                Ok(())
+            }
+            RecordStep::RevokeTokens(ids) => {
+                let revoke = |record: &mut Record| {
+                    record.revoke_tokens(&ids);
+                    Ok(())
+                };
+                local.change(&**hub, Commit::Normal, revoke).await?;
+                Ok(())
+            }
+            RecordStep::DropGateways(keys) => {
+                let change = |record: &mut Record| {
+                    record.drop_gateways(&keys);
+                    Ok(())
+                };
+                local.change(&**hub, Commit::Normal, change).await?;
+                tracing::info!(count = keys.len(), "dropped gateways that are gone");
+                Ok(())
+            }
+            RecordStep::AddClients => {
+                let add = |record: &mut Record| {
+                    blocking(|| local.dir.add_unlisted(&facts.unlisted, record, local.now()))
+                };
+                local.change(&**hub, Commit::Normal, add).await?;
+                blocking(|| local.dir.remove_unlisted(&facts.unlisted))
+            }
+            RecordStep::Rebuild => self.machine.rebuild(&facts.record).await,
+        }
+    }
+
+    async fn changed(&mut self) {
+        let _ = self.records.changed().await;
+    }
+}
