@@ -26,7 +26,10 @@ use crate::{
     },
     keys::Key,
     protocol::{HubRequest, Refusal, Reply, Token, call_any, hash},
-    record::{Address, Machine, Record, Role, removal::Removal},
+    record::{
+        Address, Machine, Record, Role,
+        removal::{Departure, Removal},
+    },
 };
 
 const RECORD: &str = "installation.json";
@@ -56,9 +59,8 @@ const ETCD_CRL: &str = "etcd.crl";
 /// The secret of the token with which a transient gateway joins again.
 pub(crate) const TOKEN: &str = "token.json";
 
-/// The contents of [`Directory::REMOVED`] on a machine that has left because of `site.size`.
-const SURPLUS: &str = "this machine has left the installation, because its site had more machines than site.size. \
-    To let it join again, start it with a token";
+/// Exists once the machine has left, and contains its [`Departure`].
+const REMOVED: &str = "removed";
 
 /// What this machine enforces although its record lacks it: because a recovery from an outdated record has undone it, or
 /// because there was no home to store it.
@@ -102,8 +104,6 @@ impl Directory {
     pub const ARCHIVE_KEY: &str = "archive.key";
     /// The configuration file of a machine that is joining again.
     pub const FORMER_CONFIG: &str = "meridian.toml.former";
-    /// Exists once the node has been removed.
-    pub const REMOVED: &str = "removed";
 
     /// Refers to the directory at `path`, which need not exist.
     pub fn new(path: &Path) -> Result<Self> {
@@ -193,14 +193,21 @@ impl Directory {
         self.has(settings::APPLIED) || self.has("site")
     }
 
-    pub(crate) fn mark_surplus(&self) -> Result<()> {
-        self.write(Self::REMOVED, SURPLUS)
+    /// Returns why the machine is no longer part of the installation, if so.
+    pub fn departure(&self) -> Option<Departure> {
+        let stored = self.disk.read(&self.path(REMOVED)).ok()?;
+        Some(serde_json::from_slice(&stored).unwrap_or(Departure::Removed))
+    }
+
+    /// Keeps the node from starting again.
+    pub fn set_departure(&self, departure: &Departure) -> Result<()> {
+        self.write(REMOVED, serde_json::to_vec(departure)?)
     }
 
     /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join
     /// again. Its site had the data without it. An interrupted call can be repeated.
     pub fn clear_if_surplus(&self) -> Result<()> {
-        if self.read(Self::REMOVED).ok().as_deref() != Some(SURPLUS) {
+        if self.departure() != Some(Departure::Surplus) {
             return Ok(());
         }
         let lock = self.has(Self::NODE_KEY).then(|| self.try_lock());
@@ -227,7 +234,7 @@ impl Directory {
             Self::ROOT,
             Self::CA_KEY,
             Self::NODE_KEY,
-            Self::REMOVED,
+            REMOVED,
         ] {
             let removed = self.disk.remove(&self.path(file));
             removed.with_context(|| format!("cannot delete {}", self.path(file).display()))?;
@@ -334,7 +341,7 @@ impl Directory {
             &key,
             &self.newest_root()?,
             &hubs,
-            &HubRequest::Fetch(-1),
+            &HubRequest::FETCH,
             Duration::ZERO,
         )
         .await?;
@@ -352,7 +359,7 @@ impl Directory {
     /// Fails if `token` is still valid, and has other prefixes or hosts than the one with which this machine joined.
     pub async fn check_grant(&self, token: &Token) -> Result<()> {
         let (stored, me) = self.record()?;
-        let reply = self.call(&HubRequest::Fetch(-1), Duration::ZERO).await;
+        let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
         let hash = hash(&token.secret);
         let invitation = record.invitations.iter().find(|it| it.hash == hash);

@@ -52,6 +52,10 @@ use self::{
         plan::{REMOVAL_TIMEOUT, Replacement},
     },
     repair::drive::Repair,
+    rollout::{
+        serve::SettingsServer,
+        turn::{Reports, Situation},
+    },
     upkeep::drive::{Certificate, Configuration, RecordUpkeep},
 };
 use crate::{
@@ -66,7 +70,7 @@ use crate::{
     hub::{Hub, site::SiteHub},
     local::LocalRecord,
     protocol::{HubRequest, Refusal},
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, removal::Departure},
     settings::Digest,
 };
 
@@ -144,7 +148,7 @@ struct MemberState {
 
 struct CachedBackup {
     /// Identifies the record and the settings that it was made from.
-    version: (i64, Option<Digest>),
+    version: (i64, Digest),
     text: Arc<str>,
 }
 
@@ -163,7 +167,8 @@ pub struct Driver {
     /// The record with which the node has started.
     initial_record: Arc<Record>,
     hub: OnceLock<Arc<dyn Hub>>,
-    exchange: OnceLock<Arc<Exchange>>,
+    pub(crate) exchange: Exchange,
+    settings_server: OnceLock<SettingsServer>,
     disk: Arc<dyn Disk>,
     etcd: Arc<dyn Etcd>,
     member_options: MemberOptions,
@@ -215,9 +220,10 @@ impl Driver {
         let driver = Arc::new(Self {
             initial_record,
             member_options,
+            exchange: Exchange::new(local.clone())?,
             local,
             hub: OnceLock::new(),
-            exchange: OnceLock::new(),
+            settings_server: OnceLock::new(),
             disk,
             etcd,
             site_member: state(Kind::Site),
@@ -276,12 +282,13 @@ impl Driver {
             self.spawn("record", RecordUpkeep::new(hub.clone()), &tasks);
             self.spawn("arbiter", Arbiter::new(hub), &tasks);
         }
-        let reason = tokio::select! {
-            reason = local.follow() => reason,
+        let departure = tokio::select! {
+            departure = self.exchange.follow() => departure,
+            never = self.exchange.report_to_itself() => match never {},
             never = local.announce_address() => match never {},
         };
-        tracing::warn!("{reason}");
-        local.dir.write(Directory::REMOVED, reason.to_string())
+        tracing::warn!("{departure}");
+        local.dir.set_departure(&departure)
     }
 
     /// Waits until a member's task has failed.
@@ -292,7 +299,7 @@ impl Driver {
     /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Relaxed);
-        if self.local.dir.has(Directory::REMOVED) {
+        if self.local.dir.departure().is_some() {
             self.members.send_replace(Members::default());
             let left = async {
                 for member in [&self.site_member, &self.arbiter_member] {
@@ -317,7 +324,9 @@ impl Driver {
         );
         match local.call_any(&HubRequest::Leave, limit).await {
             // The response to an earlier attempt was lost.
-            Ok(_) | Err(Refusal::Removed) => blocking(|| local.dir.mark_surplus()),
+            Ok(_) | Err(Refusal::Removed) => {
+                blocking(|| local.dir.set_departure(&Departure::Surplus))
+            }
             Err(refusal) => Err(refusal.into()),
         }
     }
@@ -339,8 +348,7 @@ impl Driver {
         if local.me.role != Role::Site {
             return None;
         }
-        let settings = self.exchange.get().map(|it| it.current().digest());
-        let version = (local.get().version, settings);
+        let version = (local.get().version, self.exchange.current().digest());
         let mut cached = self.backup.lock();
         if cached.as_ref().is_none_or(|old| old.version != version) {
             match blocking(|| local.dir.backup()) {
@@ -360,13 +368,7 @@ impl Driver {
 
     /// Returns the key prefixes of the Consul and ZooKeeper frontends in all regions, if this machine is a hub.
     pub fn frontend_prefixes(&self) -> BTreeSet<String> {
-        let settings = match self.exchange.get() {
-            Some(exchange) => Some(exchange.current()),
-            None => blocking(|| self.local.dir.settings()).ok().map(Arc::new),
-        };
-        settings
-            .map(|it| it.frontend_prefixes())
-            .unwrap_or_default()
+        self.exchange.current().frontend_prefixes()
     }
 
     /// Whether the node's certificate and its members follow the roots and revocations in `record`.
@@ -459,6 +461,25 @@ impl Driver {
         })
     }
 
+    /// The region that is or is becoming the home, if this machine is a hub.
+    fn home(&self) -> Option<String> {
+        Some(self.hub.get()?.newest_home()?.1)
+    }
+
+    /// Runs `work` with the reports that this hub has received.
+    pub(crate) fn with_reports<T>(&self, work: impl FnOnce(&mut Reports, Situation<'_>) -> T) -> T {
+        let record = self.local.get();
+        let settings = self.exchange.current();
+        let home = self.home();
+        let at = Situation {
+            record: &record,
+            settings: &settings,
+            home: home.as_deref(),
+            now: Instant::now(),
+        };
+        work(&mut self.exchange.reports.lock(), at)
+    }
+
     fn spawn(self: &Arc<Self>, name: &str, mut duty: impl Duty + 'static, tasks: &TaskGroup) {
         let this = self.clone();
         tasks.spawn_until_stopped(name, async move { this.drive(&mut duty).await });
@@ -540,7 +561,7 @@ impl Driver {
 /// The driver of a machine that is a hub of an installation.
 #[derive(Clone)]
 pub(crate) struct HubMachine {
-    driver: Arc<Driver>,
+    pub(crate) driver: Arc<Driver>,
     pub(crate) local: Arc<LocalRecord>,
     pub(crate) hub: Arc<dyn Hub>,
 }
@@ -584,12 +605,8 @@ impl HubMachine {
         }
     }
 
-    pub(crate) fn exchange(&self) -> Result<&Arc<Exchange>> {
-        self.driver.exchange.get().context("the hub is starting")
-    }
-
     /// The region that is or is becoming the home.
     pub(crate) fn home(&self) -> Option<String> {
-        self.hub.newest_home().map(|(_, home)| home)
+        self.driver.home()
     }
 }

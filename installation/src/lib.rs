@@ -47,6 +47,7 @@ pub use directory::{
 };
 pub use duties::{
     Driver, RecordFollower,
+    exchange::drive::OpenError,
     recovery::plan::Order,
     rollout::{
         editor::{Editor, LocalNode},
@@ -63,7 +64,7 @@ pub use local::LocalRecord;
 pub use protocol::{
     HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
 };
-pub use record::{ClientCa, KEY, Machine, Record, Restore, Role};
+pub use record::{ClientCa, KEY, Machine, Record, Restore, Role, removal::Departure};
 pub use server::listen;
 pub use settings::{
     Difference, Edit,

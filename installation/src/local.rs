@@ -1,51 +1,42 @@
-//! A node's copy of the record: how it follows the hubs, and how a hub changes it.
+//! A node's copy of the record, its calls to the hubs, and how a hub changes the record.
 //!
 //! A hub changes the record with a compare-and-swap in the home's etcd. The value is signed, because clients of
 //! an external cluster may be able to write it. The highest version wins, so restoring etcd does not undo a change.
 
-use std::{
-    collections::BTreeMap, convert::Infallible, future::pending, net::IpAddr, path::Path,
-    sync::Arc, time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
-use meridian_revlog::{Epoch, topology::epoch_max};
-use meridian_runtime::{Backoff, unix_ms};
+use meridian_revlog::topology::epoch_max;
 use meridian_site::Outlook;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use crate::{
-    directory::{CERTIFICATE, Directory, ETCD_ROOT, Missed, TOKEN},
+    directory::{CERTIFICATE, Directory, ETCD_ROOT, Missed},
     disk::blocking,
     hub::Hub,
     keys::{Key, PublicKey, check_fresh, check_hub, check_prefixes},
     permissions::Standing,
-    protocol::{Caller, HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, Tcp},
-    record::{Machine, Record, Role, removal::Removal},
+    protocol::{Caller, HubRequest, LastRecovery, Network, RESPONSE_TIMEOUT, Refusal, Reply},
+    record::{
+        Machine, Record, Role,
+        removal::{InvalidSuccessor, Removal},
+    },
 };
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
-
-/// Hubs get a recovery this long before witnesses and gateways, which cannot pass it on. If only they had it when the
-/// recovering machine is lost, they would accept no record of the remaining hubs.
-const RECOVERY_DELAY: Duration = Duration::from_secs(5);
-
-/// How often a witness or gateway checks that the hubs have its last recovery.
-const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a machine waits after a hub has refused it for a reason that is likely to last.
+pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// Longer than an automatic failover.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A hub probes its etcd for 3 s, and then reads the member's file.
-const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A witness that runs asks each hub for the record more often than this.
 const WITNESS_SILENCE: Duration = RESPONSE_TIMEOUT.saturating_add(OUTLOOK_TIMEOUT);
@@ -65,6 +56,15 @@ pub(crate) enum Commit {
     WithoutStandby,
 }
 
+/// Why a newer record was not adopted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdoptError {
+    #[error(transparent)]
+    Refused(#[from] InvalidSuccessor),
+    #[error(transparent)]
+    NotStored(#[from] anyhow::Error),
+}
+
 /// The newest record that a node has, and the node's identity.
 pub struct LocalRecord {
     pub(crate) dir: Directory,
@@ -75,7 +75,7 @@ pub struct LocalRecord {
     record: watch::Sender<Arc<Record>>,
     missed: parking_lot::Mutex<Missed>,
     /// The hubs whose newer record this node has refused, and why.
-    refused: parking_lot::Mutex<BTreeMap<PublicKey, String>>,
+    refused: parking_lot::Mutex<BTreeMap<PublicKey, InvalidSuccessor>>,
     changing: Mutex<()>,
     /// See [`Self::propose`]. It ends at that time.
     proposal: parking_lot::Mutex<Option<(Arc<Record>, Instant)>>,
@@ -102,25 +102,8 @@ struct Signed {
 }
 
 impl LocalRecord {
-    /// Prepares the start of the node in `dir`. Load its configuration afterwards. The first start waits for the home;
-    /// later ones need no other machine.
-    ///
-    /// Fails with a [`Refusal`] if the machine was removed.
-    pub async fn open(dir: &Path) -> Result<Arc<Self>> {
-        Self::open_with(Directory::new(dir)?, Arc::new(Tcp), Box::new(unix_ms)).await
-    }
-
-    pub(crate) async fn open_with(
-        dir: Directory,
-        network: Arc<dyn Network>,
-        clock: Clock,
-    ) -> Result<Arc<Self>> {
-        match dir.read(Directory::REMOVED) {
-            Ok(reason) if reason.is_empty() => bail!(Refusal::Removed),
-            Ok(reason) => bail!(Refusal::Rejected(reason)),
-            Err(_) => {}
-        }
-        let local = Self {
+    pub(crate) fn load(dir: Directory, network: Arc<dyn Network>, clock: Clock) -> Result<Self> {
+        Ok(Self {
             me: dir.record()?.1,
             key: dir.key(Directory::NODE_KEY)?,
             root: dir.root()?,
@@ -136,38 +119,7 @@ impl LocalRecord {
             gateways: Default::default(),
             rejoin_problem: Default::default(),
             second_home: Default::default(),
-        };
-        while !local.get().started().any(|one| one.key == local.me.key) {
-            match local.call_any(&HubRequest::Start, RETRY_DELAY_MAX).await {
-                Ok(reply) => {
-                    let record = reply.record.context("the hub sent no record")?;
-                    local.record.send_replace(Arc::new(record));
-                }
-                Err(Refusal::Unavailable(problem)) => {
-                    for hub in local.trusted_hubs(&local.get()) {
-                        let reply = local.call(hub, &HubRequest::Fetch(-1)).await;
-                        if local.me.state.is_transient
-                            && matches!(reply, Err(Refusal::NotListed(_)))
-                        {
-                            local.rejoin(hub).await;
-                            continue;
-                        }
-                        ensure!(
-                            !reply.is_err_and(|refusal| local.is_left_out(&refusal)),
-                            Refusal::Removed
-                        );
-                    }
-                    tracing::warn!(problem, "waiting for the home");
-                }
-                Err(refusal) => bail!(refusal),
-            }
-        }
-        local.dir.store(&local.get())?;
-        // A hub certifies itself, and cannot start without a certificate.
-        if local.me.role == Role::Site && local.check_certificate().is_err() {
-            local.renew_certificate().await?;
-        }
-        Ok(Arc::new(local))
+        })
     }
 
     /// Returns the record.
@@ -272,6 +224,15 @@ impl LocalRecord {
         self.dir.store(record)
     }
 
+    /// What the machine that has `key` may ask this hub, according to `record`.
+    pub(crate) fn standing(&self, key: &PublicKey, record: &Record) -> Standing {
+        match Standing::of(key, record, &self.missed_removals()) {
+            // Its own operator may be about to remove the hubs that it waits for.
+            Standing::Suspended if *key == self.me.key => Standing::Site,
+            standing => standing,
+        }
+    }
+
     /// Returns the hubs in `record` whose word counts: this one, and those that cannot be speaking for a removed one.
     pub(crate) fn trusted_hubs<'a>(&self, record: &'a Record) -> Vec<&'a Machine> {
         let missed = self.missed_removals();
@@ -285,6 +246,20 @@ impl LocalRecord {
     /// Whether this node refuses the record of the hub that has `key`.
     pub(crate) fn has_refused(&self, key: &PublicKey) -> bool {
         self.refused.lock().contains_key(key)
+    }
+
+    /// Notes whether this node has refused the last record of `hub`, and why.
+    pub(crate) fn set_refused(&self, hub: &Machine, reason: Option<InvalidSuccessor>) {
+        let refusal = reason.as_ref().map(ToString::to_string);
+        let before = match reason {
+            Some(reason) => self.refused.lock().insert(hub.key.clone(), reason),
+            None => self.refused.lock().remove(&hub.key),
+        };
+        if before.is_some() != refusal.is_some() {
+            tracing::warn!(hub = %hub.id(), refusal, "trust in a hub has changed");
+            // Wakes the tasks that take settings from it.
+            self.record.send_modify(|_| {});
+        }
     }
 
     /// Describes the hubs whose record this node refuses.
@@ -340,12 +315,13 @@ impl LocalRecord {
         if machine.role == Role::Witness {
             return self.has_seen_witness(&machine.key);
         }
-        let reply = timeout(
-            OUTLOOK_TIMEOUT,
-            self.call(machine, &HubRequest::LastRecovery),
-        )
-        .await;
-        matches!(reply, Ok(Ok(_)))
+        self.last_recovery_of(machine).await.is_some()
+    }
+
+    /// Returns `None` if the hub does not respond.
+    pub(crate) async fn last_recovery_of(&self, hub: &Machine) -> Option<LastRecovery> {
+        let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::LastRecovery)).await;
+        reply.ok()?.ok()?.recovery
     }
 
     /// Whether a hub or witness responds, or is known not to run.
@@ -387,8 +363,8 @@ impl LocalRecord {
 
     /// Stores `record` if it is newer. A record without this node is published, but not stored.
     ///
-    /// Fails with a [`Refusal`] if it would undo a removal or use up a counter.
-    pub(crate) fn adopt(&self, record: Record) -> Result<()> {
+    /// Refuses one that would undo a removal or use up a counter.
+    pub(crate) fn adopt(&self, record: Record) -> Result<(), AdoptError> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {
             if !record.supersedes(old) {
@@ -404,9 +380,8 @@ impl LocalRecord {
         result
     }
 
-    fn store_successor(&self, old: &Record, new: &Record) -> Result<()> {
-        let checked = old.check_successor(new, &self.missed_removals(), self.now());
-        checked.map_err(Refusal::rejected)?;
+    fn store_successor(&self, old: &Record, new: &Record) -> Result<(), AdoptError> {
+        old.check_successor(new, &self.missed_removals(), self.now())?;
         if new.machine(&self.me.key).is_some() {
             self.dir.store(new)?;
             *self.missed.lock() = self.dir.missed(new);
@@ -437,46 +412,6 @@ impl LocalRecord {
             }
             Some(_) | None => known.clone(),
         }
-    }
-
-    /// Adopts the record of `hub`, if that responds.
-    pub(crate) async fn fetch_from(&self, hub: &Machine) {
-        let fetched = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::Fetch(-1))).await;
-        if let Ok(Ok(reply)) = fetched {
-            self.adopt_reply(hub, reply);
-        }
-    }
-
-    /// Adopts newer records from all hubs. Returns when this node has been removed.
-    pub(crate) async fn follow(&self) -> Refusal {
-        let mut records = self.subscribe();
-        loop {
-            let record = records.borrow_and_update().clone();
-            if record.machine(&self.me.key).is_none() {
-                return Refusal::Removed;
-            }
-            let mut fetches = FuturesUnordered::new();
-            let missed = self.missed_removals();
-            for hub in record.hubs() {
-                if hub.key != self.me.key && !hub.is_among(&missed) {
-                    fetches.push(self.follow_hub(hub, &record));
-                }
-            }
-            tokio::select! {
-                _ = records.changed() => {}
-                Some(reason) = fetches.next() => return reason,
-            }
-        }
-    }
-
-    /// Sends every hub the address that the operator has given this machine, if any.
-    pub(crate) async fn announce_address(&self) -> Infallible {
-        if let Some((address, (record, _))) = self.dir.address().zip(self.dir.record().ok()) {
-            let request = HubRequest::Move(address);
-            let hubs = record.hubs().into_iter();
-            join_all(hubs.map(|hub| self.announce(hub, &request))).await;
-        }
-        pending().await
     }
 
     /// Fails with the reason if the node's certificate should be renewed.
@@ -529,19 +464,15 @@ impl LocalRecord {
             && let Ok(record) = serde_json::from_str::<Record>(&signed.record)
             && record.supersedes(&self.get())
         {
-            let adopted = self
-                .check_signer(&signed)
-                .map_err(|error| Refusal::rejected(error).into());
-            match adopted.and_then(|()| self.adopt(record)) {
-                Err(error) if error.is::<Refusal>() => {
-                    planted!(StopsAtAForgedRecord, return Err(error));
-                    tracing::warn!(
-                        "ignored the value of {}: {error}",
-                        crate::record::KEY.escape_ascii()
-                    );
-                }
-                result => result?,
-            }
+            let reason = match self.check_signer(&signed).map(|()| self.adopt(record)) {
+                Ok(Ok(())) => return Ok(revision),
+                Ok(Err(AdoptError::NotStored(error))) => return Err(error),
+                Ok(Err(AdoptError::Refused(reason))) => reason.to_string(),
+                Err(reason) => reason.to_string(),
+            };
+            planted!(StopsAtAForgedRecord, bail!(reason));
+            let key = crate::record::KEY.escape_ascii();
+            tracing::warn!("ignored the value of {key}: {reason}");
         }
         Ok(revision)
     }
@@ -626,39 +557,14 @@ impl LocalRecord {
         Ok(serde_json::to_vec(&signed)?)
     }
 
-    /// Whether this gateway or witness takes `new` from `hub`, whatever its own record says. It cannot pass a record on, so
-    /// a stolen hub can give it one that no other hub knows of, and that outranks the removal.
-    fn must_reset(&self, hub: &Machine, new: &Record) -> bool {
-        planted!(GatewayKeepsAForgedRecord, return false);
-        let old = self.get();
-        let trusted = self.trusted_hubs(&old);
-        let is_locked_out = |one: &&Machine| {
-            new.removed
-                .iter()
-                .any(|it| it.key == one.key && it.state.is_locked_out)
-        };
-        self.me.role != Role::Site
-            && trusted.iter().any(|one| one.key == hub.key)
-            && trusted.iter().any(is_locked_out)
-            && new.machine(&self.me.key).is_some()
-            && new.has_usable_counters(self.now())
-            && !(new.supersedes(&old)
-                && old
-                    .check_successor(new, &self.missed_removals(), self.now())
-                    .is_ok())
-    }
-
-    /// Replaces the record, and forgets the removals that only the old one had.
-    fn reset(&self, new: Record) -> Result<()> {
+    /// Replaces the record whatever its version, and forgets the removals that only the old one had.
+    pub(crate) fn reset(&self, new: Record) -> Result<()> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {
             result = self.dir.reset(&new);
             if result.is_ok() {
                 *self.missed.lock() = self.dir.missed(&new);
                 *old = Arc::new(new);
-                tracing::warn!(
-                    "went back to a hub's list of machines, because a removed hub may have made the later one"
-                );
             }
             result.is_ok()
         };
@@ -666,171 +572,9 @@ impl LocalRecord {
         result
     }
 
-    fn adopt_reply(&self, hub: &Machine, reply: Reply) {
-        *self.rejoin_problem.lock() = None;
-        let adopted = match reply.record {
-            Some(record) if self.must_reset(hub, &record) => self.reset(record),
-            Some(record) => self.adopt(record),
-            None => Ok(()),
-        };
-        let refusal = match adopted {
-            Ok(()) => None,
-            Err(error) if error.is::<Refusal>() => Some(error.to_string()),
-            Err(error) => {
-                return tracing::error!("cannot store the installation record: {error:#}");
-            }
-        };
-        let before = match &refusal {
-            Some(reason) => self.refused.lock().insert(hub.key.clone(), reason.clone()),
-            None => self.refused.lock().remove(&hub.key),
-        };
-        if before.is_some() != refusal.is_some() {
-            tracing::warn!(hub = %hub.id(), refusal, "trust in a hub has changed");
-            // Wakes the tasks that take settings from it.
-            self.record.send_modify(|_| {});
-        }
-    }
-
-    /// Whether this node believes `hub` if that calls it removed. A removed hub may have told it so.
-    async fn believes(&self, hub: &Machine, record: &Record) -> bool {
-        planted!(BelievesAnyHub, return true);
-        if self.trusted_hubs(record).contains(&hub) {
-            return true;
-        }
-        self.call(hub, &HubRequest::LastRecovery)
-            .await
-            .is_ok_and(|reply| {
-                let epoch = reply.recovery.unwrap_or(Epoch::ZERO);
-                record.accepts_recovery(epoch, reply.recovered_by.as_ref(), &self.missed_removals())
-            })
-    }
-
-    /// Returns when `hub` reports that this node was removed.
-    async fn follow_hub(&self, hub: &Machine, record: &Record) -> Refusal {
-        let mut next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
-        loop {
-            if Instant::now() >= next_check {
-                self.check_recovery(hub, record).await;
-                next_check = Instant::now() + RECOVERY_CHECK_INTERVAL;
-            }
-            match self.call(hub, &HubRequest::Fetch(record.version)).await {
-                Ok(Reply {
-                    record: Some(new), ..
-                }) if self.me.role != Role::Site
-                    && new.recovery_epoch() > record.recovery_epoch() =>
-                {
-                    sleep(RECOVERY_DELAY).await;
-                    self.fetch_from(hub).await;
-                }
-                Ok(reply) => self.adopt_reply(hub, reply),
-                Err(Refusal::NotListed(_)) if self.me.state.is_transient => self.rejoin(hub).await,
-                Err(Refusal::NotListed(_) | Refusal::Removed)
-                    if !self.believes(hub, record).await =>
-                {
-                    sleep(RETRY_DELAY_MAX).await;
-                }
-                Err(refusal) if self.is_left_out(&refusal) => {
-                    return Refusal::Rejected(format!(
-                        "this machine was removed by a recovery on a machine that did not know it. Keep {}, which may have the last copy \
-                         of acknowledged writes, and join with another --dir",
-                        self.dir.path("etcd").display()
-                    ));
-                }
-                Err(Refusal::Removed) => match self.knows_recovery(hub, record).await {
-                    Some(true) => return Refusal::Removed,
-                    Some(false) => {
-                        self.report_second_home(&self.me, hub);
-                        let _ = self.call(hub, &HubRequest::MissedRecovery).await;
-                        sleep(RETRY_DELAY_MAX).await;
-                    }
-                    None => {}
-                },
-                Err(problem) => tracing::trace!(%problem, "cannot fetch the installation record"),
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Joins again with the stored token. That changes nothing if only the record of `hub` was outdated.
-    async fn rejoin(&self, hub: &Machine) {
-        let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
-        let mut machine = self.me.clone();
-        machine.state.has_started = true;
-        let request = HubRequest::Join {
-            // Without a token, the hub's refusal names the fix.
-            secret: serde_json::from_str(&secret).unwrap_or_default(),
-            machine,
-            client_ca: String::new(),
-            format: Record::FORMAT,
-        };
-        match self.call(hub, &request).await {
-            Ok(reply) => self.adopt_reply(hub, reply),
-            Err(Refusal::Rejected(reason)) => {
-                let problem = format!(
-                    "the installation has dropped this gateway, and it cannot join again: {reason}. Then run `meridian join TOKEN` here"
-                );
-                if self
-                    .rejoin_problem
-                    .lock()
-                    .replace(problem.clone())
-                    .is_none()
-                {
-                    tracing::error!("{problem}");
-                }
-                sleep(RETRY_DELAY_MAX).await;
-            }
-            Err(problem) => tracing::debug!(%problem, "cannot join again"),
-        }
-    }
-
-    /// Warns if this machine follows a recovery that it cannot pass on to `hub`.
-    async fn check_recovery(&self, hub: &Machine, record: &Record) {
-        let Some(recovery) = record
-            .recovery
-            .as_ref()
-            .filter(|_| self.me.role != Role::Site)
-        else {
-            return;
-        };
-        let reply = self.call(hub, &HubRequest::LastRecovery).await;
-        if reply.is_ok_and(|reply| reply.recovery < Some(recovery.epoch)) {
-            tracing::error!(
-                "{hub} has missed the recovery in {home}. Let it reach {home}, or stop it. If {home} is lost for good, run \
-                 `meridian remove {me}` on {hub}, and join this machine again with an empty directory",
-                hub = hub.id(),
-                home = recovery.home,
-                me = self.me.id(),
-            );
-        }
-    }
-
-    /// Whether a recovery has started from a record without this machine. No later record will list it.
-    fn is_left_out(&self, refusal: &Refusal) -> bool {
-        matches!(refusal, Refusal::NotListed(recovery) if *recovery > self.get().recovery_epoch())
-    }
-
-    /// Whether `hub` has the last recovery in `record`, if it responds. Otherwise its own record counts for nothing.
-    async fn knows_recovery(&self, hub: &Machine, record: &Record) -> Option<bool> {
-        if record.recovery.is_none() {
-            return Some(true);
-        }
-        let reply = self.call(hub, &HubRequest::LastRecovery).await;
-        Some(reply.ok()?.recovery >= Some(record.recovery_epoch()))
-    }
-
-    async fn announce(&self, hub: &Machine, request: &HubRequest) {
-        let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
-        while let Err(problem) = self.call(hub, request).await {
-            match problem {
-                Refusal::Unavailable(_) | Refusal::NotListed(_) => {
-                    tracing::debug!(%problem, "cannot announce the address")
-                }
-                Refusal::Rejected(_) | Refusal::Removed => {
-                    tracing::warn!(%problem, "cannot announce the address")
-                }
-            }
-            backoff.pause().await;
-        }
+    /// Takes the record with which a hub has confirmed this machine's first start.
+    pub(crate) fn set_started(&self, record: Record) {
+        self.record.send_replace(Arc::new(record));
     }
 }
 

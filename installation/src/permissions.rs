@@ -40,6 +40,11 @@ impl Standing {
         }
     }
 
+    /// Whether [`HubRequest::Sync`] also exchanges settings and a report with this caller.
+    pub(crate) fn gets_settings(self) -> bool {
+        matches!(self, Self::Gateway | Self::Witness | Self::Site)
+    }
+
     /// Fails unless this caller may make `request`. `recovery` is the epoch of the hub's last recovery.
     pub(crate) fn check(self, request: &HubRequest, recovery: Epoch) -> Result<(), Refusal> {
         if callers(request).contains(&self) {
@@ -66,13 +71,12 @@ fn callers(request: &HubRequest) -> &'static [Standing] {
         HubRequest::LastRecovery => &[Stranger, Removed, Gateway, Witness, Suspended, Site],
         HubRequest::MissedRecovery => &[Removed],
         HubRequest::Join { .. } => &[Stranger, Gateway, Witness, Suspended, Site],
-        HubRequest::Start | HubRequest::Fetch(_) | HubRequest::Leave => {
+        HubRequest::Start | HubRequest::Sync(_) | HubRequest::Leave => {
             &[Gateway, Witness, Suspended, Site]
         }
-        HubRequest::Renew
-        | HubRequest::Settings(
-            Settings::Show | Settings::Fetch | Settings::Sync { .. } | Settings::Turn,
-        ) => &[Gateway, Witness, Site],
+        HubRequest::Renew | HubRequest::Settings(Settings::Show | Settings::Turn) => {
+            &[Gateway, Witness, Site]
+        }
         HubRequest::Outlook | HubRequest::Move(_) | HubRequest::CatchUp | HubRequest::Resume => {
             &[Suspended, Site]
         }

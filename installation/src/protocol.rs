@@ -9,6 +9,7 @@ use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use meridian_revlog::Epoch;
 use meridian_runtime::{connect, tls::provider, unix_ms};
 use rustls::{ClientConfig, ConnectionCommon, version::TLS13};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -22,14 +23,17 @@ use crate::{
     clients::Clients,
     invitation::{Grant, Invitation},
     keys::{HUB_NAME, Key, PUBLIC_KEY_BYTES, PublicKey},
-    record::{Address, INVITATION_MS_MAX, Machine, Record, Role, removal::RecoveryAuthor},
+    record::{
+        Address, INVITATION_MS_MAX, Machine, Record, Role,
+        removal::{Departure, RecoveryAuthor},
+    },
     settings::{
         Digest, Edit, SharedSettings,
-        progress::{Lagging, MachineReport, Summary},
+        progress::{Lagging, MachineReport, Summary, TurnRefusal},
     },
 };
 
-/// How long a hub may take to respond, and how long it holds a [`HubRequest::Fetch`].
+/// How long a hub may take to respond, and how long it holds a [`HubRequest::Sync`].
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest request. Enough for a change of settings with a few certificates.
@@ -162,8 +166,8 @@ pub enum HubRequest {
     },
     /// Reports the caller's first start.
     Start,
-    /// Waits for a record with a higher version than this.
-    Fetch(i64),
+    /// Asks for the record, and for the settings that the caller may have. Waits while it has both.
+    Sync(SyncRequest),
     /// Asks for a new certificate.
     Renew,
     /// Makes tokens valid.
@@ -199,7 +203,7 @@ pub enum HubRequest {
     RetireRoot(PublicKey),
     /// Asks which machines do not enforce this [`Record::access_version`] yet.
     Lagging(i64),
-    /// Asks for the epoch of the last recovery that the hub knows.
+    /// Asks for the last recovery that the hub knows.
     LastRecovery,
     /// The hub has removed the caller, but the caller follows a recovery that the hub has missed.
     MissedRecovery,
@@ -209,8 +213,28 @@ pub enum HubRequest {
     Outlook,
     /// Checks a request and changes nothing.
     DryRun(Box<HubRequest>),
-    /// Reads, changes or rolls out the shared settings.
+    /// Shows, changes or rolls out the shared settings.
     Settings(SettingsRequest),
+}
+
+impl HubRequest {
+    /// Gets the record and the settings at once.
+    pub const FETCH: Self = Self::Sync(SyncRequest {
+        version: None,
+        settings: None,
+        report: None,
+    });
+}
+
+/// What the caller of [`HubRequest::Sync`] has.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct SyncRequest {
+    /// The version of its record.
+    pub(crate) version: Option<i64>,
+    /// The settings that this hub has last sent it.
+    pub(crate) settings: Option<Digest>,
+    /// Its state. The hub counts it as running while this request is open.
+    pub(crate) report: Option<MachineReport>,
 }
 
 /// A request about the shared settings. It needs no home.
@@ -221,15 +245,6 @@ pub enum SettingsRequest {
     Edit(Edit),
     /// Asks for a [`Summary`] of those that the caller may have.
     Show,
-    /// Asks for those that the caller may have.
-    Fetch,
-    /// Like `Fetch`, but waits for news.
-    Sync {
-        /// What this hub has last sent.
-        known: Option<Digest>,
-        /// The caller's state.
-        report: MachineReport,
-    },
     /// Asks whether the caller may restart now.
     Turn,
     /// Moves the home to this region, before or after a restart.
@@ -259,17 +274,25 @@ pub struct Reply {
     /// The key of [`Record::archive`], for a new hub.
     pub archive_key: Option<String>,
     /// The answer to [`HubRequest::LastRecovery`].
-    pub recovery: Option<meridian_revlog::Epoch>,
-    /// The machine that has made that recovery.
-    pub recovered_by: Option<RecoveryAuthor>,
+    pub recovery: Option<LastRecovery>,
     /// The settings that the caller may have, if it has asked for them or joins.
     pub settings: Option<SharedSettings>,
     /// The answer to [`SettingsRequest::Edit`].
     pub summary: Option<Summary>,
+    /// The answer to [`SettingsRequest::Turn`].
+    pub(crate) turn: Option<Result<(), TurnRefusal>>,
     /// The answer to [`HubRequest::Lagging`].
     pub lagging: Option<Lagging>,
     /// The answer to [`HubRequest::Outlook`].
     pub outlook: Option<meridian_site::Outlook>,
+}
+
+/// The last recovery that a hub knows.
+#[derive(Serialize, Deserialize)]
+pub struct LastRecovery {
+    /// Zero if there was none.
+    pub(crate) epoch: Epoch,
+    pub(crate) author: Option<RecoveryAuthor>,
 }
 
 /// Why a request failed.
@@ -284,11 +307,9 @@ pub enum Refusal {
     Rejected(String),
     /// The hub's record lacks the caller, and has a recovery with this epoch. The record may just be outdated.
     #[error("the installation does not list this machine")]
-    NotListed(meridian_revlog::Epoch),
+    NotListed(Epoch),
     /// The caller is no longer part of the installation.
-    #[error(
-        "this machine was removed from the installation. To use it again, join with an empty directory"
-    )]
+    #[error("{}", Departure::Removed)]
     Removed,
 }
 

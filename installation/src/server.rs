@@ -23,7 +23,7 @@ use crate::{
     local::Commit,
     permissions::Standing,
     protocol::{
-        Envelope, HubRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply, SettingsRequest,
+        Envelope, HubRequest, LastRecovery, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply,
         challenge, hash, receive, send,
     },
     record::{Address, Machine, Record, Role},
@@ -31,7 +31,7 @@ use crate::{
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each node keeps two connections to each hub.
+/// Each node keeps one connection to each hub.
 const CONNECTIONS: Limit = Limit {
     per_client: 256,
     total: 3_072,
@@ -96,8 +96,7 @@ impl Server {
             "the signature is wrong"
         );
         // A hub counts a machine as running for as long as this request is open.
-        let ends_with_caller =
-            matches!(request, HubRequest::Settings(SettingsRequest::Sync { .. }));
+        let ends_with_caller = matches!(request, HubRequest::Sync(_));
         let response = tokio::select! {
             response = self.respond(&key, source, request) => response,
             _ = stream.read_u8(), if ends_with_caller => return Ok(()),
@@ -125,8 +124,10 @@ impl Server {
         let mut reply = Reply::default();
         match &request {
             HubRequest::LastRecovery => {
-                reply.recovery = Some(known.recovery_epoch());
-                reply.recovered_by.clone_from(&known.recovered_by);
+                reply.recovery = Some(LastRecovery {
+                    epoch: known.recovery_epoch(),
+                    author: known.recovered_by.clone(),
+                });
             }
             HubRequest::MissedRecovery => {
                 // A thief's home is no choice to offer.
@@ -143,7 +144,7 @@ impl Server {
                 let caller = known.machine(key).ok_or(Refusal::Removed)?;
                 reply = self.respond_to_member(caller, &request, commit).await?;
                 // It may have been removed while it has waited for news.
-                if matches!(request, HubRequest::Fetch(_) | HubRequest::Settings(_)) {
+                if matches!(request, HubRequest::Sync(_) | HubRequest::Settings(_)) {
                     self.authorize(key, &request)?;
                 }
             }
@@ -155,7 +156,7 @@ impl Server {
     fn authorize(&self, key: &PublicKey, request: &HubRequest) -> Result<Arc<Record>, Refusal> {
         let local = &self.machine.local;
         let known = local.get();
-        let standing = self.standing(key, &known);
+        let standing = local.standing(key, &known);
         standing.check(request, known.recovery_epoch())?;
         if standing == Standing::Witness {
             local.observe_witness(key);
@@ -164,41 +165,32 @@ impl Server {
         Ok(known)
     }
 
-    fn standing(&self, key: &PublicKey, record: &Record) -> Standing {
-        let local = &self.machine.local;
-        match Standing::of(key, record, &local.missed_removals()) {
-            // Its own operator may be about to remove the hubs that it waits for.
-            Standing::Suspended if *key == local.me.key => Standing::Site,
-            standing => standing,
-        }
-    }
-
     async fn respond_to_member(
         &self,
         caller: &Machine,
         request: &HubRequest,
         commit: Commit,
     ) -> Result<Reply, Refusal> {
-        let HubMachine { local, hub, .. } = &self.machine;
-        let exchange = || self.machine.exchange().map_err(Refusal::unavailable);
+        let HubMachine { driver, local, hub } = &self.machine;
+        let is_dry_run = commit == Commit::DryRun;
         let mut reply = Reply::default();
         match request {
-            HubRequest::Fetch(version) => {
-                reply.record = self.wait_for_record(caller, *version).await
-            }
+            HubRequest::Sync(_) | HubRequest::LockOut(_) if is_dry_run => {}
+            HubRequest::Sync(inner) => reply = driver.exchange.serve(caller, inner).await,
             HubRequest::Settings(inner) => {
-                reply = exchange()?
-                    .respond(caller, inner.clone(), commit == Commit::DryRun)
+                reply = self
+                    .machine
+                    .serve_settings(caller, inner, is_dry_run)
                     .await?;
             }
             HubRequest::Outlook => reply.outlook = Some(self.machine.outlook().await),
             HubRequest::CatchUp => {
-                reply.settings = Some((*exchange()?.current()).clone());
+                reply.settings = Some((*driver.exchange.current()).clone());
                 reply.outlook = Some(self.machine.outlook().await);
             }
             HubRequest::Lagging(version) => {
                 reply.lagging =
-                    Some(exchange()?.with_reports(|reports, at| reports.lagging(*version, at)));
+                    Some(driver.with_reports(|reports, at| reports.lagging(*version, at)));
             }
             HubRequest::Renew => {
                 let chain = local.dir.certify(&local.get(), caller, local.now());
@@ -217,14 +209,12 @@ impl Server {
                 let removals = removals.map_err(Refusal::rejected)?;
                 reply.record = Some(self.machine.remove(caller, &removals, commit).await?);
             }
-            HubRequest::LockOut(id) if commit != Commit::DryRun => {
-                self.machine.lock_out(id).await?
-            }
-            HubRequest::LockOut(_) => {}
+            HubRequest::LockOut(id) => self.machine.lock_out(id).await?,
             _ => {
                 let change = |record: &mut Record| {
                     // The home may have a newer record than the one that has allowed the request.
-                    self.standing(&caller.key, record)
+                    local
+                        .standing(&caller.key, record)
                         .check(request, record.recovery_epoch())?;
                     self.apply(&caller.key, request, record)
                 };
@@ -262,7 +252,7 @@ impl Server {
             }
             HubRequest::RotateRoot => record.rotate_root()?,
             HubRequest::RetireRoot(next) => {
-                let settings = self.machine.exchange()?.current();
+                let settings = self.machine.driver.exchange.current();
                 ensure!(
                     !record.is_rotating()
                         || !settings.lacks_secrets(record.rotations)
@@ -275,16 +265,6 @@ impl Server {
             _ => bail!("the request is no change of the record"),
         }
         Ok(())
-    }
-
-    /// Returns the record once `caller`, which has `version`, may lack it. Returns `None` after a while without news.
-    async fn wait_for_record(&self, caller: &Machine, version: i64) -> Option<Record> {
-        let local = &self.machine.local;
-        let mut records = local.subscribe();
-        let has_news = |record: &Arc<Record>| is_news(&local.record_for(caller, record), version);
-        let _ = timeout(RESPONSE_TIMEOUT, records.wait_for(has_news)).await;
-        let record = local.record_for(caller, &local.get());
-        is_news(&record, version).then(|| (*record).clone())
     }
 
     async fn join(
@@ -415,11 +395,4 @@ impl Server {
             })
             .await
     }
-}
-
-/// Whether a caller at `version` may lack `record`. It may lack a recovery or the removal of a hub although its version is
-/// higher, if the former home or that hub has made later changes.
-fn is_news(record: &Record, version: i64) -> bool {
-    let may_outrank = record.recovery.is_some() || !record.removal_ids.is_empty();
-    record.version > version || may_outrank && version != record.version
 }

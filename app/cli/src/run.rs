@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Arg, Args};
 use futures_util::future::OptionFuture;
-use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord};
+use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord, OpenError};
 use meridian_node::{
     ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
 };
@@ -176,11 +176,11 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
             None => invalid,
         },
         // A service manager must not restart a removed node.
-        Err(error) if error.is::<meridian_installation::Refusal>() => {
+        Err(error @ (OpenError::Departed(_) | OpenError::Refused(_))) => {
             show_error(&error.to_string());
             invalid
         }
-        Err(error) => Err(error),
+        Err(OpenError::Failed(error)) => Err(error),
     }
 }
 

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
-use meridian_installation::{Directory, HubRequest, Record, Refusal, Role};
+use meridian_installation::{Departure, Directory, HubRequest, Record, Refusal, Role};
 use meridian_runtime::os;
 use serde_json::json;
 
@@ -170,15 +170,15 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
 async fn leave(dir: &Directory) -> Result<()> {
     let machine = dir.record()?.1;
     let id = machine.id().to_string();
-    let remove = async {
-        ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
-        Ok(dir.call(&HubRequest::Leave, HUB_TIMEOUT).await?.record)
-    };
-    let record = match remove.await {
-        Err(error) if matches!(error.downcast_ref(), Some(Refusal::Removed)) => None,
-        result => result?,
-    };
-    dir.write(Directory::REMOVED, "")?;
+    let mut record = None;
+    if dir.departure().is_none() {
+        match dir.call(&HubRequest::Leave, HUB_TIMEOUT).await {
+            Ok(reply) => record = reply.record,
+            Err(Refusal::Removed) => {}
+            Err(refusal) => return Err(refusal.into()),
+        }
+    }
+    dir.set_departure(&Departure::Removed)?;
     if machine.role != Role::Gateway {
         wait_for_stop(dir).await?;
     }

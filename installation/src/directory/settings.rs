@@ -19,7 +19,7 @@ use toml::{Table, Value};
 use super::{CERTIFICATE, Directory, ETCD_ROOT};
 use crate::{
     etcd,
-    protocol::{HubRequest, SettingsRequest, hash},
+    protocol::{HubRequest, hash},
     record::{Machine, Record, Role},
     settings::{
         ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS, SharedSettings, Values,
@@ -111,12 +111,7 @@ impl Directory {
 
     /// Adds the settings of the first hub that responds, if any does.
     async fn fetch_settings(&self) -> Result<()> {
-        let reply = self
-            .call(
-                &HubRequest::Settings(SettingsRequest::Fetch),
-                Duration::ZERO,
-            )
-            .await;
+        let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let Some(fetched) = reply.ok().and_then(|reply| reply.settings) else {
             return Ok(());
         };

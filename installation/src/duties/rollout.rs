@@ -3,4 +3,5 @@
 pub(super) mod drive;
 pub(crate) mod editor;
 pub(crate) mod plan;
+pub(super) mod serve;
 pub(crate) mod turn;

@@ -1,6 +1,8 @@
 //! Removes machines, and keeps a removal in force against later records (decision 0042). It does no I/O.
 
-use anyhow::{Context, Result, bail, ensure};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
 use meridian_revlog::{Epoch, topology::epoch_max};
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,43 @@ pub(crate) const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
 pub(crate) struct Removal {
     pub(crate) key: PublicKey,
     pub(crate) is_stolen: bool,
+}
+
+/// Why a machine is no longer part of its installation.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Departure {
+    /// It has left, or an operator has removed it.
+    #[error(
+        "this machine was removed from the installation. To use it again, join with an empty directory"
+    )]
+    Removed,
+    /// A recovery has started from a record without it. Its members have this directory.
+    #[error(
+        "this machine was removed by a recovery on a machine that did not know it. Keep {}, which may have the last copy \
+         of acknowledged writes, and join with another --dir",
+        .0.display()
+    )]
+    LeftOut(PathBuf),
+    /// It has left because of `site.size`.
+    #[error(
+        "this machine has left the installation, because its site had more machines than site.size. To let it join again, \
+         start it with a token"
+    )]
+    Surplus,
+}
+
+/// Why a record must not replace an earlier one.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidSuccessor {
+    #[error("its versions or epochs are implausible")]
+    Implausible,
+    #[error("it lacks the removal of a hub, which may have made it")]
+    LacksRemoval,
+    #[error("it follows a recovery on {0}, which was removed")]
+    RecoveredOnRemoved(String),
+    #[error("it lacks the removal of a hub, and none of the remaining ones has made its recovery")]
+    RecoveredElsewhere,
 }
 
 /// Proves on which machine an operator has run `meridian recover`, however often the record has changed since.
@@ -275,22 +314,24 @@ impl Record {
     ///
     /// A hub that has missed a removal accepts anything from the removed one, and passes it on. So a record must know of the
     /// last removal, unless an operator has since run a recovery on one of the remaining hubs.
-    pub(crate) fn check_successor(&self, new: &Self, missed: &[Removal], now: i64) -> Result<()> {
-        ensure!(
-            new.has_usable_counters(now) && new.format >= self.format,
-            "its versions or epochs are implausible"
-        );
+    pub(crate) fn check_successor(
+        &self,
+        new: &Self,
+        missed: &[Removal],
+        now: i64,
+    ) -> Result<(), InvalidSuccessor> {
+        if !new.has_usable_counters(now) || new.format < self.format {
+            return Err(InvalidSuccessor::Implausible);
+        }
         planted!(AdoptsAnyNewerRecord, return Ok(()));
         let knows_removal = self
             .removal_ids
             .last()
             .is_none_or(|id| new.removal_ids.contains(id));
         if new.recovery_epoch() == self.recovery_epoch() {
-            ensure!(
-                knows_removal,
-                "it lacks the removal of a hub, which may have made it"
-            );
-            return Ok(());
+            return knows_removal
+                .then_some(())
+                .ok_or(InvalidSuccessor::LacksRemoval);
         }
         let author = new.recovered_by.as_ref();
         let mut former = self
@@ -298,15 +339,16 @@ impl Record {
             .iter()
             .chain(self.machines.iter().filter(|one| one.is_among(missed)));
         if let Some(old) = former.find(|old| author.is_some_and(|author| author.key == old.key)) {
-            bail!("it follows a recovery on {}, which was removed", old.id());
+            return Err(InvalidSuccessor::RecoveredOnRemoved(old.id().to_string()));
         }
         let lacks_hub = self.hubs().iter().any(|hub| hub.is_among(missed));
-        ensure!(
-            knows_removal && !lacks_hub
-                || self.accepts_recovery(new.recovery_epoch(), author, missed),
-            "it lacks the removal of a hub, and none of the remaining ones has made its recovery"
-        );
-        Ok(())
+        if knows_removal && !lacks_hub
+            || self.accepts_recovery(new.recovery_epoch(), author, missed)
+        {
+            Ok(())
+        } else {
+            Err(InvalidSuccessor::RecoveredElsewhere)
+        }
     }
 
     /// Whether a recovery is later than this record's, and was made by one of its hubs that is not among `missed`.

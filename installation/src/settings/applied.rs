@@ -27,7 +27,7 @@ pub(crate) struct Trial {
     starts: u32,
 }
 
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restart {
     /// If the node did not serve before, it proves nothing that it does not serve afterwards.
     pub(crate) was_serving: bool,
@@ -47,6 +47,12 @@ impl Applied {
     pub(crate) fn failure_of(&self, digest: Digest) -> Option<&str> {
         let (_, reason) = self.failure.as_ref().filter(|(of, _)| *of == digest)?;
         Some(reason)
+    }
+
+    /// Whether the node is trying another value of `key` than it had before.
+    pub(crate) fn is_trying(&self, key: &str) -> bool {
+        let mut trial = self.trial.iter();
+        trial.any(|trial| trial.previous.get(key) != self.values.get(key))
     }
 
     /// Chooses the settings for a start of the node.

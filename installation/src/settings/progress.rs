@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::{Difference, Digest};
 use crate::keys::PublicKey;
 
+/// A hub keeps one report of each machine, and sends them all in one reply.
+const REASON_BYTES_MAX: usize = 1_000;
+const OVERRIDE_BYTES_MAX: usize = 1_500;
+
 /// How far a machine is with the current settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", content = "reason", rename_all = "snake_case")]
@@ -26,9 +30,32 @@ pub enum RolloutProgress {
     Applied,
 }
 
+/// Why a machine must not restart now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TurnRefusal {
+    #[error("other machines restart first")]
+    InOrder,
+    #[error("the settings have failed on {0}")]
+    FailedOn(String),
+    #[error("{0} does not respond. Start it, or run `meridian remove {0}`")]
+    Unreachable(String),
+    #[error("{0} cannot stand in for it. See `meridian status`")]
+    NoStandIn(String),
+    #[error("no hub responds")]
+    NoHub,
+    #[error("automatic failover is paused. Run `meridian move resume`")]
+    Paused,
+    #[error(
+        "etcd does not have the new password of home.user, so this hub could not log in after a restart. Change it in etcd, \
+         or run `meridian config set home.password_file=FILE` with the previous one"
+    )]
+    UnconfirmedPassword,
+}
+
 /// What a machine reports to every hub.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct MachineReport {
+pub(crate) struct MachineReport {
     /// The settings that `progress` refers to.
     pub(crate) digest: Digest,
     pub(crate) progress: RolloutProgress,
@@ -41,6 +68,22 @@ pub struct MachineReport {
     /// A machine that it knows to be removed, although the record lists it.
     #[serde(default)]
     pub(crate) missed_removal: Option<PublicKey>,
+}
+
+impl MachineReport {
+    pub(crate) fn shortened(mut self) -> Self {
+        if let RolloutProgress::Waiting(reason) | RolloutProgress::Failed(reason) =
+            &mut self.progress
+        {
+            reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+        }
+        let mut bytes = 0;
+        self.overrides.retain(|key, value| {
+            bytes += key.len() + value.len();
+            bytes <= OVERRIDE_BYTES_MAX
+        });
+        self
+    }
 }
 
 /// The machines that have not confirmed a revocation or a new root, as `REGION/NAME`.

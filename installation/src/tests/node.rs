@@ -71,9 +71,8 @@ impl Env {
             driver.attach_hub(env);
             self.lock()?.run(self.host).hub = Some(record);
         }
-        let exchange = driver.open_exchange(local, Arc::new(AnySettings))?;
-        exchange.publish(MachineReport::default());
-        tasks.spawn_until_stopped("exchange", exchange.follow());
+        driver.open_editor(Arc::new(AnySettings));
+        driver.exchange.publish(MachineReport::default());
         self.lock()?.run(self.host).driver = Some(driver.clone());
         driver.run(Box::new(self.clone()), &tasks).await?;
         self.lock()?.run(self.host).hub = None;

@@ -6,7 +6,10 @@ use tokio::time::timeout;
 use super::{Shape, secs, simulate};
 use crate::{
     Clients, Edit, Grant, HubRequest, Invitation, Machine, Record, Refusal, Role, SettingsRequest,
-    permissions::Standing, protocol::hash, record::Address, settings::progress::MachineReport,
+    permissions::Standing,
+    protocol::{SyncRequest, hash},
+    record::Address,
+    settings::progress::MachineReport,
 };
 
 /// The secret of the token that [`every_request`] asks for.
@@ -40,7 +43,10 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
             format: Record::FORMAT,
         },
         HubRequest::Start,
-        HubRequest::Fetch(-1),
+        HubRequest::Sync(SyncRequest {
+            report: Some(MachineReport::default()),
+            ..SyncRequest::default()
+        }),
         HubRequest::Leave,
         HubRequest::Renew,
         HubRequest::Outlook,
@@ -67,11 +73,6 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
         HubRequest::DryRun(Box::new(HubRequest::DryRun(Box::new(HubRequest::Start)))),
         HubRequest::Settings(SettingsRequest::Edit(edit)),
         HubRequest::Settings(SettingsRequest::Show),
-        HubRequest::Settings(SettingsRequest::Fetch),
-        HubRequest::Settings(SettingsRequest::Sync {
-            known: None,
-            report: MachineReport::default(),
-        }),
         HubRequest::Settings(SettingsRequest::Turn),
         HubRequest::Settings(SettingsRequest::Switchover(victim.region.clone())),
     ]
@@ -122,7 +123,8 @@ fn list_has_every_request() {
 
 #[test]
 fn each_role_may_make_only_its_requests() -> Result<()> {
-    const OF_OTHER_ROLES: &str = "last_recovery join start fetch leave renew settings.show settings.fetch settings.sync settings.turn";
+    const OF_OTHER_ROLES: &str =
+        "last_recovery join start sync leave renew settings.show settings.turn";
     simulate(Shape(&[1, 3], true), 1, async |world| {
         let gateway = world.add("eu", Role::Gateway).await?;
         world.settle().await?;
@@ -139,7 +141,7 @@ fn each_role_may_make_only_its_requests() -> Result<()> {
             (
                 2,
                 Standing::Suspended,
-                Some("last_recovery join start fetch leave outlook move catch_up resume"),
+                Some("last_recovery join start sync leave outlook move catch_up resume"),
             ),
             (1, Standing::Site, None),
         ] {
@@ -148,6 +150,14 @@ fn each_role_may_make_only_its_requests() -> Result<()> {
             ensure!(
                 Standing::of(&caller.key, &record, &[]) == standing,
                 "{host} is not {standing:?}"
+            );
+            let fetched = world
+                .request_as(host, &caller.key, 0, HubRequest::FETCH)
+                .await;
+            ensure!(
+                fetched.is_ok_and(|reply| reply.settings.is_some())
+                    == [gateway, 4, 1].contains(&host),
+                "{standing:?} gets the wrong settings"
             );
             for request in every_request(&caller, &victim) {
                 let name = name_of(&request);

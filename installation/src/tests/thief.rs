@@ -19,7 +19,7 @@ use super::{
     world::World,
 };
 use crate::{
-    Edit, HubRequest, Key, Machine, Order, Record, Refusal, Reply, Role, SettingsRequest,
+    Edit, HubRequest, Key, Machine, Order, Record, Refusal, Reply, Role,
     etcd::Kind,
     record::{
         Rotations,
@@ -62,13 +62,14 @@ impl State {
         }
         let mut reply = Reply::default();
         match request {
-            HubRequest::Fetch(_)
-                if lies.spares_hubs && self.hosts[from].machine.role == Role::Site =>
-            {
-                return None;
+            HubRequest::Sync(_) => {
+                let is_spared = lies.spares_hubs && self.hosts[from].machine.role == Role::Site;
+                reply.record = lies.record.clone().filter(|_| !is_spared);
+                reply.settings.clone_from(&lies.settings);
+                if reply.record.is_none() && reply.settings.is_none() {
+                    return None;
+                }
             }
-            HubRequest::Fetch(_) => reply.record = Some(lies.record.clone()?),
-            HubRequest::Settings(_) => reply.settings = Some(lies.settings.clone()?),
             HubRequest::Outlook => reply.outlook = Some(lies.outlook.clone()?),
             _ => return None,
         }
@@ -147,8 +148,7 @@ impl<'a> Thief<'a> {
     pub(super) async fn read_settings(&mut self) {
         let count = self.world.lock().hosts.len();
         for hub in 0..count {
-            self.send(hub, HubRequest::Settings(SettingsRequest::Fetch))
-                .await;
+            self.send(hub, HubRequest::FETCH).await;
         }
     }
 

@@ -20,8 +20,8 @@ use super::{
     state::{Env, Host, Run, State},
 };
 use crate::{
-    Driver, HubRequest, Key, Machine, Order, PublicKey, Record, Refusal, Reply, Role, Token,
-    directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
+    Driver, HubRequest, Key, Machine, OpenError, Order, PublicKey, Record, Refusal, Reply, Role,
+    Token, directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
 };
 
 /// The last one is the witness's.
@@ -383,10 +383,12 @@ impl World {
         drop(run.spawn(async move {
             let result = node.await;
             if let Ok(mut state) = env.lock() {
-                assert!(
-                    result.as_ref().err().is_none_or(Error::is::<Refusal>),
-                    "{result:?}"
-                );
+                let is_refusal = |error: &Error| {
+                    let open = error.downcast_ref();
+                    error.is::<Refusal>()
+                        || matches!(open, Some(OpenError::Departed(_) | OpenError::Refused(_)))
+                };
+                assert!(result.as_ref().err().is_none_or(is_refusal), "{result:?}");
                 tracing::info!("the node exits: {result:?}");
                 state.kill(host, None);
             }

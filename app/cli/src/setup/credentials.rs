@@ -61,7 +61,7 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
         dir.record()?.1.role == Role::Site,
         "only a machine with the role site has a CA. Run the command there"
     );
-    ensure!(!dir.path(Directory::REMOVED).exists(), Refusal::Removed);
+    ensure!(dir.departure().is_none(), Refusal::Removed);
     match &options.name {
         Some(name) if options.revoke => revoke(dir, name).await,
         Some(name) => issue(dir, name, options).await,
@@ -207,7 +207,7 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
 
 async fn list(dir: &Directory) -> Result<()> {
     let record = match dir
-        .call(&HubRequest::Fetch(-1), Duration::ZERO)
+        .call(&HubRequest::FETCH, Duration::ZERO)
         .await
         .map(|reply| reply.record)
     {

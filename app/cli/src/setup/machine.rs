@@ -163,7 +163,7 @@ impl Start {
         check_root(dir, &token.root)?;
         dir.clear_if_surplus()?;
         // The node reports a removal, with the exit code at which a service manager gives up.
-        if dir.path(Directory::REMOVED).exists() {
+        if dir.departure().is_some() {
             return Ok(Prepared::Resumes);
         }
         // Its ports and its etcd may have been chosen by an earlier `init` or `join`.
@@ -452,7 +452,7 @@ fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
 fn existing(dir: &Directory) -> Result<Option<Machine>> {
     let path = dir.path("");
     ensure!(
-        !dir.path(Directory::REMOVED).exists(),
+        dir.departure().is_none(),
         "{} belongs to a removed machine. Move it away, or choose another --dir",
         path.display()
     );

@@ -1,48 +1,48 @@
-//! How settings and reports travel. Every machine keeps a request open at every hub, and a hub responds when it has news.
+//! Both sides of [`HubRequest::Sync`], and a machine's first start.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
 
-use anyhow::Result;
-use futures_util::future::join_all;
-use meridian_runtime::audit::{Author, Entry, Event};
+use anyhow::{Context, Result};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_runtime::{Backoff, unix_ms};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
+use super::plan::{Copies, Facts, Planner, RETRY_DELAY, Reaction, is_news};
 use crate::{
+    directory::{Directory, TOKEN},
     disk::blocking,
-    duties::rollout::{
-        editor::Editor,
-        turn::{Reports, Situation},
-    },
-    hub::Hub,
-    local::LocalRecord,
-    protocol::{HubRequest, RESPONSE_TIMEOUT, Refusal, Reply, SettingsRequest},
-    record::{Machine, Record, Role, Rotations, access::UNANNOUNCED_ROTATION},
-    settings::{
-        Difference, Digest, Edit, SharedSettings,
-        progress::{MachineReport, RolloutProgress, Summary},
-    },
+    duties::rollout::turn::Reports,
+    local::{AdoptError, Clock, LocalRecord, OUTLOOK_TIMEOUT, RETRY_DELAY_MAX},
+    protocol::{HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, SyncRequest, Tcp},
+    record::{Machine, Record, Role, Rotations, removal::Departure},
+    settings::{SharedSettings, progress::MachineReport},
 };
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Why a node cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// Its machine is no longer part of the installation.
+    #[error(transparent)]
+    Departed(Departure),
+    /// A hub has refused its first start.
+    #[error(transparent)]
+    Refused(Refusal),
+    /// Its files are unusable.
+    #[error(transparent)]
+    Failed(#[from] anyhow::Error),
+}
 
-/// A hub keeps one report of each machine, and sends them all in one reply.
-const REASON_BYTES_MAX: usize = 1_000;
-const OVERRIDE_BYTES_MAX: usize = 1_500;
-
+/// A machine's settings and its report. On a hub, also the reports of all machines.
 pub(crate) struct Exchange {
-    pub(crate) local: Arc<LocalRecord>,
-    pub(crate) editor: Editor,
+    local: Arc<LocalRecord>,
     pub(crate) settings: watch::Sender<Arc<SharedSettings>>,
-    hub: Option<Arc<dyn Hub>>,
     /// `None` until the machine has examined itself.
     report: watch::Sender<Option<MachineReport>>,
-    reports: Mutex<Reports>,
-    editing: tokio::sync::Mutex<()>,
-    started: Instant,
+    pub(crate) reports: Mutex<Reports>,
 }
 
 /// Counts a machine as running while it exists.
@@ -58,131 +58,76 @@ impl Drop for OpenRequest<'_> {
 }
 
 impl Exchange {
-    pub(crate) fn new(
-        local: Arc<LocalRecord>,
-        hub: Option<Arc<dyn Hub>>,
-        editor: Editor,
-    ) -> Result<Self> {
+    pub(crate) fn new(local: Arc<LocalRecord>) -> Result<Self> {
         Ok(Self {
             settings: watch::Sender::new(Arc::new(local.dir.settings()?)),
             local,
-            editor,
-            hub,
             report: watch::Sender::default(),
             reports: Mutex::default(),
-            editing: Default::default(),
-            started: Instant::now(),
         })
+    }
+
+    pub(crate) fn current(&self) -> Arc<SharedSettings> {
+        self.settings.borrow().clone()
     }
 
     /// Replaces this machine's report.
     pub(crate) fn publish(&self, report: MachineReport) {
-        let new = shortened(report);
+        let new = report.shortened();
         self.report.send_if_modified(|old| old.replace(new) != *old);
     }
 
-    /// Sends the reports to all hubs, and adopts their settings. Never returns.
-    pub(crate) async fn follow(self: Arc<Self>) {
-        let mut records = self.local.subscribe();
-        loop {
-            let record = records.borrow_and_update().clone();
-            let hubs = self.local.trusted_hubs(&record);
-            // A new record may call for secrets that this machine has left out so far.
-            let has_changed = |new: &Arc<Record>| {
-                self.local.trusted_hubs(new) != hubs || new.rotations != record.rotations
-            };
-            let received = Mutex::new(vec![None; hubs.len()]);
-            let mut followers = Vec::new();
-            for (index, hub) in hubs.iter().enumerate() {
-                followers.push(self.follow_hub(hub, index, &received));
-            }
-            tokio::select! {
-                _ = async { records.wait_for(has_changed).await.map(drop) } => {}
-                _ = join_all(followers) => pending().await,
-            }
-        }
-    }
-
-    /// `received` has the last settings from each hub.
-    async fn follow_hub(
-        &self,
-        hub: &Machine,
-        index: usize,
-        received: &Mutex<Vec<Option<SharedSettings>>>,
-    ) {
-        let mut reports = self.report.subscribe();
-        let mut known = None;
-        loop {
-            let Some(report) = reports.borrow_and_update().clone() else {
-                let _ = reports.changed().await;
-                continue;
-            };
-            let reply = tokio::select! {
-                reply = self.call(hub, SettingsRequest::Sync { known, report }) => reply,
-                _ = reports.changed() => continue,
-            };
-            let record = self.local.get();
-            let is_trusted = self.local.trusted_hubs(&record).contains(&hub);
-            if let Some(theirs) = reply
-                .ok()
-                .and_then(|reply| reply.settings)
-                .filter(|_| is_trusted)
-            {
-                let digest = theirs.digest();
-                let mut all = received.lock();
-                all[index] = Some(theirs.without_secrets_after(record.version));
-                // Other machines cannot pass a change on. They drop one that no hub has any more.
-                let is_complete =
-                    self.local.me.role != Role::Site && all.iter().all(Option::is_some);
-                match self.adopt(all.iter().flatten(), is_complete) {
-                    Ok(()) if known.replace(digest) != Some(digest) => continue,
-                    Ok(()) => {}
-                    Err(error) => tracing::error!("cannot store the settings: {error:#}"),
-                }
-            }
-            let _ = timeout(RETRY_DELAY, reports.changed()).await;
-        }
+    /// Like [`Self::publish`], and returns when each hub has the report or has failed to respond.
+    pub(crate) async fn deliver(&self, report: MachineReport) {
+        self.publish(report.clone());
+        let request = HubRequest::Sync(SyncRequest {
+            report: Some(report),
+            ..SyncRequest::default()
+        });
+        let record = self.local.get();
+        let mut hubs = self.local.trusted_hubs(&record);
+        hubs.retain(|hub| hub.key != self.local.me.key);
+        join_all(hubs.iter().map(|hub| self.local.call(hub, &request))).await;
     }
 
     /// Replaces the settings with those of another hub.
     pub(crate) fn replace(&self, theirs: &SharedSettings) -> Result<()> {
-        self.adopt(
-            [&theirs.without_secrets_after(self.local.get().version)],
-            true,
-        )
+        let mut new = SharedSettings::default();
+        new.merge(
+            &theirs.without_secrets_after(self.local.get().version),
+            self.local.now(),
+        );
+        self.update(|_| new)
     }
 
     /// Creates the secrets that `wanted` calls for.
     pub(crate) fn rotate(&self, wanted: Rotations) -> Result<()> {
         let mut new = (*self.current()).clone();
         new.rotate(wanted, self.local.now())?;
-        self.adopt([&new], false)?;
+        self.merge(&new)?;
         tracing::info!("secrets replaced");
         Ok(())
     }
 
-    /// Merges `copies`, together with this machine's own unless they replace it.
-    fn adopt<'a>(
-        &self,
-        copies: impl IntoIterator<Item = &'a SharedSettings>,
-        replaces: bool,
-    ) -> Result<()> {
+    /// Adds the changes that only `other` has.
+    pub(crate) fn merge(&self, other: &SharedSettings) -> Result<()> {
+        self.update(|own| {
+            let mut merged = own.clone();
+            merged.merge(other, self.local.now());
+            merged
+        })
+    }
+
+    fn update(&self, change: impl FnOnce(&SharedSettings) -> SharedSettings) -> Result<()> {
         let mut result = Ok(());
         let update = |own: &mut Arc<SharedSettings>| {
-            let mut merged = if replaces {
-                SharedSettings::default()
-            } else {
-                (**own).clone()
-            };
-            copies
-                .into_iter()
-                .for_each(|copy| merged.merge(copy, self.local.now()));
-            if merged == **own {
+            let new = change(own);
+            if new == **own {
                 return false;
             }
-            result = self.local.dir.store_settings(&merged);
+            result = self.local.dir.store_settings(&new);
             if result.is_ok() {
-                *own = Arc::new(merged);
+                *own = Arc::new(new);
                 self.reports.lock().changed = Some(Instant::now());
             }
             result.is_ok()
@@ -191,186 +136,334 @@ impl Exchange {
         result
     }
 
-    pub(crate) async fn call_all(&self, request: SettingsRequest) -> Vec<Result<(), Refusal>> {
-        let record = self.local.get();
-        let mut calls = Vec::new();
-        for hub in self.local.trusted_hubs(&record) {
-            calls.push(self.call(hub, request.clone()));
+    /// Adopts newer records and settings from all hubs, and sends them the reports. Returns when this machine has been removed.
+    pub(crate) async fn follow(&self) -> Departure {
+        let local = &self.local;
+        let mut records = local.subscribe();
+        loop {
+            let record = records.borrow_and_update().clone();
+            if record.machine(&local.me.key).is_none() {
+                return Departure::Removed;
+            }
+            let copies = Mutex::default();
+            let missed = local.missed_removals();
+            let mut exchanges = FuturesUnordered::new();
+            for hub in record.hubs() {
+                if hub.key != local.me.key && !hub.is_among(&missed) {
+                    exchanges.push(self.follow_hub(hub, &copies));
+                }
+            }
+            tokio::select! {
+                _ = records.changed() => {}
+                Some(departure) = exchanges.next() => return departure,
+            }
         }
-        join_all(calls)
-            .await
-            .into_iter()
-            .map(|reply| reply.map(drop))
-            .collect()
     }
 
-    async fn call(&self, hub: &Machine, request: SettingsRequest) -> Result<Reply, Refusal> {
-        // Behind NAT, a hub may not reach its own address.
-        if hub.key == self.local.me.key {
-            self.respond(hub, request, false).await
-        } else {
-            self.local.call(hub, &HubRequest::Settings(request)).await
+    /// Counts this machine's own report. Behind NAT, a hub may not reach its own address.
+    pub(crate) async fn report_to_itself(&self) -> Infallible {
+        let mut reports = self.report.subscribe();
+        loop {
+            let report = reports.borrow_and_update().clone();
+            let _open = report.map(|report| self.open_request(&self.local.me, report));
+            let _ = reports.changed().await;
         }
     }
 
-    pub(crate) fn home(&self) -> Option<String> {
-        Some(self.hub.as_ref()?.newest_home()?.1)
+    async fn follow_hub(&self, hub: &Machine, copies: &Mutex<Copies>) -> Departure {
+        let local = &self.local;
+        let mut reports = self.report.subscribe();
+        let mut planner = Planner::new(Instant::now());
+        loop {
+            let facts = local.facts(hub);
+            if planner.checks_recovery(&facts, Instant::now()) {
+                local.check_recovery(hub, &facts.record).await;
+            }
+            let request =
+                HubRequest::Sync(planner.request(&facts, reports.borrow_and_update().clone()));
+            let reply = tokio::select! {
+                reply = local.call(hub, &request) => reply,
+                _ = reports.changed() => continue,
+            };
+            let delay = match reply {
+                Ok(reply) => self.receive(hub, reply, &mut planner, copies),
+                Err(refusal) => match local.react(hub, &refusal).await {
+                    Ok(delay) => delay,
+                    Err(departure) => return departure,
+                },
+            };
+            let _ = timeout(delay, reports.changed()).await;
+        }
     }
 
-    /// Returns a problem of the whole installation. The home's hub alone reports it.
-    pub(crate) fn find_problem(&self) -> Option<String> {
-        self.hub.as_ref().filter(|hub| hub.is_home())?;
-        if self.local.get().is_rotation_unannounced {
-            return Some(UNANNOUNCED_ROTATION.to_owned());
+    /// Returns the time until the next request.
+    fn receive(
+        &self,
+        hub: &Machine,
+        reply: Reply,
+        planner: &mut Planner,
+        copies: &Mutex<Copies>,
+    ) -> Duration {
+        let local = &self.local;
+        match reply.record {
+            Some(new) if !planner.takes_record(&local.facts(hub), &new, Instant::now()) => {}
+            record => local.adopt_from(hub, record),
         }
-        self.with_reports(|reports, at| {
-            reports
-                .find_missed_removal(at)
-                .or_else(|| reports.find_drift(at))
+        let Some(theirs) = reply.settings else {
+            return RETRY_DELAY;
+        };
+        // The record comes first, because it says whose settings and which secrets count.
+        let facts = local.facts(hub);
+        match self.update(|own| copies.lock().merge(&facts, &theirs, own)) {
+            Ok(()) => planner.has_settings(&facts, theirs.digest()),
+            Err(error) => {
+                tracing::error!("cannot store the settings: {error:#}");
+                RETRY_DELAY
+            }
+        }
+    }
+
+    /// Handles a request at a hub. The reply is empty after a while without news.
+    pub(crate) async fn serve(&self, caller: &Machine, request: &SyncRequest) -> Reply {
+        let mut records = self.local.subscribe();
+        let mut settings = self.settings.subscribe();
+        let is_counted = self.shares_settings_with(caller);
+        let report = request.report.clone().filter(|_| is_counted);
+        let _open = report.map(|report| self.open_request(caller, report));
+        let wait = async {
+            loop {
+                if let Some(news) = self.news(caller, request) {
+                    return news;
+                }
+                // Its suspension has ended, so the report in its next request counts.
+                if !is_counted && self.shares_settings_with(caller) {
+                    return Reply::default();
+                }
+                tokio::select! {
+                    _ = records.changed() => {}
+                    _ = settings.changed() => {}
+                }
+            }
+        };
+        timeout(RESPONSE_TIMEOUT, wait).await.unwrap_or_default()
+    }
+
+    fn news(&self, caller: &Machine, request: &SyncRequest) -> Option<Reply> {
+        // New secrets follow the removal that calls for them, so the caller is checked after they were read.
+        let settings = Some(self.current().visible_to(caller))
+            .filter(|visible| Some(visible.digest()) != request.settings)
+            .filter(|_| self.shares_settings_with(caller));
+        let record = Some(self.local.record_for(caller, &self.local.get())).filter(|record| {
+            request
+                .version
+                .is_none_or(|version| is_news(record, version))
+        });
+        (record.is_some() || settings.is_some()).then(|| Reply {
+            record: record.map(Arc::unwrap_or_clone),
+            settings,
+            ..Reply::default()
         })
     }
 
-    pub(crate) fn current(&self) -> Arc<SharedSettings> {
-        self.settings.borrow().clone()
+    fn shares_settings_with(&self, caller: &Machine) -> bool {
+        self.local
+            .standing(&caller.key, &self.local.get())
+            .gets_settings()
     }
 
-    pub(crate) fn with_reports<T>(&self, work: impl FnOnce(&mut Reports, Situation<'_>) -> T) -> T {
-        let record = self.local.get();
-        let settings = self.current();
-        let home = self.home();
-        let at = Situation {
-            record: &record,
-            settings: &settings,
-            home: home.as_deref(),
-            now: Instant::now(),
-        };
-        work(&mut self.reports.lock(), at)
-    }
-
-    /// Handles a request at a hub.
-    pub(crate) async fn respond(
-        &self,
-        caller: &Machine,
-        request: SettingsRequest,
-        is_dry_run: bool,
-    ) -> Result<Reply, Refusal> {
-        let mut reply = Reply::default();
-        match request {
-            SettingsRequest::Edit(edit) => {
-                reply.summary = Some(self.edit(caller, &edit, is_dry_run).await?)
-            }
-            SettingsRequest::Show => {
-                reply.summary = Some(self.summary(&self.current().visible_to(caller), Vec::new()));
-            }
-            _ if is_dry_run => {}
-            SettingsRequest::Fetch => reply.settings = Some(self.current().visible_to(caller)),
-            SettingsRequest::Sync { known, report } => {
-                reply.settings =
-                    timeout(RESPONSE_TIMEOUT, self.wait_for_news(caller, known, report))
-                        .await
-                        .ok();
-            }
-            SettingsRequest::Turn => self
-                .with_reports(|reports, at| reports.grant(caller, at))
-                .map_err(Refusal::Rejected)?,
-            SettingsRequest::Switchover(to) => {
-                if !self.hub.as_ref().is_some_and(|hub| hub.is_home()) {
-                    return Err(Refusal::Unavailable(
-                        "only the home's hub moves the home".to_owned(),
-                    ));
-                }
-                if to != self.local.me.region {
-                    self.editor
-                        .node
-                        .switch_over(&to)
-                        .await
-                        .map_err(Refusal::rejected)?;
-                }
-            }
-        }
-        Ok(reply)
-    }
-
-    async fn wait_for_news(
-        &self,
-        caller: &Machine,
-        known: Option<Digest>,
-        report: MachineReport,
-    ) -> SharedSettings {
-        let request = OpenRequest {
-            reports: &self.reports,
-            id: caller.id().to_string(),
-        };
+    fn open_request(&self, caller: &Machine, report: MachineReport) -> OpenRequest<'_> {
+        let id = caller.id().to_string();
         self.reports
             .lock()
-            .open(&request.id, shortened(report), Instant::now());
-        let mut changes = self.settings.subscribe();
-        loop {
-            let visible = self.current().visible_to(caller);
-            if Some(visible.digest()) != known {
-                return visible;
-            }
-            drop(visible);
-            let _ = changes.changed().await;
-        }
-    }
-
-    async fn edit(
-        &self,
-        caller: &Machine,
-        edit: &Edit,
-        is_dry_run: bool,
-    ) -> Result<Summary, Refusal> {
-        let _editing = self.editing.lock().await;
-        let machines = self.with_reports(|reports, at| reports.summary(at, self.started));
-        let is_retry = machines
-            .iter()
-            .any(|one| matches!(one.progress, RolloutProgress::Failed(_)));
-        let old = self.current();
-        let mut new = (*old).clone();
-        let changes = new
-            .edit(edit, &self.local.get(), is_retry, self.local.now())
-            .map_err(Refusal::rejected)?;
-        self.editor
-            .check_change(&old, &new, &self.local.me)
-            .await
-            .map_err(Refusal::rejected)?;
-        if !is_dry_run {
-            self.adopt([&new], false).map_err(Refusal::unavailable)?;
-            for change in &changes {
-                tracing::info!(name = change.name, old = change.old, new = change.new, by = %caller.id(), "setting changed");
-                let author = Author::new(&caller.id().to_string(), None, "", "admin");
-                Entry::new(
-                    Event::Operator,
-                    &author,
-                    (&format!("config {}", change.name), "OK"),
-                    None::<&str>,
-                )
-                .record();
-            }
-        }
-        Ok(self.summary(&new, changes))
-    }
-
-    fn summary(&self, settings: &SharedSettings, changes: Vec<Difference>) -> Summary {
-        Summary {
-            version: settings.version(),
-            values: settings.displayed(),
-            changes,
-            machines: self.with_reports(|reports, at| reports.summary(at, self.started)),
+            .open(&id, report.shortened(), Instant::now());
+        OpenRequest {
+            reports: &self.reports,
+            id,
         }
     }
 }
 
-fn shortened(mut report: MachineReport) -> MachineReport {
-    if let RolloutProgress::Waiting(reason) | RolloutProgress::Failed(reason) = &mut report.progress
-    {
-        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+impl LocalRecord {
+    /// Prepares the start of the node in `dir`. Load its configuration afterwards. The first start waits for the home;
+    /// later ones need no other machine.
+    pub async fn open(dir: &Path) -> Result<Arc<Self>, OpenError> {
+        Self::open_with(Directory::new(dir)?, Arc::new(Tcp), Box::new(unix_ms)).await
     }
-    let mut bytes = 0;
-    report.overrides.retain(|key, value| {
-        bytes += key.len() + value.len();
-        bytes <= OVERRIDE_BYTES_MAX
-    });
-    report
+
+    pub(crate) async fn open_with(
+        dir: Directory,
+        network: Arc<dyn Network>,
+        clock: Clock,
+    ) -> Result<Arc<Self>, OpenError> {
+        if let Some(departure) = dir.departure() {
+            return Err(OpenError::Departed(departure));
+        }
+        let local = Self::load(dir, network, clock)?;
+        while !local.get().started().any(|one| one.key == local.me.key) {
+            match local.call_any(&HubRequest::Start, RETRY_DELAY_MAX).await {
+                Ok(reply) => local.set_started(reply.record.context("the hub sent no record")?),
+                Err(Refusal::Unavailable(problem)) => {
+                    local.check_listed().await.map_err(OpenError::Departed)?;
+                    tracing::warn!(problem, "waiting for the home");
+                }
+                Err(refusal) => return Err(OpenError::Refused(refusal)),
+            }
+        }
+        local.dir.store(&local.get())?;
+        // A hub certifies itself, and cannot start without a certificate.
+        if local.me.role == Role::Site && local.check_certificate().is_err() {
+            local.renew_certificate().await?;
+        }
+        Ok(Arc::new(local))
+    }
+
+    /// Asks each hub whether a machine that cannot start is still part of the installation.
+    async fn check_listed(&self) -> Result<(), Departure> {
+        for hub in self.trusted_hubs(&self.get()) {
+            if let Err(refusal @ Refusal::NotListed(_)) = self.call(hub, &HubRequest::FETCH).await {
+                // It has never run, and so has no data to keep.
+                let reacted = self.react(hub, &refusal).await;
+                sleep(reacted.map_err(|_| Departure::Removed)?).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts the record of `hub`, if that responds.
+    pub(crate) async fn fetch_from(&self, hub: &Machine) {
+        if let Ok(Ok(reply)) = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::FETCH)).await {
+            self.adopt_from(hub, reply.record);
+        }
+    }
+
+    /// Sends every hub the address that the operator has given this machine, if any.
+    pub(crate) async fn announce_address(&self) -> Infallible {
+        if let Some((address, (record, _))) = self.dir.address().zip(self.dir.record().ok()) {
+            let request = HubRequest::Move(address);
+            let hubs = record.hubs().into_iter();
+            join_all(hubs.map(|hub| self.announce(hub, &request))).await;
+        }
+        pending().await
+    }
+
+    async fn announce(&self, hub: &Machine, request: &HubRequest) {
+        let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
+        while let Err(problem) = self.call(hub, request).await {
+            match problem {
+                Refusal::Unavailable(_) | Refusal::NotListed(_) => {
+                    tracing::debug!(%problem, "cannot announce the address")
+                }
+                Refusal::Rejected(_) | Refusal::Removed => {
+                    tracing::warn!(%problem, "cannot announce the address")
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+
+    fn facts<'a>(&'a self, hub: &'a Machine) -> Facts<'a> {
+        let record = self.get();
+        let trusted = self.trusted_hubs(&record).into_iter();
+        Facts {
+            me: &self.me,
+            hub,
+            trusted: trusted.map(|one| one.key.clone()).collect(),
+            missed: self.missed_removals(),
+            now_ms: self.now(),
+            record,
+        }
+    }
+
+    /// `record` is `None` if the hub has none that this machine may lack.
+    fn adopt_from(&self, hub: &Machine, record: Option<Record>) {
+        *self.rejoin_problem.lock() = None;
+        let adopted = match record {
+            Some(record) if self.facts(hub).must_reset(&record) => {
+                tracing::warn!(
+                    "going back to a hub's list of machines, because a removed hub may have made the later one"
+                );
+                self.reset(record).map_err(AdoptError::NotStored)
+            }
+            Some(record) => self.adopt(record),
+            None => Ok(()),
+        };
+        match adopted {
+            Ok(()) => self.set_refused(hub, None),
+            Err(AdoptError::Refused(reason)) => self.set_refused(hub, Some(reason)),
+            Err(AdoptError::NotStored(error)) => {
+                tracing::error!("cannot store the installation record: {error:#}")
+            }
+        }
+    }
+
+    /// Handles a hub's refusal. Returns the time until the next request.
+    async fn react(&self, hub: &Machine, refusal: &Refusal) -> Result<Duration, Departure> {
+        let facts = self.facts(hub);
+        let mut last = None;
+        if facts.needs_last_recovery(refusal) {
+            last = self.last_recovery_of(hub).await;
+        }
+        match facts.react_to(refusal, last.as_ref()) {
+            Reaction::Retry => {
+                tracing::trace!(problem = %refusal, "cannot fetch the installation record");
+                Ok(RETRY_DELAY)
+            }
+            Reaction::Disbelieve => Ok(RETRY_DELAY_MAX),
+            Reaction::Rejoin => Ok(self.rejoin(hub).await),
+            Reaction::ReportSecondHome => {
+                self.report_second_home(&self.me, hub);
+                let _ = self.call(hub, &HubRequest::MissedRecovery).await;
+                Ok(RETRY_DELAY_MAX)
+            }
+            Reaction::StopAsRemoved => Err(Departure::Removed),
+            Reaction::StopAsLeftOut => Err(Departure::LeftOut(self.dir.path("etcd"))),
+        }
+    }
+
+    /// Changes nothing if only the record of `hub` was outdated. Returns the time until the next request.
+    async fn rejoin(&self, hub: &Machine) -> Duration {
+        let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
+        let mut machine = self.me.clone();
+        machine.state.has_started = true;
+        let request = HubRequest::Join {
+            // Without a token, the hub's refusal names the fix.
+            secret: serde_json::from_str(&secret).unwrap_or_default(),
+            machine,
+            client_ca: String::new(),
+            format: Record::FORMAT,
+        };
+        match self.call(hub, &request).await {
+            Ok(reply) => self.adopt_from(hub, reply.record),
+            Err(Refusal::Rejected(reason)) => {
+                let problem = format!(
+                    "the installation has dropped this gateway, and it cannot join again: {reason}. Then run `meridian join TOKEN` here"
+                );
+                let before = self.rejoin_problem.lock().replace(problem.clone());
+                if before.is_none() {
+                    tracing::error!("{problem}");
+                }
+                return RETRY_DELAY_MAX;
+            }
+            Err(problem) => tracing::debug!(%problem, "cannot join again"),
+        }
+        RETRY_DELAY
+    }
+
+    /// Warns if `hub` has missed the recovery in `record`.
+    async fn check_recovery(&self, hub: &Machine, record: &Record) {
+        if let Some((own, last)) = record
+            .recovery
+            .as_ref()
+            .zip(self.last_recovery_of(hub).await)
+            && last.epoch < own.epoch
+        {
+            tracing::error!(
+                "{hub} has missed the recovery in {home}. Let it reach {home}, or stop it. If {home} is lost for good, run \
+                 `meridian remove {me}` on {hub}, and join this machine again with an empty directory",
+                hub = hub.id(),
+                home = own.home,
+                me = self.me.id(),
+            );
+        }
+    }
 }

@@ -394,8 +394,9 @@ impl HubMachine {
                 "{id} exists already, and responds. Choose another --name, or stop that machine if this one replaces it"
             )));
         }
-        let exchange = self.exchange().map_err(Refusal::unavailable)?;
-        if exchange.with_reports(|reports, at| reports.is_running(old, at.now))
+        if self
+            .driver
+            .with_reports(|reports, at| reports.is_running(old, at.now))
             || site.is_none()
             || arbiter.is_none()
         {

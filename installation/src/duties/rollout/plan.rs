@@ -1,18 +1,21 @@
 //! Decides when the machine reloads, restarts or goes back.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
 
-use super::turn::{IN_ORDER, OUTAGE_AFTER, RESTART_TIMEOUT, SETTLE_TIME};
+use super::turn::{OUTAGE_AFTER, RESTART_TIMEOUT, SETTLE_TIME};
 use crate::{
-    record::Role,
+    duties::Next,
+    record::{Machine, Record, Role},
     settings::{
-        Digest, Values,
+        ARCHIVE_KEY, Digest, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings, Values,
         applied::{Applied, Restart},
-        progress::RolloutProgress,
+        progress::{RolloutProgress, TurnRefusal},
     },
 };
+
+const PASSWORD: &str = "home.password_file";
 
 /// How a node is doing. The texts say why.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,20 +47,42 @@ pub(crate) struct Facts {
     /// Why `wanted` would not work on this machine.
     pub(crate) objection: Option<String>,
     pub(crate) health: Health,
+    /// See [`stand_ins`].
+    pub(crate) stand_ins: Vec<String>,
+    /// Asked only if [`Planner::may_ask_for_turn`].
+    pub(crate) is_paused: bool,
+    /// On the home's hub, a problem with the settings of the whole installation.
+    pub(crate) shared_problem: Option<String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) enum Step {
-    /// Applies [`Applied::reloadable`].
-    Reload,
-    /// Restarts if the hubs allow it.
+    /// Applies these values without a restart.
+    Reload(Values),
     AskForTurn,
-    Restart,
+    /// Reports the restart to the hubs, and stores it.
+    BeginRestart(Restart),
+    /// Moves the home to this region for the time of the restart.
+    MoveHome(String),
+    /// Gives the restart up, and reports this error.
+    CancelRestart(String),
+    /// Has the error if the home could not be moved.
+    Restart(Option<String>),
     /// Restarts with the previous settings.
     Revert(String),
     ReturnHome,
     /// Ends the trial and the turn.
     Confirm,
+}
+
+pub(crate) enum Outcome<'a> {
+    /// The node has changed from the first values to the second.
+    Reloaded(&'a Values, &'a Values),
+    /// The answers of the hubs that have responded.
+    Turn(Vec<Result<(), TurnRefusal>>),
+    Moved(Result<(), String>),
+    PasswordConfirmed,
+    LoginConfirmed,
 }
 
 pub(crate) struct Planner {
@@ -66,8 +91,63 @@ pub(crate) struct Planner {
     serving: (bool, Instant),
     /// The wanted settings, and when they have arrived.
     wanted: (Digest, Instant),
-    /// Why the hubs have last refused a turn.
-    pub(crate) refusal: String,
+    /// The hubs' answer, until the next step.
+    turn: Option<Result<(), TurnRefusal>>,
+    /// Why the machine has last had to wait.
+    refusal: TurnRefusal,
+    handover: Option<Handover>,
+    is_password_unconfirmed: bool,
+    is_login_unconfirmed: bool,
+}
+
+/// A restart that has begun.
+struct Handover {
+    /// The sites that may take the home, the next one first. Empty once one has it.
+    stand_ins: Vec<String>,
+    first_attempt: Option<Instant>,
+    failure: Option<String>,
+}
+
+impl Facts {
+    /// Why the wanted settings do not work here.
+    fn problem(&self) -> Option<&str> {
+        let failure = self.applied.failure_of(self.digest);
+        self.objection.as_deref().or(failure)
+    }
+
+    fn needs_restart(&self) -> bool {
+        self.applied.reloadable(&self.wanted) != self.wanted && self.problem().is_none()
+    }
+
+    fn is_restarting(&self) -> bool {
+        self.applied.trial.is_some() || self.applied.restart.is_some()
+    }
+}
+
+/// Returns the other sites, if that of `me` is the `home` and cannot serve without `me`.
+pub(crate) fn stand_ins(record: &Record, me: &Machine, home: Option<&str>) -> Vec<String> {
+    let needed = if me.is_external { 2 } else { 3 };
+    let is_home = me.role == Role::Site && home == Some(&me.region);
+    if !is_home || record.site(&me.region).count() >= needed {
+        return Vec::new();
+    }
+    let sites: BTreeSet<_> = record.hubs().into_iter().map(|hub| &hub.region).collect();
+    let others = sites.into_iter().filter(|region| **region != me.region);
+    others.cloned().collect()
+}
+
+/// Whether `me`, which runs with `applied`, uses all secrets that `record` calls for.
+pub(crate) fn uses_secrets(
+    me: &Machine,
+    record: &Record,
+    settings: &SharedSettings,
+    applied: &Values,
+) -> bool {
+    let wanted = settings.values_for(me);
+    let mut secrets = [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY].into_iter();
+    me.role != Role::Site
+        || !settings.lacks_secrets(record.rotations)
+            && secrets.all(|key| wanted.get(key) == applied.get(key))
 }
 
 impl Planner {
@@ -76,69 +156,174 @@ impl Planner {
             started: now,
             serving: (false, now),
             wanted: (0, now),
-            refusal: IN_ORDER.to_owned(),
+            turn: None,
+            refusal: TurnRefusal::InOrder,
+            handover: None,
+            is_password_unconfirmed: false,
+            is_login_unconfirmed: false,
+        }
+    }
+
+    /// Whether the hub may depend on a previous password, which is only in its memory.
+    pub(crate) fn is_password_unconfirmed(&self) -> bool {
+        self.is_password_unconfirmed
+    }
+
+    /// Whether the built-in password has changed, and etcd has not accepted a login since.
+    pub(crate) fn is_login_unconfirmed(&self) -> bool {
+        self.is_login_unconfirmed
+    }
+
+    pub(crate) fn may_ask_for_turn(&self, facts: &Facts) -> bool {
+        self.turn.is_none()
+            && facts.health.is_serving()
+            && facts.needs_restart()
+            && !facts.is_restarting()
+    }
+
+    pub(crate) fn handle(&mut self, outcome: Outcome<'_>) {
+        match outcome {
+            Outcome::Reloaded(old, new) => {
+                self.is_password_unconfirmed |= old.get(PASSWORD) != new.get(PASSWORD);
+                self.is_login_unconfirmed |= old.get(HUB_PASSWORD) != new.get(HUB_PASSWORD);
+            }
+            Outcome::Turn(answers) if answers.is_empty() => {
+                self.turn = Some(Err(TurnRefusal::NoHub))
+            }
+            Outcome::Turn(answers) => self.turn = Some(answers.into_iter().collect()),
+            Outcome::Moved(result) => match (&mut self.handover, result) {
+                (Some(handover), Ok(())) => handover.stand_ins.clear(),
+                (Some(handover), Err(reason)) => handover.failure = Some(reason),
+                (None, _) => {}
+            },
+            Outcome::PasswordConfirmed => self.is_password_unconfirmed = false,
+            Outcome::LoginConfirmed => self.is_login_unconfirmed = false,
         }
     }
 
     /// Returns what to report, and what to do.
-    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> (RolloutProgress, Option<Step>) {
+    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> (RolloutProgress, Next<Step>) {
         let Facts {
             applied,
             wanted,
             health,
             ..
         } = facts;
-        let is_serving = health.is_serving();
-        if self.serving.0 != is_serving {
-            self.serving = (is_serving, now);
+        if self.serving.0 != health.is_serving() {
+            self.serving = (health.is_serving(), now);
         }
         if self.wanted.0 != facts.digest {
             self.wanted = (facts.digest, now);
         }
-        let problem = facts
-            .objection
-            .as_deref()
-            .or(applied.failure_of(facts.digest));
+        let turn = self.turn.take();
+        // A restart that was cancelled, or could not be stored, does not continue.
+        self.handover.take_if(|_| applied.restart.is_none());
+        if let Some(handover) = &mut self.handover {
+            return (RolloutProgress::Restarting, handover.next(facts, now));
+        }
+        // The home must not return to settings that have been taken back. The machine still has its turn.
+        let awaits_home = applied.restart.is_some_and(|it| it.returns_home) && health.is_serving();
+        if facts.needs_restart()
+            && (turn == Some(Ok(())) || awaits_home || self.is_urgent(facts, now))
+        {
+            return (RolloutProgress::Restarting, self.begin_restart(facts));
+        }
         let reloadable = applied.reloadable(wanted);
-        let needs_restart = reloadable != *wanted && problem.is_none();
-        let is_restarting = applied.trial.is_some() || applied.restart.is_some();
+        if reloadable != applied.values && (facts.problem().is_none() || reloadable != *wanted) {
+            let progress = if facts.is_restarting() {
+                RolloutProgress::Restarting
+            } else {
+                RolloutProgress::Checking
+            };
+            return (progress, Next::Do(Step::Reload(reloadable)));
+        }
+        match facts.problem() {
+            _ if facts.is_restarting() => {
+                let next = self.finish_restart(facts, now).map(Next::Do);
+                (
+                    RolloutProgress::Restarting,
+                    next.unwrap_or_else(|| self.rest(facts)),
+                )
+            }
+            _ if applied.values == *wanted => (RolloutProgress::Applied, self.rest(facts)),
+            Some(reason) => (
+                RolloutProgress::Failed(reason.to_owned()),
+                Next::Wait(format!(
+                    "the last change does not work on this machine: {}. See `meridian config show`",
+                    reason.trim_end_matches('.')
+                )),
+            ),
+            None if health.is_serving() => {
+                let next = self.wait_for_turn(facts, turn.and_then(Result::err));
+                (RolloutProgress::Waiting(self.refusal.to_string()), next)
+            }
+            None => (
+                RolloutProgress::Waiting("it is not ready".to_owned()),
+                self.rest(facts),
+            ),
+        }
+    }
+
+    /// A change that is made during an outage is meant to end it, and nothing is left to protect. A gateway that has been
+    /// running still has a replica to lose.
+    fn is_urgent(&self, facts: &Facts, now: Instant) -> bool {
+        let (is_serving, since) = self.serving;
         // An operator may see an outage before the node does. But the change may also be its cause.
         let head_start = if facts.is_tried_elsewhere {
             Duration::ZERO
         } else {
             OUTAGE_AFTER
         };
-        // A change that is made during an outage is meant to end it, and nothing is left to protect. A gateway that has
-        // been running still has a replica to lose.
-        let is_urgent = !is_serving
-            && now - self.serving.1 >= OUTAGE_AFTER
-            && (self.wanted.1 + head_start >= self.serving.1 || applied.trial.is_some())
-            && (facts.role != Role::Gateway || self.serving.1 == self.started);
-        // The home must not return to settings that have been taken back. The machine still has its turn.
-        let awaits_home = applied.restart.is_some_and(|it| it.returns_home);
-        if needs_restart && (is_urgent || awaits_home && is_serving) {
-            return (RolloutProgress::Restarting, Some(Step::Restart));
+        !is_serving
+            && now - since >= OUTAGE_AFTER
+            && (self.wanted.1 + head_start >= since || facts.applied.trial.is_some())
+            && (facts.role != Role::Gateway || since == self.started)
+    }
+
+    /// Reports what is wrong while there is no step.
+    fn rest(&self, facts: &Facts) -> Next<Step> {
+        if self.is_password_unconfirmed {
+            return Next::Wait(TurnRefusal::UnconfirmedPassword.to_string());
         }
-        if reloadable != applied.values && (problem.is_none() || reloadable != *wanted) {
-            let progress = if is_restarting {
-                RolloutProgress::Restarting
-            } else {
-                RolloutProgress::Checking
-            };
-            return (progress, Some(Step::Reload));
-        }
-        match (problem, health) {
-            _ if is_restarting => (RolloutProgress::Restarting, self.finish_restart(facts, now)),
-            _ if applied.values == *wanted => (RolloutProgress::Applied, None),
-            (Some(reason), _) => (RolloutProgress::Failed(reason.to_owned()), None),
-            (None, Health::Down(_) | Health::Broken(_)) => {
-                (RolloutProgress::Waiting("it is not ready".to_owned()), None)
+        facts.shared_problem.clone().map_or(Next::Idle, Next::Wait)
+    }
+
+    /// `refused` is the hubs' answer, if they have just given one.
+    fn wait_for_turn(&mut self, facts: &Facts, refused: Option<TurnRefusal>) -> Next<Step> {
+        let stays = |key: &str| facts.wanted.get(key) == facts.applied.values.get(key);
+        self.refusal = match refused {
+            Some(refusal) => refusal,
+            None if self.is_password_unconfirmed && stays(PASSWORD) && stays("home.user") => {
+                TurnRefusal::UnconfirmedPassword
             }
-            (None, Health::Good | Health::Degraded(_)) => (
-                RolloutProgress::Waiting(self.refusal.clone()),
-                Some(Step::AskForTurn),
-            ),
+            None if facts.is_paused => TurnRefusal::Paused,
+            None => return Next::Do(Step::AskForTurn),
+        };
+        match &self.refusal {
+            TurnRefusal::InOrder => Next::Idle,
+            reason => Next::Wait(format!(
+                "this node needs a restart, and waits because {reason}"
+            )),
         }
+    }
+
+    fn begin_restart(&mut self, facts: &Facts) -> Next<Step> {
+        let was_serving = facts.health.is_serving();
+        let stand_ins = if was_serving {
+            facts.stand_ins.clone()
+        } else {
+            Vec::new()
+        };
+        let restart = Restart {
+            was_serving,
+            returns_home: !stand_ins.is_empty(),
+        };
+        self.handover = Some(Handover {
+            stand_ins,
+            first_attempt: None,
+            failure: None,
+        });
+        Next::Do(Step::BeginRestart(facts.applied.restart.unwrap_or(restart)))
     }
 
     fn finish_restart(&self, facts: &Facts, now: Instant) -> Option<Step> {
@@ -158,6 +343,28 @@ impl Planner {
             _ if unchanged_for < SETTLE_TIME => None,
             _ if returns_home && unchanged_for < OUTAGE_AFTER * 2 => Some(Step::ReturnHome),
             Health::Good | Health::Degraded(_) => Some(Step::Confirm),
+        }
+    }
+}
+
+impl Handover {
+    fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        let Some(region) = self.stand_ins.first() else {
+            return Next::Do(Step::Restart(None));
+        };
+        let first_attempt = *self.first_attempt.get_or_insert(now);
+        match self.failure.take() {
+            None => Next::Do(Step::MoveHome(region.clone())),
+            // A refusal that lasts may be due to this very change, such as a standby with lower limits.
+            Some(_) if now - first_attempt < OUTAGE_AFTER => {
+                self.stand_ins.rotate_left(1);
+                Next::Idle
+            }
+            // The other site has the home and cannot serve it, perhaps because of these settings.
+            Some(error) if facts.stand_ins.is_empty() => Next::Do(Step::CancelRestart(format!(
+                "the rollout waits. If the last change is the cause, take it back: see `meridian config show`: {error}"
+            ))),
+            Some(error) => Next::Do(Step::Restart(Some(error))),
         }
     }
 }

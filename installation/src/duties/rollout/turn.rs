@@ -5,14 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, access::UNANNOUNCED_ROTATION},
     settings::{
         SharedSettings, is_restricted,
-        progress::{Lagging, MachineReport, MachineSummary, RolloutProgress},
+        progress::{Lagging, MachineReport, MachineSummary, RolloutProgress, TurnRefusal},
     },
 };
-
-pub(crate) const IN_ORDER: &str = "other machines restart first";
 
 /// A node is back once it has served for this long. The other machines have then connected to it again.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -170,7 +168,7 @@ impl Reports {
     }
 
     /// Lets `caller` restart, or returns why it has to wait.
-    pub(crate) fn grant(&mut self, caller: &Machine, at: Situation<'_>) -> Result<(), String> {
+    pub(crate) fn grant(&mut self, caller: &Machine, at: Situation<'_>) -> Result<(), TurnRefusal> {
         let own_id = caller.id().to_string();
         let is_recent = |time: Instant| at.now - time < REPORT_TIMEOUT;
         // A mistake shows first where it does the least harm.
@@ -209,20 +207,16 @@ impl Reports {
                 // A tenant's gateway must not hold up the installation.
                 _ if is_restricted(other) && !is_restricted(caller) => {}
                 RolloutProgress::Failed(_) => {
-                    return Err(format!("the settings have failed on {id}"));
+                    return Err(TurnRefusal::FailedOn(id));
                 }
                 _ if self.is_overdue(other) => {}
                 RolloutProgress::Restarting => ahead.push((Precedence::HasTurn, other)),
                 _ if has_turn => ahead.push((Precedence::HasTurn, other)),
                 RolloutProgress::Unreachable if is_needed => {
-                    obstacle = Some(format!(
-                        "{id} does not respond. Start it, or run `meridian remove {id}`"
-                    ));
+                    obstacle = Some(TurnRefusal::Unreachable(id));
                 }
                 _ if is_needed && !is_healthy && !is_dispensable => {
-                    obstacle.get_or_insert(format!(
-                        "{id} cannot stand in for it. See `meridian status`"
-                    ));
+                    obstacle.get_or_insert(TurnRefusal::NoStandIn(id));
                 }
                 RolloutProgress::Checking if self.changed.is_some_and(is_recent) => {
                     ahead.push((Precedence::IsChecking, other))
@@ -252,7 +246,7 @@ impl Reports {
                     .filter(|last| is_recent(*last));
                 *self.delays.entry(other.id().to_string()).or_default() +=
                     at.now - last.unwrap_or(at.now);
-                Err(IN_ORDER.to_owned())
+                Err(TurnRefusal::InOrder)
             }
             (_, Some(reason)) => Err(reason),
             (None, None) => {
@@ -271,9 +265,17 @@ impl Reports {
         machine.role == Role::Gateway && delay.is_some_and(|delay| *delay > RESTART_TIMEOUT * 2)
     }
 
+    /// Describes a problem of the whole installation.
+    pub(crate) fn find_problem(&self, at: Situation<'_>) -> Option<String> {
+        if at.record.is_rotation_unannounced {
+            return Some(UNANNOUNCED_ROTATION.to_owned());
+        }
+        self.find_missed_removal(at).or_else(|| self.find_drift(at))
+    }
+
     /// Describes a removal that a recovery has undone. A gateway or witness that remembers it may be lying, so only an
     /// operator can repeat it.
-    pub(crate) fn find_missed_removal(&self, at: Situation<'_>) -> Option<String> {
+    fn find_missed_removal(&self, at: Situation<'_>) -> Option<String> {
         at.record.started().filter(|one| one.role != Role::Site).find_map(|one| {
             let key = self.of(one, at.now)?.missed_removal.as_ref()?;
             Some(format!(
@@ -286,7 +288,7 @@ impl Reports {
     }
 
     /// Describes a setting that differs between hubs, or from the installation's, because a machine overrides it.
-    pub(crate) fn find_drift(&self, at: Situation<'_>) -> Option<String> {
+    fn find_drift(&self, at: Situation<'_>) -> Option<String> {
         let reports = || {
             at.record
                 .started()

@@ -193,7 +193,7 @@ impl RecordUpkeep {
             let (settings, outlook) = answer.context(
                 "this machine has missed the removal of a hub, and none of those that know of it responds. Start one, or run `meridian recover` here",
             )?;
-            self.machine.exchange()?.replace(&settings)?;
+            self.machine.driver.exchange.replace(&settings)?;
             epoch_max = epoch_max.max(outlook.epoch);
         }
         ensure!(
@@ -211,7 +211,7 @@ impl RecordUpkeep {
         // It has no link to the home yet.
         for other in others {
             if let Ok(reply) = local.call(other, &HubRequest::Resume).await {
-                return local.adopt(reply.record.context("the hub sent no record")?);
+                return Ok(local.adopt(reply.record.context("the hub sent no record")?)?);
             }
         }
         bail!("this machine has missed the removal of a hub, and catches up when the home works")
@@ -255,10 +255,7 @@ impl Duty for RecordUpkeep {
             missed_revocations: local.missed_revocations(),
             is_suspended,
             lacks_secrets: hub.is_home()
-                && driver
-                    .exchange
-                    .get()
-                    .is_some_and(|it| it.current().lacks_secrets(record.rotations)),
+                && driver.exchange.current().lacks_secrets(record.rotations),
             unlisted: blocking(|| local.dir.unlisted_files()),
             record,
             me: local.me.clone(),
@@ -275,7 +272,9 @@ impl Duty for RecordUpkeep {
         let HubMachine { local, hub, .. } = &self.machine;
         match step {
             RecordStep::CatchUp => self.catch_up(&facts.record).await,
-            RecordStep::CreateSecrets => self.machine.exchange()?.rotate(facts.record.rotations),
+            RecordStep::CreateSecrets => {
+                self.machine.driver.exchange.rotate(facts.record.rotations)
+            }
             RecordStep::Remove(removals) => {
                 let stored = self
                     .machine

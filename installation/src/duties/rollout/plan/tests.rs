@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     duties::rollout::turn::{Reports, Situation},
-    record::{Record, tests::machine},
-    settings::{Edit, SharedSettings, progress::MachineReport},
+    record::tests::machine,
+    settings::{Edit, progress::MachineReport},
 };
 
 const KEY: &str = "log.level";
@@ -30,6 +30,22 @@ struct World {
     needs_standby: bool,
     /// The most nodes that have been restarting at once.
     most_restarting: usize,
+}
+
+/// A hub that has to restart for a new value.
+fn healthy_hub() -> Facts {
+    Facts {
+        role: Role::Site,
+        applied: Applied::default(),
+        wanted: Values::from([(KEY.to_owned(), "warn".into())]),
+        digest: 2,
+        is_tried_elsewhere: false,
+        objection: None,
+        health: Health::Good,
+        stand_ins: Vec::new(),
+        is_paused: false,
+        shared_problem: None,
+    }
 }
 
 impl World {
@@ -121,32 +137,32 @@ impl World {
             applied,
             wanted: self.settings.values_for(&me),
             digest: self.settings.digest_for(&me),
-            objection: None,
             health: if is_off || suffers {
                 self.if_off.clone()
             } else {
                 Health::Good
             },
+            ..healthy_hub()
         };
-        let (progress, step) = self.nodes[index].planner.next(&facts, now);
-        let restarts = match step {
-            Some(Step::AskForTurn) => {
-                let hubs = self.nodes[..6].iter_mut().filter(|hub| hub.starts <= now);
-                hubs.map(|hub| hub.reports.grant(&me, at))
-                    .collect::<Vec<_>>()
-                    .iter()
-                    .all(Result::is_ok)
-            }
-            Some(Step::Restart) => true,
-            Some(Step::Revert(reason)) => self.nodes[index].applied.revert(reason),
-            Some(Step::Confirm) => {
+        let (mut progress, mut next) = self.nodes[index].planner.next(&facts, now);
+        if matches!(next, Next::Do(Step::AskForTurn)) {
+            let hubs = self.nodes[..6].iter_mut().filter(|hub| hub.starts <= now);
+            let answers = hubs.map(|hub| hub.reports.grant(&me, at)).collect();
+            let planner = &mut self.nodes[index].planner;
+            planner.handle(Outcome::Turn(answers));
+            (progress, next) = planner.next(&facts, now);
+        }
+        let restarts = match next {
+            Next::Do(Step::BeginRestart(_)) => true,
+            Next::Do(Step::Revert(reason)) => self.nodes[index].applied.revert(reason),
+            Next::Do(Step::Confirm) => {
                 self.nodes[index].applied.trial = None;
                 self.nodes[index].applied.restart = None;
                 false
             }
-            Some(other @ (Step::Reload | Step::ReturnHome)) => panic!("{other:?}"),
+            Next::Do(other) => panic!("{other:?}"),
             // A crash in the first trial.
-            None => {
+            Next::Wait(_) | Next::Idle => {
                 facts.applied.trial.is_some()
                     && self.nodes[index].restarts == 1
                     && self.rng.u8(..8) == 0
@@ -337,20 +353,71 @@ fn home_does_not_return_to_settings_that_were_taken_back() {
         returns_home: true,
     });
     let facts = Facts {
-        role: Role::Site,
         applied,
         wanted: Values::new(),
-        digest: 2,
-        is_tried_elsewhere: false,
-        objection: None,
-        health: Health::Good,
+        ..healthy_hub()
     };
-    let start = Instant::now();
-    let mut planner = Planner::new(start);
-    let step = [start, start + SETTLE_TIME]
-        .into_iter()
-        .find_map(|now| planner.next(&facts, now).1);
-    assert!(matches!(step, Some(Step::Restart)), "{step:?}");
+    let now = Instant::now();
+    let (_, next) = Planner::new(now).next(&facts, now);
+    assert!(matches!(next, Next::Do(Step::BeginRestart(_))), "{next:?}");
+}
+
+#[test]
+fn home_tries_each_stand_in_for_a_while_before_it_restarts() {
+    let error = || "refused".to_owned();
+    for (accepting, keeps_home, expected) in [
+        ("eu", false, Step::Restart(None)),
+        ("", true, Step::Restart(Some(error()))),
+        ("", false, Step::CancelRestart(error())),
+    ] {
+        let mut facts = Facts {
+            stand_ins: vec!["ap".to_owned(), "eu".to_owned()],
+            ..healthy_hub()
+        };
+        let start = Instant::now();
+        let mut planner = Planner::new(start);
+        let mut tried = BTreeSet::new();
+        let last = (0..60).find_map(|seconds| {
+            match planner.next(&facts, start + Duration::from_secs(seconds)).1 {
+                Next::Do(Step::AskForTurn) => planner.handle(Outcome::Turn(vec![Ok(())])),
+                Next::Do(Step::BeginRestart(restart)) => facts.applied.restart = Some(restart),
+                Next::Do(Step::MoveHome(region)) => {
+                    planner.handle(Outcome::Moved(
+                        (region == accepting).then_some(()).ok_or_else(error),
+                    ));
+                    facts.stand_ins.retain(|_| keeps_home);
+                    tried.insert(region);
+                }
+                Next::Do(Step::CancelRestart(_)) => return Some(Step::CancelRestart(error())),
+                Next::Do(last) => return Some(last),
+                Next::Wait(_) | Next::Idle => {}
+            }
+            None
+        });
+        assert_eq!((last, tried.len()), (Some(expected), 2));
+        assert!(facts.applied.restart.is_some_and(|it| it.returns_home));
+    }
+}
+
+#[test]
+fn hub_asks_for_no_turn_during_a_pause_or_with_a_password_that_etcd_lacks() {
+    let now = Instant::now();
+    let password = Values::from([(PASSWORD.to_owned(), "new".into())]);
+    for (is_paused, reloaded, expected) in [
+        (true, Values::new(), TurnRefusal::Paused),
+        (false, password, TurnRefusal::UnconfirmedPassword),
+    ] {
+        let mut planner = Planner::new(now);
+        planner.handle(Outcome::Reloaded(&Values::new(), &reloaded));
+        let facts = Facts {
+            is_paused,
+            ..healthy_hub()
+        };
+        assert!(planner.may_ask_for_turn(&facts));
+        let (progress, next) = planner.next(&facts, now);
+        assert_eq!(progress, RolloutProgress::Waiting(expected.to_string()));
+        assert!(matches!(next, Next::Wait(_)), "{next:?}");
+    }
 }
 
 #[test]
