@@ -48,7 +48,7 @@ pub use directory::{
 pub use duties::{
     Driver, RecordFollower,
     exchange::drive::OpenError,
-    recovery::plan::Order,
+    recovery::order::{Order, OrderProgress, Proposal},
     rollout::{
         editor::{Editor, LocalNode},
         plan::Health,

@@ -113,11 +113,20 @@ pub(crate) async fn request_at(
     path: &str,
     mut each: impl FnMut(&Line) -> Result<()> + Send,
 ) -> Result<Exit> {
+    request_with_json(admin, path, |line, _| each(line)).await
+}
+
+/// Like [`request_at`], and also passes the JSON of each line.
+pub(crate) async fn request_with_json(
+    admin: &AdminClient,
+    path: &str,
+    mut each: impl FnMut(&Line, &str) -> Result<()> + Send,
+) -> Result<Exit> {
     let mut last = None;
     let mut parse = |text: &str| {
         let line =
             serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
-        each(last.insert(line))
+        each(last.insert(line), text)
     };
     client::stream_lines(admin, path, &mut parse).await?;
     match last {

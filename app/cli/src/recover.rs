@@ -3,16 +3,14 @@
 use std::io::{IsTerminal, stdin};
 
 use anyhow::{Context, Result};
-use base64::{Engine, prelude::BASE64_URL_SAFE};
 use clap::Args;
 use meridian_admin::{client::AdminClient, moves::Line};
-use meridian_installation::Role;
+use meridian_installation::{Order, OrderProgress, Proposal, Role};
 use meridian_node::RECOVER_PATH;
-use meridian_site::MoveProgress;
 
 use crate::{
     command::{Exit, block_on, is_json, report, show_note},
-    moving::request_at,
+    moving::request_with_json,
     status::local_record,
 };
 
@@ -49,18 +47,18 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
             me.role
         );
     }
-    let mut query = String::new();
+    let mut order = Order::Recover;
     if !options.yes {
-        let Some(plan) = send(admin, "dry_run")?.filter(|_| !options.dry_run) else {
+        let Some(proposal) = send(admin, &Order::DryRun)?.filter(|_| !options.dry_run) else {
             return Ok(Exit::Success);
         };
-        query = format!("confirmed={}", BASE64_URL_SAFE.encode(plan));
+        order = Order::Confirmed(proposal);
         if !confirm()? {
             show_note("Nothing was changed. Add --yes to recover.");
             return Ok(Exit::Failure);
         }
     }
-    send(admin, &query)?;
+    send(admin, &order)?;
     if !is_json() {
         show_note(
             "Machines that return rejoin by themselves. For each site's machine or witness that is lost for good, run \
@@ -70,16 +68,11 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Prints the node's progress. Returns the summary of a dry run that has found something to do.
-fn send(admin: &AdminClient, query: &str) -> Result<Option<String>> {
-    let mut plan = None;
-    let print = |line: &Line| {
-        if let Line::Progress(MoveProgress::Done {
-            text, epoch: None, ..
-        }) = line
-        {
-            plan = Some(text.clone());
-        }
+/// Prints the node's progress. Returns what a dry run has found to do.
+fn send(admin: &AdminClient, order: &Order) -> Result<Option<Proposal>> {
+    let mut proposal = None;
+    let print = |line: &Line, json: &str| {
+        proposal = serde_json::from_str::<OrderProgress>(json)?.proposal;
         if is_json() || !line.is_failure() {
             report(&line.to_string(), line);
         }
@@ -88,9 +81,9 @@ fn send(admin: &AdminClient, query: &str) -> Result<Option<String>> {
     block_on(async |_| {
         let running = meridian_admin::client::get(admin, "/healthz").await;
         running.context("the node must be running. Start it, and repeat the command")?;
-        request_at(admin, &format!("{RECOVER_PATH}?{query}"), print).await
+        request_with_json(admin, &format!("{RECOVER_PATH}?{order}"), print).await
     })?;
-    Ok(plan)
+    Ok(proposal)
 }
 
 /// Asks the operator. Returns false without a terminal.

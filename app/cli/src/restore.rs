@@ -11,7 +11,7 @@ use clap::{ArgGroup, Args};
 use meridian_admin::{client::AdminClient, moves::Line};
 use meridian_archive::{Archive, Store};
 use meridian_conf::Login;
-use meridian_installation::{Directory, prepare_image};
+use meridian_installation::{Directory, Order, prepare_image};
 use meridian_node::{NodeSpec, RECOVER_PATH, archive_owner};
 use meridian_standby::bootstrap::{
     BootstrapOptions, Commands, Fetch, Image, LocalMembers, Member, Tool,
@@ -308,7 +308,12 @@ impl LocalSite {
             show_note("writing the database");
             let _ = fs::remove_file(&self.file);
             block_in_place(|| image.write(&self.file))?;
-            let response = request_at(&self.admin, &format!("{RECOVER_PATH}?restore"), print).await;
+            let response = request_at(
+                &self.admin,
+                &format!("{RECOVER_PATH}?{}", Order::Restore),
+                print,
+            )
+            .await;
             if self.file.exists() {
                 response
             } else {

@@ -387,8 +387,8 @@ impl Node {
     }
 }
 
-/// The action behind `meridian recover`. Its query is empty, `dry_run`, `restore`, or `confirmed=` and the summary of a
-/// dry run in URL-safe base64. Its output is that of a move.
+/// The action behind `meridian recover`. Its query is an [`Order`](meridian_installation::Order), and each line of its
+/// output is an [`OrderProgress`](meridian_installation::OrderProgress).
 pub const RECOVER_PATH: &str = "/recover";
 
 /// Starts the admin port with its actions, and the tasks that refresh the status.

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use base64::{Engine, prelude::BASE64_URL_SAFE};
 use futures_util::{
     FutureExt, StreamExt,
     future::join,
@@ -16,7 +15,7 @@ use meridian_admin::{
     server::{Action, Lines},
     verification as lines,
 };
-use meridian_installation::{Driver, Order};
+use meridian_installation::Driver;
 use meridian_runtime::TaskGroup;
 use meridian_site::{FORWARDED, MoveProgress, Site, SiteHandle};
 use tokio::sync::mpsc;
@@ -53,12 +52,8 @@ pub(crate) fn actions(
 pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
     let tasks = tasks.clone();
     Arc::new(move |query| {
-        let order = match query {
-            "" => Order::Recover,
-            "dry_run" => Order::DryRun,
-            "restore" => Order::Restore,
-            other => Order::Confirmed(confirmed(other).ok_or(format!("unknown option {other:?}"))?),
-        };
+        let order = query.parse();
+        let order = order.map_err(|error| format!("invalid order: {error}"))?;
         let (steps, mut progress) = mpsc::channel(1);
         let (output, lines) = mpsc::channel(1);
         let driver = driver.clone();
@@ -70,7 +65,9 @@ pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
                     () = output.closed() => None,
                 };
                 let Some(step) = step else { return };
-                let _ = output.send(protocol::Line::Progress(step).to_json()).await;
+                let line =
+                    serde_json::to_string(&step).expect("serializing plain data cannot fail");
+                let _ = output.send(line + "\n").await;
             }
         };
         let both = tasks
@@ -79,14 +76,6 @@ pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
         tasks.spawn("recover", both.map(drop));
         Ok(lines)
     })
-}
-
-/// Returns the plan that an operator has confirmed.
-fn confirmed(query: &str) -> Option<String> {
-    let text = BASE64_URL_SAFE
-        .decode(query.strip_prefix("confirmed=")?)
-        .ok()?;
-    String::from_utf8(text).ok()
 }
 
 #[derive(Clone)]

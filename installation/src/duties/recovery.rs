@@ -3,5 +3,6 @@
 //! Each action is one new record. The members and the hubs follow it as they follow any other, so it finishes even if
 //! the command or the node is interrupted.
 
-pub(super) mod drive;
-pub(crate) mod plan;
+mod drive;
+pub(crate) mod order;
+mod plan;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
 
 use super::{SHAPES, Shape, check_all, sample, secs, simulate, state::State, world::World};
-use crate::{Order, Role};
+use crate::{Order, Proposal, Role};
 
 /// What an installation promises for the machines that it still has. The first that applies decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,8 +266,9 @@ fn both_sides_report_a_removed_machine_that_has_recovered() -> Result<()> {
 #[test]
 fn confirmed_rebuild_does_not_become_a_takeover() -> Result<()> {
     simulate(Shape(&[1, 3], false), 1, async |world| {
-        let confirmed =
-            Order::Confirmed("eu can become a standby again; nothing was changed".to_owned());
+        let confirmed = Order::Confirmed(Proposal::Rebuild)
+            .to_string()
+            .parse::<Order>()?;
         world.lose(&[0, 1, 2]);
         sleep(secs(5)).await;
         ensure!(

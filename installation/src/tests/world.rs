@@ -217,7 +217,7 @@ impl World {
                 .spawn(async move { driver.execute(order, output).await }),
         );
         while let Some(line) = lines.recv().await {
-            match line {
+            match line.progress {
                 MoveProgress::Step(step) => tracing::info!("order on {host}: {}", step.text),
                 MoveProgress::Done { .. } => return Ok(()),
                 MoveProgress::Failed { why, .. } => bail!(why),

@@ -1,30 +1,68 @@
 //! Decides what an operator's order does, and when it is complete.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use anyhow::{Result, bail, ensure};
 use meridian_revlog::{Epoch, topology::clock_epoch};
-use meridian_site::Outlook;
+use meridian_site::{Outlook, Recovery};
+use tokio::time::Instant;
 
+use super::order::{Order, Proposal};
 use crate::{
-    etcd::files::Origin,
-    record::{Machine, Record},
+    etcd::{Kind, files::Origin},
+    keys::{Key, PublicKey},
+    record::{Machine, Record, removal::Removal},
 };
+
+/// Longer than an automatic failover. A recovery that overtook one would lose the writes after it.
+const FAILOVER_WAIT: Duration = Duration::from_secs(16);
+
+/// Enough to copy and open a database of 8 GiB.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
+
+const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A recovery skips the epochs of about nine failovers that the machines which it cannot reach may have made.
 const UNSEEN_EPOCHS: u64 = 90_000;
 
-/// What an operator asks a node to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Shows what [`Order::Recover`] would do.
-    DryRun,
-    /// Ends a state that the installation does not leave by itself.
-    Recover,
-    /// Like [`Order::Recover`], but only if a dry run would still end with this text.
-    Confirmed(String),
-    /// Makes this site the home, with the database in [`Directory::restore_file`](crate::Directory::restore_file).
-    Restore,
+/// Why an order is refused, or has not finished.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OrderError {
+    #[error("refused: this site's etcd is external. Restore it with --data-dir")]
+    RestoresExternal,
+    #[error(
+        "refused: {0} is the home and works, but it cannot use the arbiter. To replace that, run `meridian recover` in {0}"
+    )]
+    ArbiterOfAnotherHome(String),
+    #[error(
+        "refused: {home} is the home, and works as seen from {observer}. To move it, run `meridian move switchover`"
+    )]
+    HomeWorks { home: String, observer: String },
+    #[error(
+        "refused: {0} has the better copy of the data. Run `meridian recover` there, or stop its node to do without it"
+    )]
+    BetterCopy(String),
+    #[error(
+        "refused: no machine that responds has any data. Start another one, or restore a backup"
+    )]
+    NoData,
+    #[error("refused: this site's external etcd has no quorum. Restore its quorum first")]
+    ExternalWithoutQuorum,
+    #[error(
+        "refused: {0} is the home, and this site's etcd is external. To make it a standby again, run `meridian mirror bootstrap`"
+    )]
+    RebuildsExternal(String),
+    #[error("refused: repairs are paused. Run `meridian move resume` first")]
+    Paused,
+    #[error("the situation has changed since you were asked. Now {0}")]
+    Changed(String),
+    #[error("another recovery or a move has come first")]
+    Overtaken,
+    #[error("{0} has become the home instead")]
+    OtherHome(String),
+    #[error("the node is still {0}, and continues by itself")]
+    Unfinished(&'static str),
+    #[error("{0}")]
+    RestoreFails(&'static str),
 }
 
 pub(crate) struct Facts {
@@ -45,7 +83,7 @@ pub(crate) struct Facts {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+enum Action {
     /// Makes this site the home in a new epoch, with a new arbiter. With an origin, it also gets a new cluster.
     TakeOver(Option<Origin>),
     /// Like that, for the working home.
@@ -61,19 +99,74 @@ pub(crate) enum Action {
 
 #[derive(Debug)]
 pub(crate) struct Plan {
-    pub(crate) action: Action,
+    action: Action,
     /// What the operator must know before confirming it.
     pub(crate) notes: Vec<String>,
 }
 
+/// What must work before an order is stored.
+#[derive(Clone, Copy)]
+pub(crate) enum Check {
+    RestoreTool,
+    /// There is room for one more data directory.
+    Room,
+    RestoredData,
+}
+
+/// What a node does once the operator has seen the plan.
+pub(crate) enum Step {
+    Propose(Proposal),
+    TakeOver(Option<Origin>),
+    Rebuild,
+    Await(Goal),
+}
+
+/// The state in which an order is complete.
+#[derive(Clone, Copy)]
+pub(crate) enum Goal {
+    Home(Epoch),
+    Standby,
+}
+
+/// What a hub has at the moment at which it takes over.
+pub(crate) struct Takeover<'a> {
+    /// The newest record, with the version of a change.
+    pub(crate) record: Record,
+    /// The hub's claim for an [unused epoch](Facts::unused_epoch).
+    pub(crate) claimed: Epoch,
+    /// The newest epoch that has started.
+    pub(crate) started: Epoch,
+    /// The removals that the record lacks.
+    pub(crate) missed: Vec<Removal>,
+    /// The hubs whose record this one refuses.
+    pub(crate) refused: Vec<PublicKey>,
+    pub(crate) key: &'a Key,
+}
+
 impl Facts {
-    /// Whether an automatic failover may be about to make a recovery unnecessary.
-    pub(crate) fn may_fail_over(&self) -> bool {
-        self.working_home().is_none()
+    /// A hub that is locked out can still renew the home's lease, which other sites take for a working home.
+    pub(crate) fn ignore_homes_of(&mut self, locked_out: &[Removal]) {
+        planted!(TakesALockedOutHomeForWorking, return);
+        let is_suspect =
+            |region: &str| self.record.site(region).any(|hub| hub.is_among(locked_out));
+        for (machine, outlook) in &mut self.answers {
+            if let Some(outlook) = outlook {
+                outlook
+                    .working_home
+                    .take_if(|home| *home != machine.region && is_suspect(home));
+            }
+        }
+    }
+
+    /// Returns how long to wait and then ask again, if an automatic failover may be about to make `order` unnecessary.
+    pub(crate) fn failover_wait(&self, order: &Order) -> Option<Duration> {
+        let may_fail_over = *order != Order::Restore
+            && self.working_home().is_none()
             && !self.is_paused
             && self
                 .responding()
-                .any(|(_, outlook)| outlook.reaches_arbiter)
+                .any(|(_, outlook)| outlook.reaches_arbiter);
+        may_fail_over.then_some(FAILOVER_WAIT)
     }
 
     /// An epoch above all that any machine can have.
@@ -83,10 +176,45 @@ impl Facts {
         Epoch::new(highest.max(clock_epoch(now_ms)).get() + UNSEEN_EPOCHS)
     }
 
-    /// Keeps machines of one site that recover at the same time from choosing the same epoch.
-    pub(crate) fn epoch_offset(&self) -> u64 {
-        let site = self.record.site(&self.me.region);
-        site.take_while(|one| one.key != self.me.key).count() as u64 * 2
+    /// Returns the record that makes this site the home. With an `origin`, the site also gets a new cluster.
+    pub(crate) fn recovered(
+        &self,
+        origin: Option<Origin>,
+        takeover: Takeover<'_>,
+    ) -> anyhow::Result<Record> {
+        let Takeover {
+            mut record, missed, ..
+        } = takeover;
+        let home = self.me.region.clone();
+        if last_recovery(&record, &home) != last_recovery(&self.record, &home) {
+            return Err(OrderError::Overtaken.into());
+        }
+        // Machines of one site that recover at the same time must not choose the same epoch.
+        let rank = self
+            .record
+            .site(&home)
+            .take_while(|one| one.key != self.me.key)
+            .count();
+        let epoch = Epoch::new(takeover.claimed.get() + rank as u64 * 2);
+        let running: Vec<_> = self.responding().map(|(one, _)| one.key.clone()).collect();
+        // A stolen machine may have prevented its removal by stopping the home.
+        record.remove(&missed, Some((epoch, &home)), &running)?;
+        record.note_unattended_rotation();
+        record.suspend(epoch, |key| takeover.refused.contains(key));
+        record.recover(takeover.key, Recovery { home, epoch }, &running)?;
+        if origin.is_some() {
+            record.replace_cluster(&self.me, takeover.started);
+        }
+        Ok(record)
+    }
+
+    /// Whether another site gets that record before this machine stores it. If this one crashed with the only copy, the
+    /// other sites would continue, and the restore would undo their writes whenever it returned.
+    pub(crate) fn shares_first(&self, origin: Option<Origin>) -> bool {
+        origin == Some(Origin::Restored)
+            && self
+                .responding()
+                .any(|(one, _)| one.region != self.me.region)
     }
 
     /// One line for each machine.
@@ -107,7 +235,7 @@ impl Facts {
         lines.collect()
     }
 
-    pub(crate) fn responding(&self) -> impl Iterator<Item = (&Machine, &Outlook)> {
+    fn responding(&self) -> impl Iterator<Item = (&Machine, &Outlook)> {
         let all = self.answers.iter();
         all.filter_map(|(machine, outlook)| Some((machine, outlook.as_ref()?)))
     }
@@ -129,43 +257,62 @@ impl Facts {
     }
 
     /// Lists the selected machines that do not respond.
-    fn silent(&self, selects: impl Fn(&Machine) -> bool) -> String {
+    fn silent(&self, selects: impl Fn(&Machine) -> bool) -> Vec<String> {
         let silent = self
             .answers
             .iter()
             .filter(|(one, outlook)| outlook.is_none() && selects(one));
-        silent
-            .map(|(one, _)| one.id().to_string())
-            .collect::<Vec<_>>()
-            .join(", ")
+        silent.map(|(one, _)| one.id().to_string()).collect()
     }
 
     fn left_out(&self, selects: impl Fn(&Machine) -> bool) -> Option<String> {
-        let ids = self.silent(selects);
+        let ids = self.silent(selects).join(", ");
         (!ids.is_empty()).then(|| {
             format!("warning: left out: {ids}. Stop any of them that still runs: it may serve its own clients until it reaches this machine")
         })
     }
 }
 
-impl Action {
-    /// Describes what the operator confirms.
-    pub(crate) fn summary(self, facts: &Facts) -> String {
-        let region = &facts.me.region;
-        let silent = facts.silent(|_| true);
-        match self {
-            Self::TakeOver(Some(Origin::SetAside)) => {
-                format!("{region} can become the home with old data")
+impl Plan {
+    pub(crate) fn checks(&self) -> &'static [Check] {
+        match self.action {
+            Action::TakeOver(Some(Origin::OwnData)) => &[Check::RestoreTool],
+            Action::TakeOver(Some(Origin::Restored)) => {
+                &[Check::RestoreTool, Check::Room, Check::RestoredData]
             }
-            Self::TakeOver(_) if !silent.is_empty() => {
-                format!("{region} can become the home without {silent}")
+            Action::TakeOver(Some(_)) | Action::Rebuild => &[Check::RestoreTool, Check::Room],
+            Action::TakeOver(None)
+            | Action::ReplaceArbiter
+            | Action::AwaitTakeOver(_)
+            | Action::AwaitRebuild
+            | Action::Nothing => &[],
+        }
+    }
+
+    /// Fails if the operator has confirmed something else.
+    pub(crate) fn step(&self, order: &Order, facts: &Facts) -> Result<Step, OrderError> {
+        let (proposal, step) = match self.action {
+            Action::TakeOver(origin @ Some(Origin::SetAside)) => {
+                (Proposal::TakeOverWithOldData, Step::TakeOver(origin))
             }
-            Self::TakeOver(_) => format!("{region} can become the home"),
-            Self::ReplaceArbiter => "the arbiter can be replaced".to_owned(),
-            Self::Rebuild => format!("{region} can become a standby again"),
-            Self::AwaitTakeOver(_) => format!("{region} is already becoming the home"),
-            Self::AwaitRebuild => format!("{region} is already becoming a standby"),
-            Self::Nothing => format!("{region} is the home"),
+            Action::TakeOver(origin) => (
+                Proposal::TakeOver(facts.silent(|_| true)),
+                Step::TakeOver(origin),
+            ),
+            Action::ReplaceArbiter => (Proposal::ReplaceArbiter, Step::TakeOver(None)),
+            Action::Rebuild => (Proposal::Rebuild, Step::Rebuild),
+            Action::AwaitTakeOver(epoch) => {
+                (Proposal::AwaitTakeOver, Step::Await(Goal::Home(epoch)))
+            }
+            Action::AwaitRebuild => (Proposal::AwaitRebuild, Step::Await(Goal::Standby)),
+            Action::Nothing => return Ok(Step::Await(Goal::Home(facts.epoch))),
+        };
+        match order {
+            Order::DryRun => Ok(Step::Propose(proposal)),
+            Order::Confirmed(confirmed) if *confirmed != proposal => {
+                Err(OrderError::Changed(proposal.summary(&facts.me.region)))
+            }
+            Order::Confirmed(_) | Order::Recover | Order::Restore => Ok(step),
         }
     }
 }
@@ -180,13 +327,22 @@ impl From<Action> for Plan {
 }
 
 /// Returns what to do, or why the order is refused.
-pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
+pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
+    let mut plan = choose(order, facts)?;
+    if matches!(plan.action, Action::TakeOver(_)) && !facts.silent(|_| true).is_empty() {
+        let warning = "warning: if a machine that is left out has recovered too, the recovery that is later by its \
+            machine's clock replaces the other when they meet. Check this machine's clock";
+        plan.notes.push(warning.to_owned());
+    }
+    Ok(plan)
+}
+
+fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
     let me = &facts.me;
     if *order == Order::Restore {
-        ensure!(
-            !me.is_external,
-            "refused: this site's etcd is external. Restore it with --data-dir"
-        );
+        if me.is_external {
+            return Err(OrderError::RestoresExternal);
+        }
         return Ok(take_over(
             facts,
             Some(Origin::Restored),
@@ -233,9 +389,7 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
         || !has_quorum && !is_connected;
     match is_standby {
         true if is_stuck => rebuild(facts, home),
-        true if is_arbiter_lost => bail!(
-            "refused: {home} is the home and works, but it cannot use the arbiter. To replace that, run `meridian recover` in {home}"
-        ),
+        true if is_arbiter_lost => Err(OrderError::ArbiterOfAnotherHome(home.to_owned())),
         false if is_arbiter_lost => {
             let note =
                 "the home works, but the arbiter does not. It is replaced, and no write is lost";
@@ -245,15 +399,15 @@ pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan> {
             })
         }
         false if last.is_some_and(|last| last.epoch == facts.epoch) => Ok(Action::Nothing.into()),
-        true | false => bail!(
-            "refused: {home} is the home, and works as seen from {}. To move it, run `meridian move switchover`",
-            observer.id()
-        ),
+        true | false => Err(OrderError::HomeWorks {
+            home: home.to_owned(),
+            observer: observer.id().to_string(),
+        }),
     }
 }
 
 /// Checks that this machine is the best one to recover from.
-fn replace_home(facts: &Facts) -> Result<Plan> {
+fn replace_home(facts: &Facts) -> Result<Plan, OrderError> {
     let me = &facts.me;
     let own = facts.responding().find(|(one, _)| one.key == me.key);
     let own = own.map(|(_, own)| own.clone()).unwrap_or_default();
@@ -272,20 +426,12 @@ fn replace_home(facts: &Facts) -> Result<Plan> {
             && (is_left_behind(me, &own) || other.copy > own.copy)
     });
     if let Some((other, _)) = better.max_by_key(|(_, other)| (other.copy, other.has_quorum)) {
-        bail!(
-            "refused: {} has the better copy of the data. Run `meridian recover` there, or stop its node to do without it",
-            other.id()
-        );
+        return Err(OrderError::BetterCopy(other.id().to_string()));
     }
-    let Some((_, revision)) = own.copy else {
-        bail!(
-            "refused: no machine that responds has any data. Start another one, or restore a backup"
-        );
-    };
-    ensure!(
-        own.has_quorum || !me.is_external,
-        "refused: this site's external etcd has no quorum. Restore its quorum first"
-    );
+    let (_, revision) = own.copy.ok_or(OrderError::NoData)?;
+    if me.is_external && !own.has_quorum {
+        return Err(OrderError::ExternalWithoutQuorum);
+    }
     let (origin, source) = if facts.has_only_set_aside_data {
         (
             Origin::SetAside,
@@ -320,16 +466,14 @@ fn take_over(facts: &Facts, origin: Option<Origin>, loss: &str) -> Plan {
     }
 }
 
-fn rebuild(facts: &Facts, home: &str) -> Result<Plan> {
+fn rebuild(facts: &Facts, home: &str) -> Result<Plan, OrderError> {
     let region = &facts.me.region;
-    ensure!(
-        !facts.me.is_external,
-        "refused: {home} is the home, and this site's etcd is external. To make it a standby again, run `meridian mirror bootstrap`"
-    );
-    ensure!(
-        !facts.is_paused,
-        "refused: repairs are paused. Run `meridian move resume` first"
-    );
+    if facts.me.is_external {
+        return Err(OrderError::RebuildsExternal(home.to_owned()));
+    }
+    if facts.is_paused {
+        return Err(OrderError::Paused);
+    }
     if facts.permit == Some(Origin::Snapshot) {
         return Ok(Action::AwaitRebuild.into());
     }
@@ -341,6 +485,120 @@ fn rebuild(facts: &Facts, home: &str) -> Result<Plan> {
         action: Action::Rebuild,
         notes,
     })
+}
+
+/// Lets `me` found its site's next cluster from the data of `home`, unless the site has changed since `seen`.
+pub(crate) fn found_again(
+    record: &mut Record,
+    seen: &Record,
+    me: &Machine,
+    home: Option<(Epoch, String)>,
+) -> Result<(), OrderError> {
+    let (epoch, home) = home.unzip();
+    if last_recovery(record, &me.region) != last_recovery(seen, &me.region)
+        || home.as_ref() == Some(&me.region)
+    {
+        return Err(OrderError::Overtaken);
+    }
+    record.replace_cluster(me, epoch.unwrap_or(Epoch::ZERO));
+    Ok(())
+}
+
+/// Changes with every recovery that concerns the site in `region`.
+fn last_recovery(record: &Record, region: &str) -> (Epoch, i64) {
+    (
+        record.recovery_epoch(),
+        record.generation(Kind::Site, region),
+    )
+}
+
+/// How far a node is with an order that it has stored.
+pub(crate) struct Observation {
+    /// The newest epoch that had started before `outlook` was asked for.
+    pub(crate) started: Epoch,
+    /// `None` while the member still runs in the previous cluster.
+    pub(crate) outlook: Option<Outlook>,
+    /// Asked only if the goal is a standby, and that has a quorum.
+    pub(crate) follows_home: bool,
+    /// The advice, if the member cannot found its cluster from restored data.
+    pub(crate) failed_restore: Option<&'static str>,
+    pub(crate) is_interrupted: bool,
+}
+
+/// What a command does while it waits for its goal.
+pub(crate) enum WaitStep {
+    Finish,
+    /// Shows what the node has started to do.
+    Announce(&'static str),
+    /// Shows that it still does that, and its problems.
+    Remind(&'static str),
+    Poll,
+}
+
+/// A command's wait for its goal.
+pub(crate) struct Wait<'a> {
+    goal: Goal,
+    region: &'a str,
+    deadline: Instant,
+    last_note: Option<(&'static str, Instant)>,
+}
+
+impl<'a> Wait<'a> {
+    pub(crate) fn new(goal: Goal, region: &'a str, now: Instant) -> Self {
+        Self {
+            goal,
+            region,
+            deadline: now + FINISH_TIMEOUT,
+            last_note: None,
+        }
+    }
+
+    pub(crate) fn next(
+        &mut self,
+        seen: &Observation,
+        now: Instant,
+    ) -> Result<WaitStep, OrderError> {
+        let Some(activity) = self.remaining(seen)? else {
+            return Ok(WaitStep::Finish);
+        };
+        if now >= self.deadline || seen.is_interrupted {
+            return Err(OrderError::Unfinished(activity));
+        }
+        if let Some(advice) = seen.failed_restore {
+            return Err(OrderError::RestoreFails(advice));
+        }
+        let step = match self.last_note {
+            Some((last, at)) if last == activity && now - at < NOTE_INTERVAL => {
+                return Ok(WaitStep::Poll);
+            }
+            Some((last, _)) if last == activity => WaitStep::Remind(activity),
+            Some(_) | None => WaitStep::Announce(activity),
+        };
+        self.last_note = Some((activity, now));
+        Ok(step)
+    }
+
+    /// Returns what the node is still doing.
+    fn remaining(&self, seen: &Observation) -> Result<Option<&'static str>, OrderError> {
+        let Some(outlook) = &seen.outlook else {
+            return Ok(Some("stopping etcd"));
+        };
+        Ok(match (self.goal, &outlook.working_home) {
+            (Goal::Home(epoch), Some(home)) if seen.started >= epoch && home != self.region => {
+                return Err(OrderError::OtherHome(home.clone()));
+            }
+            (Goal::Home(epoch), home)
+                if seen.started >= epoch && (home.is_some() || outlook.requires_standby) =>
+            {
+                None
+            }
+            (Goal::Home(_), _) if outlook.has_quorum => Some("starting the new epoch"),
+            (Goal::Home(_), _) => Some("starting etcd as a new cluster"),
+            (Goal::Standby, _) if seen.follows_home => None,
+            (Goal::Standby, _) if outlook.has_quorum => Some("catching up with the home"),
+            (Goal::Standby, _) => Some("copying the home's data"),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -369,40 +627,47 @@ mod tests {
         let me = machine("us", "a", Role::Site);
         let sibling = machine("us", "b", Role::Site);
         let other = machine("eu", "a", Role::Site);
-        let founds = Ok(Action::TakeOver(Some(Origin::OwnData)));
+        let founds = || Ok(Action::TakeOver(Some(Origin::OwnData)));
+        let better = |id: &str| Err(OrderError::BetterCopy(id.to_owned()));
+        let works = || {
+            Err(OrderError::HomeWorks {
+                home: "eu".to_owned(),
+                observer: "eu/a".to_owned(),
+            })
+        };
         for (own, second, answer, expected) in [
-            (has(1, 9, false), &other, None, founds),
-            (has(1, 9, false), &other, has(1, 9, true), founds),
-            (has(2, 9, false), &other, has(1, 20, true), founds),
+            (has(1, 9, false), &other, None, founds()),
+            (has(1, 9, false), &other, has(1, 9, true), founds()),
+            (has(2, 9, false), &other, has(1, 20, true), founds()),
             (
                 has(1, 9, true),
                 &sibling,
                 has(1, 10, true),
                 Ok(Action::TakeOver(None)),
             ),
-            (has(1, 9, true), &other, has(1, 10, false), Err("eu/a")),
-            (has(1, 20, true), &other, has(2, 9, false), Err("eu/a")),
-            (has(1, 9, false), &sibling, has(1, 10, false), Err("us/b")),
-            (has(1, 9, false), &sibling, has(1, 9, true), Err("us/b")),
-            (
-                has(1, 9, true),
-                &other,
-                sees_home("ap"),
-                Err("eu is the home"),
-            ),
+            (has(1, 9, true), &other, has(1, 10, false), better("eu/a")),
+            (has(1, 20, true), &other, has(2, 9, false), better("eu/a")),
             (
                 has(1, 9, false),
-                &other,
-                sees_home("us"),
-                Err("eu is the home"),
+                &sibling,
+                has(1, 10, false),
+                better("us/b"),
             ),
+            (has(1, 9, false), &sibling, has(1, 9, true), better("us/b")),
+            (has(1, 9, true), &other, sees_home("ap"), works()),
+            (has(1, 9, false), &other, sees_home("us"), works()),
             (
                 has(1, 9, false),
                 &other,
                 sees_home("ap"),
                 Ok(Action::Rebuild),
             ),
-            (Some(Outlook::default()), &other, None, Err("any data")),
+            (
+                Some(Outlook::default()),
+                &other,
+                None,
+                Err(OrderError::NoData),
+            ),
         ] {
             let facts = Facts {
                 record: Arc::default(),
@@ -415,12 +680,8 @@ mod tests {
                 has_only_set_aside_data: false,
                 permit: None,
             };
-            let found = plan(&Order::Recover, &facts);
-            let is_expected = match &found {
-                Ok(plan) => expected == Ok(plan.action),
-                Err(error) => expected.is_err_and(|text| error.to_string().contains(text)),
-            };
-            assert!(is_expected, "{found:?} for {:?}", facts.answers);
+            let found = plan(&Order::Recover, &facts).map(|plan| plan.action);
+            assert_eq!(found, expected, "{:?}", facts.answers);
         }
     }
 }

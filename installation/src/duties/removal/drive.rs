@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 use meridian_runtime::tls::Identity;
 
+use super::plan::{Leaving, Life, check_replacement};
 use crate::{
     disk::blocking,
     duties::{Driver, HubMachine, member::plan::needs_vote_to_remove},
     etcd::{
         Access, Kind, MemberConfig,
         api::{Client, View, client_address},
-        split_name,
     },
     keys::PublicKey,
     local::Commit,
@@ -200,60 +200,23 @@ impl HubMachine {
         record: &Arc<Record>,
         can_wait: bool,
     ) -> Result<(), Refusal> {
-        let others: Vec<_> = record
-            .arbiter()
-            .filter(|one| one.key != leaving.key)
-            .collect();
-        if !record.has_arbiter || !leaving.state.in_arbiter || others.is_empty() {
+        let leaving = self.leaving(leaving, record);
+        if !leaving.shrinks_arbiter() {
             return Ok(());
         }
-        let silent = self
-            .silent_seats(record)
-            .await
-            .map_err(Refusal::unavailable)?;
-        if silent.contains(&leaving.key) || silent.len() * 2 < others.len() {
-            return Ok(());
-        }
-        let id = leaving.id();
-        if let Some(down) = self.hub_of_a_failed_site(leaving, record).await {
-            return Err(Refusal::Rejected(format!(
-                "without {id} all writes would stop, because the arbiter would have no quorum and the site {0} does not work. \
-                 Start {1}, or run `meridian remove {1}` first. If {id} was stolen, run `meridian remove {id} --stolen`",
-                down.region,
-                down.id()
-            )));
-        }
-        if can_wait && silent.len() == others.len() {
-            return Err(Refusal::Unavailable(format!(
-                "{id} has the arbiter's only working member. Wait until {0} has joined it, or run `meridian remove {0}` first",
-                others[0].id()
-            )));
-        }
-        Ok(())
-    }
-
-    /// Returns a machine of a standby site in which no hub but `leaving` has a quorum. It does not respond, if there is such a one.
-    async fn hub_of_a_failed_site<'a>(
-        &self,
-        leaving: &Machine,
-        record: &'a Record,
-    ) -> Option<&'a Machine> {
-        let home = self.home().unwrap_or_default();
-        let mut probes = Vec::new();
-        for hub in record.hubs() {
-            if hub.key != leaving.key && hub.region != home {
+        let silent = self.silent_seats(record).await;
+        let silent = silent.map_err(Refusal::unavailable)?;
+        if leaving.ends_arbiter_quorum(&silent) {
+            let mut probes = Vec::new();
+            for hub in leaving.standby_hubs() {
                 probes.push(async move { (hub, self.outlook_of(hub).await) });
             }
+            leaving.check_standbys(&join_all(probes).await)?;
+            if can_wait {
+                leaving.check_other_voter(&silent)?;
+            }
         }
-        let answers = join_all(probes).await;
-        let works = |region: &str| {
-            let mut site = answers.iter().filter(|(hub, _)| hub.region == region);
-            site.any(|(_, outlook)| outlook.as_ref().is_some_and(|it| it.has_quorum))
-        };
-        let failed = answers.iter().filter(|(hub, _)| !works(&hub.region));
-        failed
-            .min_by_key(|(_, outlook)| outlook.is_some())
-            .map(|(hub, _)| *hub)
+        Ok(())
     }
 
     /// Refuses a removal after which the home's cluster would have no quorum.
@@ -262,46 +225,25 @@ impl HubMachine {
         leaving: &Machine,
         record: &Record,
     ) -> Result<(), Refusal> {
-        let Self { local, hub, .. } = self;
-        let id = leaving.id();
-        let home = self.home().unwrap_or_default();
-        let mut others: Vec<_> = record
-            .site(&home)
-            .filter(|one| one.key != leaving.key)
-            .collect();
-        if !leaving.state.has_started || !leaving.is_member(Kind::Site, &home) || others.is_empty()
-        {
+        let leaving = self.leaving(leaving, record);
+        if !leaving.shrinks_home() {
             return Ok(());
         }
-        let members = hub
-            .home_members()
-            .await
-            .context("the home does not list its members");
-        let members = members.map_err(Refusal::unavailable)?;
-        // A machine that has started may not have the data yet.
-        others.retain(|other| {
-            let mut voters = members.iter().filter(|member| !member.is_learner);
-            voters.any(|voter| split_name(&voter.name).0 == other.member_name())
-        });
-        if others.is_empty() {
-            return Err(Refusal::Rejected(format!(
-                "{id} has the home's only copy of the data. Wait until the etcd of another machine there has caught up"
-            )));
-        }
+        let members = self.hub.home_members().await;
+        let members = members.context("the home does not list its members");
         let mut probes = Vec::new();
-        for other in &others {
-            probes.push(
-                async move { (!local.responds(other).await).then(|| other.id().to_string()) },
-            );
+        for other in leaving.other_voters(&members.map_err(Refusal::unavailable)?) {
+            probes.push(async move { (other, self.local.responds(other).await) });
         }
-        let silent: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        if silent.len() * 2 < others.len() {
-            return Ok(());
+        Ok(leaving.check_majority(&join_all(probes).await)?)
+    }
+
+    fn leaving<'a>(&self, machine: &'a Machine, record: &'a Record) -> Leaving<'a> {
+        Leaving {
+            machine,
+            record,
+            home: self.home().unwrap_or_default(),
         }
-        Err(Refusal::Rejected(format!(
-            "without {id} the home would have no majority, because {0} does not respond. Start it, or run `meridian remove {0}` first",
-            silent[0]
-        )))
     }
 
     /// Removes the members of `leaving` from those clusters that have no quorum without them.
@@ -379,52 +321,29 @@ impl HubMachine {
         old: &Machine,
         record: &Record,
     ) -> Result<Commit, Refusal> {
-        let id = old.id();
-        planted!(ReplacesARunningMachine, return Ok(Commit::Normal));
         let responds = async {
             old.key == self.local.me.key || old.role == Role::Site && self.local.responds(old).await
         };
         let (responds, site, arbiter) = tokio::join!(
             responds,
-            self.runs_member(Kind::Site, old, record),
-            self.runs_member(Kind::Arbiter, old, record)
+            self.life_of_member(Kind::Site, old, record),
+            self.life_of_member(Kind::Arbiter, old, record)
         );
-        if responds || site == Some(true) || arbiter == Some(true) {
-            return Err(Refusal::Rejected(format!(
-                "{id} exists already, and responds. Choose another --name, or stop that machine if this one replaces it"
-            )));
-        }
-        if self
+        let reports = self
             .driver
-            .with_reports(|reports, at| reports.is_running(old, at.now))
-            || site.is_none()
-            || arbiter.is_none()
-        {
-            return Err(Refusal::Unavailable(format!(
-                "{id} may still be running, so it is not replaced yet"
-            )));
-        }
-        let is_whole_site =
-            old.role == Role::Site && record.site(&old.region).all(|one| one.key == old.key);
-        if is_whole_site && self.home().is_none_or(|home| home == old.region) {
-            // An automatic failover may be about to happen.
-            return Err(Refusal::Unavailable(format!(
-                "{id} was the home's only machine. It joins again when another site is the home"
-            )));
-        }
-        // The home may be waiting for this very standby.
-        Ok(if is_whole_site {
-            Commit::WithoutStandby
-        } else {
-            Commit::Normal
-        })
+            .with_reports(|reports, at| reports.is_running(old, at.now));
+        let life = Life::of(responds, reports).max(site).max(arbiter);
+        Ok(check_replacement(
+            old,
+            life,
+            record,
+            self.home().as_deref(),
+        )?)
     }
 
-    /// Whether the member of `old` in that cluster responds. `None` if it does not, but the cluster has a quorum that
-    /// may depend on its vote.
-    async fn runs_member(&self, kind: Kind, old: &Machine, record: &Record) -> Option<bool> {
+    async fn life_of_member(&self, kind: Kind, old: &Machine, record: &Record) -> Life {
         if !old.is_member(kind, &old.region) {
-            return Some(false);
+            return Life::Gone;
         }
         let own = async {
             match self.connect_member(kind, old) {
@@ -436,6 +355,6 @@ impl HubMachine {
         let lacks_votes = others
             .first()
             .is_some_and(|(_, view)| others.len() * 2 <= view.voters().count());
-        (responds || !lacks_votes).then_some(responds)
+        Life::of(responds, lacks_votes)
     }
 }

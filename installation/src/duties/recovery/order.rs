@@ -1,0 +1,86 @@
+//! What an operator's command and the node send each other.
+
+use std::{fmt, str::FromStr};
+
+use meridian_site::MoveProgress;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+/// What an operator asks a node to do. Its text is the query of a URL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// Shows what [`Order::Recover`] would do.
+    DryRun,
+    /// Ends a state that the installation does not leave by itself.
+    Recover,
+    /// Like [`Order::Recover`], but only if a dry run would still propose this.
+    Confirmed(Proposal),
+    /// Makes this site the home, with the database in [`Directory::restore_file`](crate::Directory::restore_file).
+    Restore,
+}
+
+/// What a dry run has found to do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Proposal {
+    /// This site becomes the home without these machines.
+    TakeOver(Vec<String>),
+    /// This site becomes the home with data that the machine had set aside.
+    TakeOverWithOldData,
+    /// The home stays, and gets a new arbiter.
+    ReplaceArbiter,
+    /// This site becomes a standby again.
+    Rebuild,
+    /// An earlier command has started to make this site the home.
+    AwaitTakeOver,
+    /// An earlier command has started to make it a standby.
+    AwaitRebuild,
+}
+
+/// One line of an order's output.
+#[derive(Serialize, Deserialize)]
+pub struct OrderProgress {
+    /// What the operator reads.
+    #[serde(flatten)]
+    pub progress: MoveProgress,
+    /// In the last line of a dry run that has found something to do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proposal: Option<Proposal>,
+}
+
+impl Proposal {
+    /// Describes it for the site in `region`.
+    pub(super) fn summary(&self, region: &str) -> String {
+        let change = match self {
+            Self::TakeOver(left_out) if left_out.is_empty() => {
+                format!("{region} can become the home")
+            }
+            Self::TakeOver(left_out) => format!(
+                "{region} can become the home without {}",
+                left_out.join(", ")
+            ),
+            Self::TakeOverWithOldData => format!("{region} can become the home with old data"),
+            Self::ReplaceArbiter => "the arbiter can be replaced".to_owned(),
+            Self::Rebuild => format!("{region} can become a standby again"),
+            Self::AwaitTakeOver => format!("{region} is already becoming the home"),
+            Self::AwaitRebuild => format!("{region} is already becoming a standby"),
+        };
+        format!("{change}; nothing was changed")
+    }
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
+        utf8_percent_encode(&json, NON_ALPHANUMERIC).fmt(f)
+    }
+}
+
+impl FromStr for Order {
+    type Err = serde_json::Error;
+
+    fn from_str(query: &str) -> Result<Self, Self::Err> {
+        serde_json::from_str(&percent_decode_str(query).decode_utf8_lossy())
+    }
+}
