@@ -1,7 +1,7 @@
 //! Runs whole installations on virtual time: the real plans, drivers, record, directories and requests.
 //!
 //! The disks, clocks, network and etcd processes are fakes. The hubs are a model that follows the rules for the home,
-//! its lease and its standbys; `site` has the simulation of the real ones.
+//! its lease and its standbys, which is fast enough for thousands of runs.
 //!
 //! - `crashes` ends a machine after each step of each operation.
 //! - `losses` loses or removes every subset of the machines.
@@ -11,6 +11,7 @@
 //! - `access` revokes clients and machines, and rotates the root.
 //! - `requests` sends every request with every kind of key.
 //! - `theft` lets a thief use a machine's keys before and after its removal.
+//! - `real_hubs` has a few runs without that model.
 //! - `planted` proves that these find bugs.
 //!
 //! By default they run a sample. `cargo xtask test-all` runs every case, and `installation-sim` adds many seeds.
@@ -25,6 +26,7 @@ mod liveness;
 mod losses;
 mod node;
 mod planted;
+mod real_hubs;
 mod replacement;
 mod requests;
 mod state;

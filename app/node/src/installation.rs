@@ -112,11 +112,9 @@ impl RecordFollower for LayoutUpdater {
         }
         if let Some(site) = node.upstream.site()
             && let Some((old, new)) = self.applied.site().zip(layout.site())
-            && (old.links.hubs != new.links.hubs
-                || old.arbiter != new.arbiter
-                || site.config().recovery != new.recovery)
+            && let Some(config) = new.changed_config(old, site.config())
         {
-            site::reconfigure(site, new)?;
+            site.reconfigure(config, site::connect_arbiter(new, site.threads())?);
         }
         self.applied = layout;
         Ok(())

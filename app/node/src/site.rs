@@ -76,18 +76,7 @@ pub(super) async fn start(
         .context("cannot start the hub")
 }
 
-/// Applies the sites, the arbiter and the recovery in `layout` to a running hub.
-pub(super) fn reconfigure(site: &Site, layout: &SiteLayout) -> Result<()> {
-    let mut config = site.config().clone();
-    config.sites.clone_from(&layout.links.hubs);
-    config.first_home.clone_from(&layout.first_home);
-    config.recovery.clone_from(&layout.recovery);
-    config.failover.has_arbiter = layout.arbiter.is_some();
-    site.reconfigure(config, connect_arbiter(layout, site.threads())?);
-    Ok(())
-}
-
-fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Vec<Cluster>> {
+pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Vec<Cluster>> {
     let Some(arbiter) = &site.arbiter else {
         return Ok(Vec::new());
     };

@@ -58,6 +58,14 @@ impl MemoryDisk {
         Self(Arc::new(Mutex::new(self.lock().clone())))
     }
 
+    /// Like [`Self::backup`], for a new cluster: it gets new ids.
+    #[must_use]
+    pub fn restored(&self) -> Self {
+        let disk = self.backup();
+        disk.lock().identity = ResponseHeader::default();
+        disk
+    }
+
     /// The number of changes so far, including those of leases.
     pub fn index(&self) -> usize {
         let contents = self.lock();

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use anyhow::{Result, ensure};
 use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
 use meridian_runtime::tls::Identity;
-use meridian_site::Recovery;
+use meridian_site::{FailoverConfig, Recovery, SiteConfig};
 
 use super::{Directory, ETCD_CRL, LINK_MEMBERS, LINK_ROOTS};
 use crate::{
@@ -101,6 +101,25 @@ impl Layout {
             .filter(|(name, _)| self.site().is_none() || *name != region)
             .flat_map(|(_, hubs)| hubs.clone())
             .collect()
+    }
+}
+
+impl SiteLayout {
+    /// Returns what replaces the `config` of a hub that has run with the `old` layout, unless it can continue as it is.
+    pub fn changed_config(&self, old: &Self, config: &SiteConfig) -> Option<SiteConfig> {
+        let has_changed = old.links.hubs != self.links.hubs
+            || old.arbiter != self.arbiter
+            || config.recovery != self.recovery;
+        has_changed.then(|| SiteConfig {
+            sites: self.links.hubs.clone(),
+            first_home: self.first_home.clone(),
+            recovery: self.recovery.clone(),
+            failover: FailoverConfig {
+                has_arbiter: self.arbiter.is_some(),
+                ..config.failover
+            },
+            ..config.clone()
+        })
     }
 }
 

@@ -61,6 +61,7 @@ pub(super) struct Member {
     is_ready: bool,
     /// The hosts whose certificates were revoked when it started. It keeps earlier connections.
     revoked: Vec<usize>,
+    pub(super) ended: CancellationToken,
     _running: DropGuard,
 }
 
@@ -251,6 +252,7 @@ impl Etcd for Env {
             started: Instant::now(),
             is_ready: false,
             revoked: self.lock()?.locked_out(self.host),
+            ended: ended.clone(),
             _running: ended.clone().drop_guard(),
         };
         let is_damaged = self.head_of(&data.join(DATABASE)).is_none();

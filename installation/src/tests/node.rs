@@ -67,8 +67,12 @@ impl Env {
             tasks.child("etcd"),
         )?;
         if local.me.role == Role::Site {
-            env.observe_epoch(record.recovery_epoch());
-            driver.attach_hub(env);
+            let mut hub: Arc<dyn Hub> = env;
+            if self.lock()?.data.is_some() {
+                hub = self.start_site(&record, &tasks).await?;
+            }
+            hub.observe_epoch(record.recovery_epoch());
+            driver.attach_hub(hub);
             self.lock()?.run(self.host).hub = Some(record);
         }
         driver.open_editor(Arc::new(AnySettings));
@@ -80,11 +84,11 @@ impl Env {
         Ok(())
     }
 
-    fn directory(&self) -> Directory {
+    pub(super) fn directory(&self) -> Directory {
         Directory::on(Arc::new(self.clone()), "/node".into())
     }
 
-    fn machine(&self) -> Machine {
+    pub(super) fn machine(&self) -> Machine {
         self.state.lock().hosts[self.host].machine.clone()
     }
 
@@ -204,7 +208,7 @@ impl Network for Env {
     }
 }
 
-fn ip_address(host: usize) -> IpAddr {
+pub(super) fn ip_address(host: usize) -> IpAddr {
     [192, 0, 2, u8::try_from(host).unwrap()].into()
 }
 
@@ -245,8 +249,15 @@ impl RecordFollower for Env {
             !record.has_arbiter || record.arbiter().count() > 0,
             "the arbiter has no member"
         );
-        if let Some(config) = &mut self.lock()?.run(self.host).hub {
-            *config = Arc::new(record.clone());
+        let site = self.lock()?.run(self.host).site.clone();
+        let old = self
+            .lock()?
+            .run(self.host)
+            .hub
+            .as_mut()
+            .map(|old| std::mem::replace(old, Arc::new(record.clone())));
+        if let Some((site, old)) = site.zip(old) {
+            self.reconfigure_site(&site, &old, record).await?;
         }
         Ok(())
     }

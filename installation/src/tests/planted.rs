@@ -79,7 +79,7 @@ fn recover_from_an_old_copy(shape: Shape) -> Result<()> {
 }
 
 #[track_caller]
-fn assert_found(bug: Bug, symptom: &str, run: impl Fn() -> Result<()>) {
+pub(super) fn assert_found(bug: Bug, symptom: &str, run: impl Fn() -> Result<()>) {
     run().unwrap();
     PLANTED.set(Some(bug));
     let result = run().map_err(|error| format!("{error:#}"));
@@ -109,11 +109,8 @@ fn dead_ends_are_found() {
 
 #[test]
 fn dependence_on_a_removed_machine_is_found() {
-    for (operation, symptom) in [
-        (Operation::LeaveSiteOfTwo, "no write succeeds"),
-        (Operation::LeaveArbiterOfTwo, "the arbiter has no quorum"),
-    ] {
-        assert_found(Bug::RevokesADecidingMember, symptom, || {
+    for operation in [Operation::LeaveSiteOfTwo, Operation::LeaveArbiterOfTwo] {
+        assert_found(Bug::RevokesADecidingMember, "no write succeeds", || {
             let steps = crashes::run(operation, Crash(usize::MAX, false))?;
             (0..steps).try_for_each(|step| crashes::run(operation, Crash(step, false)).map(drop))
         });

@@ -10,11 +10,13 @@ use std::{
 use anyhow::{Result, ensure};
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, simulation::Process};
+use meridian_site::Site;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{
     etcd::{Cluster, Member},
+    real_hubs::Data,
     secs,
     thief::Lies,
 };
@@ -40,6 +42,8 @@ pub(super) struct State {
     pub(super) tunnels: Vec<String>,
     pub(super) lies: Option<Lies>,
     pub(super) last_id: u64,
+    /// Set if the hubs are real.
+    pub(super) data: Option<Data>,
 }
 
 #[derive(Clone, Default)]
@@ -80,6 +84,8 @@ pub(super) struct Run {
     pub(super) members: [Option<Member>; 2],
     /// The record that the hub follows, while one runs.
     pub(super) hub: Option<Arc<Record>>,
+    /// The hub, if it is real.
+    pub(super) site: Option<Arc<Site>>,
     pub(super) epoch_min: Epoch,
     /// When the hub last had contact with a home.
     pub(super) promised: Instant,

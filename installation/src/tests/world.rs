@@ -16,12 +16,14 @@ use super::{
     Shape,
     etcd::DATABASES,
     hubs::Elected,
+    node::ip_address,
+    real_hubs::Data,
     secs,
     state::{Env, Host, Run, State},
 };
 use crate::{
-    Driver, HubRequest, Key, Machine, OpenError, Order, PublicKey, Record, Refusal, Reply, Role,
-    Token, directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
+    Driver, HubRequest, Key, OpenError, Order, PublicKey, Record, Refusal, Reply, Role, Token,
+    directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
 };
 
 /// The last one is the witness's.
@@ -32,7 +34,7 @@ const ACKNOWLEDGE: &str = "wait for `meridian lost-writes --acknowledge`";
 const TICK: Duration = Duration::from_millis(500);
 
 /// Longer than anything that needs no operator, with a few retries.
-const SETTLE_TIMEOUT: Duration = secs(200);
+pub(super) const SETTLE_TIMEOUT: Duration = secs(200);
 
 /// How long the operator waits before following the advice.
 const OPERATOR_DELAY: Duration = secs(40);
@@ -53,6 +55,21 @@ impl Drop for World {
 impl World {
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
+    }
+
+    /// Lets the machines that are added from now on run real hubs.
+    pub(super) fn use_real_hubs(&self) -> Result<()> {
+        self.lock().data = Some(Data::new()?);
+        let state = Arc::downgrade(&self.0);
+        meridian_delegate::link::simulation::install(Box::new(move |from, to| {
+            let state = state.upgrade()?;
+            let hosts = &state.lock().hosts;
+            let host = |ip| Some(&hosts[(0..hosts.len()).find(|host| ip_address(*host) == ip)?]);
+            let (from, to) = host(from.ip()).zip(host(to.ip()))?;
+            let delay_ms = if from.region == to.region { 1 } else { 10 };
+            (from.side == to.side).then(|| Duration::from_millis(delay_ms))
+        }));
+        Ok(())
     }
 
     /// Runs the machines until an invariant is violated.
@@ -88,10 +105,23 @@ impl World {
 
     /// Adds a machine that runs `init` or `join` until that succeeds. Returns its index.
     pub(super) async fn add(&self, region: &'static str, role: Role) -> Result<usize> {
+        let is_first = self.lock().hosts.is_empty();
+        let home = (!is_first)
+            .then(|| self.lock().writing_home())
+            .transpose()?;
+        self.add_via(home.map(|home| home.host), region, role).await
+    }
+
+    /// Like [`Self::add`], with a token from `inviter`.
+    pub(super) async fn add_via(
+        &self,
+        inviter: Option<usize>,
+        region: &'static str,
+        role: Role,
+    ) -> Result<usize> {
         let key = Key::generate()?;
-        let index = self.lock().hosts.len();
         let mut secret = None;
-        if index > 0 {
+        if let Some(inviter) = inviter {
             let (token, mut invitation) = Token::new(
                 &Record::default(),
                 &key.public(),
@@ -100,7 +130,6 @@ impl World {
                 Duration::ZERO,
             )?;
             invitation.expires = i64::MAX;
-            let inviter = self.lock().writing_home()?.host;
             self.request(inviter, HubRequest::Invite(vec![invitation]))
                 .await?;
             secret = Some(token.secret);
@@ -117,11 +146,14 @@ impl World {
     ) -> Result<usize> {
         let key = Key::generate()?;
         let index = self.lock().hosts.len();
+        let mut machine = machine(region, &format!("{region}-{index}"), role);
+        machine.key = key.public();
+        // Real links would ask DNS for a name.
+        if self.lock().data.is_some() {
+            machine.host = ip_address(index).to_string();
+        }
         self.lock().hosts.push(Host {
-            machine: Machine {
-                key: key.public(),
-                ..machine(region, &format!("{region}-{index}"), role)
-            },
+            machine,
             region,
             secret,
             files: [("/node/node.key".to_owned(), key.to_pem().into())].into(),
@@ -360,17 +392,22 @@ impl World {
         }
         state.update_clusters();
         state.check_one_cluster()?;
+        if state.data.is_some() {
+            state.store_data();
+            return Ok(());
+        }
         state.update_hubs()
     }
 
     fn boot(&self, state: &mut State, host: usize, boot: (Instant, i64)) {
         let run = Run {
             id: state.new_id(),
-            process: Process::new(state.hosts[host].machine.name.clone(), [0; 4].into()),
+            process: Process::new(state.hosts[host].machine.name.clone(), ip_address(host)),
             tasks: TaskGroup::root("node"),
             driver: None,
             members: [None, None],
             hub: None,
+            site: None,
             epoch_min: Epoch::ZERO,
             promised: Instant::now(),
         };

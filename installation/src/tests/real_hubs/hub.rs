@@ -1,0 +1,288 @@
+//! A machine's real hub, started from its layout as the binary starts it.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail};
+use async_trait::async_trait;
+use meridian_delegate::{
+    Congestion, HubConfig, LinkConfig, NodeConfig, PeerClient, link::WINDOW_BYTES,
+};
+use meridian_home::{
+    Durability,
+    cluster::{Cluster, MemberInfo},
+    durability::UngatedHome,
+};
+use meridian_keyspace::Revision;
+use meridian_revlog::Epoch;
+use meridian_runtime::{TaskGroup, tls::reload_file};
+use meridian_site::{
+    Clusters, Comparison, FailoverConfig, LostWrites, Outlook, Site, SiteConfig, Threads, Timeouts,
+};
+use meridian_standby::{Standby, bootstrap::DirectSnapshots};
+
+use super::data::Client;
+use crate::{
+    HomeConnector, Layout, Record, SiteHub, SiteLayout,
+    disk::Disk,
+    etcd::{Access, Kind, Launch, api::View, external::RepairCommand, files::DATA},
+    hub::{HomeState, Hub},
+    tests::state::Env,
+};
+
+const LOG_WINDOW_BYTES: usize = 8 << 20;
+
+impl Env {
+    pub(in crate::tests) async fn start_site(
+        &self,
+        record: &Record,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<dyn Hub>> {
+        let me = self.machine().id();
+        let layout = self.directory().layout(record)?;
+        let own = layout.site().context("it is no hub")?;
+        let link = self.export_link(own)?;
+        let config = SiteConfig {
+            name: me.name.clone(),
+            region: me.region.clone(),
+            first_home: own.first_home.clone(),
+            sites: own.links.hubs.clone(),
+            state_dir: self.real_path(&own.state_dir)?,
+            recovery: own.recovery.clone(),
+            lockout: false,
+            maintenance: false,
+            is_managed: true,
+            space_quota: None,
+            failover: FailoverConfig {
+                has_arbiter: own.arbiter.is_some(),
+                durability: Durability::Standby,
+                continue_without_standby: true,
+                sites_can_change: true,
+            },
+            timeouts: Timeouts::default(),
+            trust: link.trust()?,
+        };
+        let hub = HubConfig {
+            me: me.clone(),
+            listen: own.listen,
+            certificate_users: Vec::new(),
+            link: link.clone(),
+            window_bytes: LOG_WINDOW_BYTES,
+        };
+        let uplink = NodeConfig {
+            me: me.clone(),
+            hubs: layout.uplink_hubs(&me.region),
+            listen: Some(own.links.listen),
+            advertise: Some(own.links.advertise.clone()),
+            link: link.clone(),
+            window_bytes: LOG_WINDOW_BYTES,
+        };
+        let member = Client::new(self, self.host, Kind::Site);
+        let standby = Standby {
+            cluster: Cluster::new(member.clone(), None),
+            members: vec![Cluster::new(member.clone(), None)],
+        };
+        let clusters = Clusters {
+            clients: member.clone(),
+            replication: standby.clone(),
+            log: member,
+            authority: standby,
+            arbiter: self.arbiter_clients(record),
+            home_login: None,
+        };
+        let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks)).await?;
+        self.lock()?.run(self.host).site = Some(site.clone());
+        let source = site.clone();
+        let connect: HomeConnector = Box::new(move |tasks| {
+            let others = source
+                .config()
+                .sites
+                .iter()
+                .filter(|(region, _)| **region != me.region);
+            let hubs = others.flat_map(|(_, hubs)| hubs.clone()).collect();
+            let peer = PeerClient::open(&link, &me, hubs, tasks)?;
+            let home = Cluster::new(Arc::new(UngatedHome(peer.home(tasks))), None);
+            Ok((home.clone(), Box::new(DirectSnapshots(home))))
+        });
+        Ok(Arc::new(RealHub {
+            inner: SiteHub::new(site, &[], connect),
+            env: self.clone(),
+        }))
+    }
+
+    /// Applies `record` to a running hub that has followed `old`.
+    pub(in crate::tests) async fn reconfigure_site(
+        &self,
+        site: &Site,
+        old: &Record,
+        record: &Record,
+    ) -> Result<()> {
+        let dir = self.directory();
+        let layout = dir.layout(record)?;
+        let (Layout::Site(old), Layout::Site(new)) = (dir.layout(old)?, &layout) else {
+            bail!("it is no hub");
+        };
+        self.export_link(new)?;
+        site.node()
+            .add_hubs(layout.uplink_hubs(&site.config().region))
+            .await;
+        if let Some(config) = new.changed_config(&old, site.config()) {
+            site.reconfigure(config, self.arbiter_clients(record));
+        }
+        Ok(())
+    }
+
+    fn arbiter_clients(&self, record: &Record) -> Vec<Cluster> {
+        let state = self.state.lock();
+        let seats = record.arbiter().filter(|_| record.has_arbiter);
+        let hosts = seats.filter_map(|seat| {
+            state
+                .hosts
+                .iter()
+                .position(|host| host.machine.key == seat.key)
+        });
+        hosts
+            .map(|host| Cluster::new(Client::new(self, host, Kind::Arbiter), None))
+            .collect()
+    }
+
+    /// Copies the files of the links out of the simulated disk.
+    fn export_link(&self, layout: &SiteLayout) -> Result<LinkConfig> {
+        let export = |file: &Path| {
+            let copy = self.real_path(file)?;
+            fs::write(&copy, self.read(file)?)?;
+            reload_file(&copy);
+            anyhow::Ok(copy)
+        };
+        let links = &layout.links;
+        Ok(LinkConfig {
+            ca: export(&links.ca)?,
+            members: links.members.as_deref().map(export).transpose()?,
+            cert: export(&links.identity.cert)?,
+            key: export(&links.identity.key)?,
+            window_bytes: WINDOW_BYTES,
+            congestion: Congestion::default(),
+            failure_grace: Duration::ZERO,
+        })
+    }
+
+    fn real_path(&self, file: &Path) -> Result<PathBuf> {
+        let dir = self.lock()?.data().dir.path().join(self.host.to_string());
+        fs::create_dir_all(&dir)?;
+        Ok(dir.join(file.file_name().context("it is no file")?))
+    }
+}
+
+/// A [`SiteHub`], except where that needs etcd's database file or its ports.
+struct RealHub {
+    inner: SiteHub,
+    env: Env,
+}
+
+#[async_trait]
+impl Hub for RealHub {
+    fn observe_members(&self, _: Option<(&Access, &View)>) {}
+
+    async fn rewind(&self, _: LostWrites, _: &Path, _: Option<&Launch>) -> Result<()> {
+        bail!("there is no database file")
+    }
+
+    async fn download(&self, dir: &Path, member: Option<&Launch>) -> Result<()> {
+        let hubs: Vec<_> = {
+            let state = self.env.lock()?;
+            let site = |host: usize| {
+                Some((
+                    state.hosts[host].run.as_ref()?.site.clone()?,
+                    state.voting(host, Kind::Site)?,
+                ))
+            };
+            state.reachable(self.env.host).filter_map(site).collect()
+        };
+        let home = hubs.iter().find(|(site, _)| site.is_home());
+        let (_, cluster) = home.context("there is no home")?;
+        let head = self.env.lock()?.clusters[*cluster].head;
+        self.env
+            .create_cluster(member.context("it has no member")?, head, &dir.join(DATA))
+    }
+
+    fn is_home(&self) -> bool {
+        self.inner.is_home()
+    }
+
+    fn linked_nodes(&self) -> Vec<String> {
+        self.inner.linked_nodes()
+    }
+
+    fn newest_home(&self) -> Option<(Epoch, String)> {
+        self.inner.newest_home()
+    }
+
+    async fn outlook(&self) -> Outlook {
+        self.inner.outlook().await
+    }
+
+    fn epoch_at(&self, revision: Revision) -> Epoch {
+        self.inner.epoch_at(revision)
+    }
+
+    fn claimable_epoch(&self, highest: Epoch) -> Epoch {
+        self.inner.claimable_epoch(highest)
+    }
+
+    fn observe_epoch(&self, epoch: Epoch) {
+        self.inner.observe_epoch(epoch)
+    }
+
+    async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>> {
+        self.inner.read_record(durability).await
+    }
+
+    async fn write_record(
+        &self,
+        value: Vec<u8>,
+        revision: Revision,
+        durability: Durability,
+    ) -> Result<bool> {
+        self.inner.write_record(value, revision, durability).await
+    }
+
+    async fn home_members(&self) -> Result<Vec<MemberInfo>> {
+        self.inner.home_members().await
+    }
+
+    async fn compare_with_home(&self) -> Result<Comparison> {
+        self.inner.compare_with_home().await
+    }
+
+    async fn examine_home(&self, comparison: Comparison) -> Result<HomeState> {
+        self.inner.examine_home(comparison).await
+    }
+
+    async fn is_restored(&self) -> Result<bool> {
+        self.inner.is_restored().await
+    }
+
+    async fn is_paused(&self) -> bool {
+        self.inner.is_paused().await
+    }
+
+    async fn save(&self, lost: LostWrites) -> Result<bool> {
+        self.inner.save(lost).await
+    }
+
+    async fn close(&self, lost: LostWrites) {
+        self.inner.close(lost).await
+    }
+
+    fn saved_files(&self) -> Vec<PathBuf> {
+        self.inner.saved_files()
+    }
+
+    fn repair_command(&self) -> Option<&RepairCommand> {
+        self.inner.repair_command()
+    }
+}
