@@ -17,7 +17,7 @@ use meridian_etcd_api::Latency;
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_runtime::{
     TaskGroup,
-    limits::{self, FairQueue, Origin, Turn},
+    limits::{FairQueue, Origin, Turn},
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -480,7 +480,6 @@ impl Admitted<'_> {
         let load = self.load;
         let now = Instant::now();
         let expected = duration(self.cost);
-        limits::note_etcd_work(expected);
         self.sent = Some(now);
         if self.runs_alone() {
             load.explained.lock()[self.lane as usize] =

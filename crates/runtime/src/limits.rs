@@ -9,7 +9,6 @@ mod cpu;
 mod queue;
 mod rate;
 mod request;
-mod usage;
 
 use std::{
     collections::HashMap,
@@ -31,10 +30,9 @@ pub use queue::{FairQueue, NoTurn, Origin, Turn};
 pub use rate::RateLimit;
 pub use request::{
     Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes,
-    charge_current, current_origin, meter_upstream, note_etcd_work, note_upstream_bytes,
-    read_message, reserve_response, run_history_read, serve, wait_for_oversize_slot,
+    charge_current, current_origin, meter_upstream, note_upstream_bytes, read_message,
+    reserve_response, run_history_read, serve, wait_for_oversize_slot,
 };
-pub use usage::ClientWork;
 
 /// One eighth of each total limit is reserved for light clients.
 const RESERVED_FRACTION: usize = 8;
@@ -247,7 +245,6 @@ pub struct Limiter {
     clients: Mutex<HashMap<IpAddr, Weak<Client>>>,
     last_warning: Mutex<Option<Instant>>,
     cpu: cpu::Cpu,
-    work: Mutex<usage::WorkLog>,
     hasher: RandomState,
     last_connection: AtomicU32,
 }
@@ -261,7 +258,6 @@ impl Limiter {
             clients: Mutex::default(),
             last_warning: Mutex::default(),
             cpu: cpu::Cpu::new(),
-            work: Mutex::new(usage::WorkLog::new()),
             hasher: RandomState::new(),
             last_connection: AtomicU32::new(0),
         })
@@ -286,11 +282,6 @@ impl Limiter {
                 .charge(Resource::RejectedConnections, 1)
         };
         admitted.or_else(reject).ok()
-    }
-
-    /// Returns the `count` clients that have caused the most work in the last 10 to 20 seconds.
-    pub fn busiest_clients(&self, count: usize) -> Vec<ClientWork> {
-        self.work.lock().top(count)
     }
 
     /// Sets the gauges to the current usage, and starts the counters at zero.
@@ -407,8 +398,8 @@ pub struct Account {
     pub peer: IpAddr,
     rejected: Option<LimitExceeded>,
     number: u32,
-    /// The first etcd user that has used the connection, and a hash of its name.
-    user: OnceLock<(Arc<str>, u32)>,
+    /// A hash of the name of the first etcd user that has used the connection.
+    user: OnceLock<u32>,
     used: [AtomicUsize; RESOURCES],
     polls: cpu::PollHistory,
     /// Notified when the connection must be closed.
@@ -438,7 +429,7 @@ impl Account {
     pub fn origin(&self) -> Origin {
         Origin {
             node: 0,
-            user: self.user.get().map_or(0, |(_, hash)| *hash),
+            user: self.user.get().copied().unwrap_or(0),
             address: self.client.address_hash,
             connection: self.number,
         }
@@ -451,17 +442,8 @@ impl Account {
             && let Some(name) = user()
         {
             let hash = self.client.limiter.hasher.hash_one(&name) as u32;
-            let _ = self.user.set((name, hash));
+            let _ = self.user.set(hash);
         }
-    }
-
-    fn record_work(&self, gateway: Duration, etcd: Duration) {
-        let user = self.user.get().map(|(name, _)| Arc::clone(name));
-        self.client
-            .limiter
-            .work
-            .lock()
-            .record((self.client.address, user), gateway, etcd);
     }
 
     /// Whether the connection is over the limit and must only be used to report that.

@@ -169,7 +169,7 @@ impl Cpu {
         self.nanos_at(now) < self.contended_until.load(Relaxed)
     }
 
-    /// Checks for contention, and attributes the whole window to `account`. On average, that is accurate.
+    /// Checks for contention.
     #[cold]
     fn sample(&self, mut window: Window, account: &Account) -> Window {
         let now = thread_time();
@@ -177,7 +177,6 @@ impl Cpu {
         if window.busy < SAMPLE / 2 {
             return window;
         }
-        account.record_work(window.busy, Duration::ZERO);
         let waiting = self.lanes.iter().map(|lane| lane.waiting()).sum::<usize>();
         let used =
             |resource: Resource| account.client.limiter.used[resource as usize].load(Relaxed);

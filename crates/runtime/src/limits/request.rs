@@ -258,11 +258,6 @@ pub fn current_origin() -> Origin {
     with_current_usage(|usage| usage.stream.account.origin()).unwrap_or_default()
 }
 
-/// Records that the current request keeps one of etcd's cores busy for about `time`.
-pub fn note_etcd_work(time: Duration) {
-    with_current_usage(|usage| usage.stream.account.record_work(Duration::ZERO, time));
-}
-
 /// Declares that the current request's response takes at least `bytes`.
 ///
 /// # Errors
