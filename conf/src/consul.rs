@@ -48,7 +48,7 @@ tables! {
         /// The etcd prefix of global KV entries. Use the same value on all gateways.
         kv_prefix: String = or(KV_PREFIX, string_if("a prefix outside Meridian's own keys", is_kv_prefix)),
         /// Prefixes of the KV entries and locks that all datacenters share; `[""]` shares all. The gateway that starts
-        /// last sets them for all. At first there are none, unless `kv_prefix` is changed or has entries.
+        /// last sets them for all. At first there are none, unless `kv_prefix` is outside `meridian/`.
         global_prefixes: Option<Vec<String>> = optional(list(string_if("a key prefix", |text| text.len() <= 256))),
         /// Largest KV value and largest transaction, in bytes. Beyond 1 MiB, set etcd's `--max-request-bytes` to 1.5 times as much.
         kv_max_value_size: u64 = or(512 << 10, number(4096..=16 << 20)),

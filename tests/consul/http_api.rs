@@ -163,23 +163,6 @@ async fn etcd_clients_read_what_consul_clients_write() -> Result<()> {
 }
 
 #[tokio::test]
-async fn entries_of_an_earlier_release_stay_global() -> Result<()> {
-    let cluster = Cluster::single(Release::newest()?).await?;
-    cluster
-        .connect(0)?
-        .write("meridian/v1/consul/kv/old", "1")
-        .await?;
-    let us = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), "").await?;
-    us.consul.put("/v1/kv/new", "2").await?;
-    let eu = ConsulGateway::start(&plan(&cluster.endpoint(0), "eu", 1), "").await?;
-    expect::same(
-        "keys",
-        eu.consul.get("/v1/kv/?keys").await?,
-        json!(["new", "old"]),
-    )
-}
-
-#[tokio::test]
 async fn configured_tokens_are_required() -> Result<()> {
     let (cluster, open) = single().await?;
     expect::same(

@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use meridian_keyspace::SharedKeyspace;
-
 use crate::keys;
 
 const HEADER_PREFIX: &[u8] = b"consul/1 ";
@@ -24,18 +22,14 @@ pub struct KvLayout<'a> {
 }
 
 impl<'a> KvLayout<'a> {
-    /// Without `global_prefixes`, everything is global if `global_root` has entries or is shared with etcd clients.
+    /// Without `global_prefixes`, everything is global if `global_root` is shared with etcd clients.
     pub(crate) fn new(
         global_root: &'a [u8],
         region: &str,
         global_prefixes: Option<Arc<[String]>>,
-        replica: Option<Arc<SharedKeyspace>>,
     ) -> Self {
         let infer = || {
-            let is_used = replica.is_some_and(|replica| keys::count(&replica, global_root) > 0);
-            Arc::from_iter(
-                (is_used || !global_root.starts_with(keys::PREFIX.as_bytes())).then(String::new),
-            )
+            Arc::from_iter((!global_root.starts_with(keys::PREFIX.as_bytes())).then(String::new))
         };
         Self {
             global_root,

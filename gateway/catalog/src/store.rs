@@ -496,12 +496,7 @@ impl Store {
     pub fn kv(&self, region: &str) -> KvLayout<'_> {
         let recorded = self.catalog.read(|index| index.global_prefixes.clone());
         let global = recorded.or_else(|| self.config.global_prefixes.clone());
-        KvLayout::new(
-            &self.config.kv_prefix,
-            region,
-            global,
-            self.engine.replica(),
-        )
+        KvLayout::new(&self.config.kv_prefix, region, global)
     }
 
     /// Fails if a region's gateways have lost the home, as Consul does for a datacenter that it cannot reach.
