@@ -25,7 +25,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
-use meridian_runtime::{TaskGroup, accept, tls::ReloadableServer};
+use meridian_runtime::{TaskGroup, accept};
 use prost::Message;
 use tokio::sync::watch;
 use tonic::{Code, transport::Channel};
@@ -52,13 +52,10 @@ pub(super) struct TestGateway {
 impl TestGateway {
     /// Starts a gateway and waits until its replica serves.
     pub(super) async fn start() -> Self {
-        Self::start_with(None, |_| {}).await
+        Self::start_with(|_| {}).await
     }
 
-    pub(super) async fn start_with(
-        tls: Option<Arc<ReloadableServer>>,
-        configure: impl FnOnce(&mut EngineConfig),
-    ) -> Self {
+    pub(super) async fn start_with(configure: impl FnOnce(&mut EngineConfig)) -> Self {
         let tasks = TaskGroup::root("test");
         let urls = vec!["http://home.example:2379".to_owned()];
         let home = EmbeddedHome::open(&MemoryDisk::default(), urls, &tasks);
@@ -88,7 +85,7 @@ impl TestGateway {
         let config = FrontendConfig {
             limiter: meridian_runtime::limits::Limiter::new(Default::default()),
             listener,
-            tls,
+            tls: None,
             browsers: Default::default(),
             advertise: vec![ADVERTISED.to_owned()],
             api: crate::ApiConfig::default(),

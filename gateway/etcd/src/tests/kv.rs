@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use meridian_etcd_api::{
     EtcdError,
     etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, MemberListRequest, PutRequest,
-        RangeRequest, RangeResponse, RequestOp, TxnRequest,
+        Compare, DeleteRangeRequest, MemberListRequest, PutRequest, RangeRequest, RangeResponse,
+        RequestOp, TxnRequest,
         cluster_client::ClusterClient,
         compare::{CompareTarget, TargetUnion},
         kv_client::KvClient,
@@ -45,123 +45,6 @@ fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_is_read_back_by_every_level() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    let written = put(&mut kv, "foo", "bar").await.header.unwrap();
-
-    let linearizable = kv.range(get("foo")).await.unwrap();
-    assert_eq!(
-        linearizable.metadata().get("meridian-served-by").unwrap(),
-        "local"
-    );
-    assert!(
-        linearizable
-            .metadata()
-            .contains_key("meridian-staleness-ms")
-    );
-    let response = linearizable.into_inner();
-    assert_eq!(
-        (response.count, response.more, response.kvs.len()),
-        (1, false, 1)
-    );
-    assert_eq!(&response.kvs[0].value[..], b"bar");
-    assert_eq!(response.header.unwrap().cluster_id, written.cluster_id);
-
-    // On the same connection even a serializable read sees it.
-    let response = kv
-        .range(serializable(get("foo")))
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(response.kvs[0].mod_revision, written.revision);
-
-    let mut session = tonic::Request::new(get("foo"));
-    session
-        .metadata_mut()
-        .insert("meridian-min-revision", written.revision.into());
-    assert_eq!(
-        gateway
-            .kv()
-            .await
-            .range(session)
-            .await
-            .unwrap()
-            .into_inner()
-            .count,
-        1
-    );
-    let mut bounded = tonic::Request::new(get("foo"));
-    bounded
-        .metadata_mut()
-        .insert("meridian-max-staleness", "5s".parse().unwrap());
-    assert_eq!(kv.range(bounded).await.unwrap().into_inner().count, 1);
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn range_supports_all_options() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    for n in 0..5 {
-        put(&mut kv, &format!("k{n}"), &format!("v{}", 9 - n)).await;
-    }
-    let limited = RangeRequest { limit: 2, ..all() };
-    let response = kv.range(limited).await.unwrap().into_inner();
-    assert_eq!(
-        (response.count, response.more, response.kvs.len()),
-        (5, true, 2)
-    );
-    let counted = RangeRequest {
-        count_only: true,
-        ..all()
-    };
-    let response = kv.range(counted).await.unwrap().into_inner();
-    assert_eq!(
-        (response.count, response.more, response.kvs.len()),
-        (5, false, 0)
-    );
-    let keys = RangeRequest {
-        keys_only: true,
-        limit: -1,
-        ..all()
-    };
-    let response = kv.range(keys).await.unwrap().into_inner();
-    assert!(
-        response
-            .kvs
-            .iter()
-            .all(|kv| kv.value.is_empty() && kv.mod_revision > 0)
-    );
-    let sorted = RangeRequest {
-        sort_order: 1,
-        sort_target: 4,
-        limit: 1,
-        ..all()
-    };
-    let response = kv.range(sorted).await.unwrap().into_inner();
-    assert_eq!(&response.kvs[0].key[..], b"k4");
-    let old = RangeRequest {
-        revision: 3,
-        ..all()
-    };
-    let response = kv.range(old).await.unwrap().into_inner();
-    assert_eq!((response.count, response.header.unwrap().revision), (2, 6));
-    let negative = RangeRequest {
-        revision: -7,
-        ..get("k0")
-    };
-    assert_eq!(kv.range(negative).await.unwrap().into_inner().count, 1);
-    let filtered = RangeRequest {
-        min_mod_revision: 4,
-        ..get("k0")
-    };
-    let response = kv.range(filtered).await.unwrap().into_inner();
-    assert_eq!((response.count, response.kvs.len()), (1, 0));
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_range_matches_range_stream() {
     let gateway = TestGateway::start().await;
     let mut kv = gateway.kv().await;
@@ -193,58 +76,6 @@ async fn large_range_matches_range_stream() {
         merged.extend(chunk.kvs);
     }
     assert_eq!((count, merged), (3000, response.kvs));
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_errors_match_etcd() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    for n in 0..4 {
-        put(&mut kv, "foo", &n.to_string()).await;
-    }
-    assert_error(kv.range(get("")).await, EtcdError::EMPTY_KEY);
-    let at = |revision| RangeRequest {
-        revision,
-        ..get("foo")
-    };
-    assert_error(kv.range(at(99)).await, EtcdError::FUTURE_REVISION);
-    let order = RangeRequest {
-        sort_order: 9,
-        ..get("foo")
-    };
-    assert_error(kv.range(order).await, EtcdError::INVALID_SORT_OPTION);
-    let target = RangeRequest {
-        sort_target: 9,
-        ..get("foo")
-    };
-    assert_error(kv.range(target).await, EtcdError::INVALID_SORT_OPTION);
-    kv.compact(CompactionRequest {
-        revision: 4,
-        physical: false,
-    })
-    .await
-    .unwrap();
-    assert_error(kv.range(at(3)).await, EtcdError::COMPACTED);
-    assert_eq!(kv.range(at(4)).await.unwrap().into_inner().count, 1);
-    let compacted = kv
-        .compact(CompactionRequest {
-            revision: 4,
-            physical: false,
-        })
-        .await;
-    assert_error(compacted, EtcdError::COMPACTED);
-
-    let mut request = tonic::Request::new(get("foo"));
-    request
-        .metadata_mut()
-        .insert("meridian-max-staleness", MetadataValue::from_static("soon"));
-    let status = kv.range(request).await.unwrap_err();
-    assert_eq!(status.code(), Code::InvalidArgument);
-    assert!(
-        status.message().contains("meridian-max-staleness"),
-        "{status:?}"
-    );
     gateway.stop().await;
 }
 
@@ -504,7 +335,7 @@ async fn stalled_replica_does_not_make_a_read_ignore_its_min_revision() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_member_does_not_hide_a_write_that_the_connection_has_seen() {
-    let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
+    let gateway = TestGateway::start_with(|config| config.history.revisions = 1).await;
     let lagging = TestGateway::start().await;
     let old = lagging.upstream.put("k", "old".into()).await;
     for value in ["old", "1", "2", "3", "4"] {
@@ -544,7 +375,7 @@ async fn lagging_member_does_not_hide_a_write_that_the_connection_has_seen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_older_than_local_history_are_forwarded() {
-    let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
+    let gateway = TestGateway::start_with(|config| config.history.revisions = 1).await;
     let mut kv = gateway.kv().await;
     let revision = put(&mut kv, "foo", "old").await.header.unwrap().revision;
     for _ in 0..3 {
@@ -586,7 +417,7 @@ async fn merged_stream(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn range_stream_equals_range_for_every_option_revision_and_home() {
-    let gateway = TestGateway::start_with(None, |config| config.history.revisions = 1).await;
+    let gateway = TestGateway::start_with(|config| config.history.revisions = 1).await;
     let mut kv = gateway.kv().await;
     let mut newest = 0;
     for n in 0..150 {

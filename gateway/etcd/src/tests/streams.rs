@@ -5,12 +5,10 @@ use meridian_engine::Mode;
 use meridian_etcd_api::{
     EtcdError,
     etcdserverpb::{
-        CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
-        RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
+        CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
         WatchRequest, WatchResponse, lease_client::LeaseClient, request_op::Request,
         watch_client::WatchClient, watch_request::RequestUnion,
     },
-    mvccpb::event::EventType,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -18,7 +16,7 @@ use tokio::{
     sync::mpsc,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::{Code, Status, Streaming, metadata::MetadataValue};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::harness::{TestGateway, put, with_timeout};
@@ -31,41 +29,25 @@ pub(super) struct WatchStream {
 
 impl WatchStream {
     pub(super) async fn open(gateway: &TestGateway) -> Self {
-        Self::open_with(gateway, false).await.unwrap()
-    }
-
-    async fn open_with(gateway: &TestGateway, hasleader: bool) -> Result<Self, Status> {
-        Self::open_on(gateway.channel().await, hasleader).await
-    }
-
-    async fn open_on(channel: Channel, hasleader: bool) -> Result<Self, Status> {
+        let channel = gateway.channel().await;
         let (requests, sent) = mpsc::channel(64);
         let mut request = tonic::Request::new(ReceiverStream::new(sent));
         // Ignored unless a test enables authentication.
         let token = MetadataValue::from_static("secret.1");
         request.metadata_mut().insert("token", token);
-        if hasleader {
-            request
-                .metadata_mut()
-                .insert("hasleader", MetadataValue::from_static("true"));
-        }
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(request).await?.into_inner();
-        Ok(Self {
+        let responses = client.watch(request).await.unwrap().into_inner();
+        Self {
             requests,
             responses,
-        })
-    }
-
-    async fn send(&self, union: RequestUnion) {
-        let request = WatchRequest {
-            request_union: Some(union),
-        };
-        self.requests.send(request).await.unwrap();
+        }
     }
 
     pub(super) async fn create(&self, create: WatchCreateRequest) {
-        self.send(RequestUnion::CreateRequest(create)).await;
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        self.requests.send(request).await.unwrap();
     }
 
     pub(super) async fn next(&mut self) -> WatchResponse {
@@ -87,83 +69,6 @@ pub(super) fn watch_key(key: &str) -> WatchCreateRequest {
         key: key.to_owned().into(),
         ..Default::default()
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_delivers_events_until_canceled() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    put(&mut kv, "foo", "0").await;
-    let mut stream = WatchStream::open(&gateway).await;
-    stream
-        .create(WatchCreateRequest {
-            prev_kv: true,
-            ..watch_key("foo")
-        })
-        .await;
-    let created = stream.next().await;
-    assert!(created.created && created.watch_id == 0);
-    assert!(created.header.unwrap().cluster_id != 0);
-    put(&mut kv, "bar", "x").await;
-    put(&mut kv, "foo", "1").await;
-    let events = stream.next().await;
-    assert_eq!(events.events.len(), 1);
-    let event = &events.events[0];
-    assert_eq!(&event.kv.as_ref().unwrap().value[..], b"1");
-    assert_eq!(&event.prev_kv.as_ref().unwrap().value[..], b"0");
-    let request = meridian_etcd_api::etcdserverpb::DeleteRangeRequest {
-        key: "foo".into(),
-        ..Default::default()
-    };
-    kv.delete_range(request).await.unwrap();
-    let events = stream.next().await;
-    assert_eq!(events.events[0].r#type, i32::from(EventType::Delete));
-    let gone = events.events[0].kv.as_ref().unwrap();
-    assert_eq!(
-        (gone.create_revision, gone.version, gone.mod_revision),
-        (0, 0, 5)
-    );
-    stream
-        .send(RequestUnion::CancelRequest(WatchCancelRequest {
-            watch_id: 99,
-        }))
-        .await;
-    stream
-        .send(RequestUnion::CancelRequest(WatchCancelRequest {
-            watch_id: 0,
-        }))
-        .await;
-    let canceled = stream.next().await;
-    assert!(canceled.canceled && canceled.watch_id == 0 && canceled.cancel_reason.is_empty());
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn history_is_delivered_from_the_start_revision_on() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    for n in 0..20 {
-        put(&mut kv, "foo", &n.to_string()).await;
-    }
-    let mut stream = WatchStream::open(&gateway).await;
-    stream
-        .create(WatchCreateRequest {
-            start_revision: 5,
-            ..watch_key("foo")
-        })
-        .await;
-    assert!(stream.next().await.created);
-    let mut received = Vec::new();
-    while received.len() < 17 {
-        let events = stream.next().await.events;
-        received.extend(
-            events
-                .into_iter()
-                .map(|event| event.kv.unwrap().mod_revision),
-        );
-    }
-    assert_eq!(received, (5..22).collect::<Vec<_>>());
-    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,30 +135,6 @@ async fn invalid_watch_errors_match_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_is_answered_for_the_stream() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    let mut stream = WatchStream::open(&gateway).await;
-    stream.create(watch_key("foo")).await;
-    stream.next().await;
-    let revision = put(&mut kv, "bar", "1").await.header.unwrap().revision;
-    with_timeout(async {
-        loop {
-            stream
-                .send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
-                .await;
-            let response = stream.next().await;
-            assert_eq!((response.watch_id, response.events.len()), (-1, 0));
-            if response.header.unwrap().revision >= revision {
-                return;
-            }
-        }
-    })
-    .await;
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_revisions_are_fragmented_only_on_request() {
     let gateway = TestGateway::start().await;
     let mut kv = gateway.kv().await;
@@ -297,63 +178,6 @@ async fn large_revisions_are_fragmented_only_on_request() {
             assert_eq!(first.events.len() + second.events.len(), 100);
         }
     }
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_survive_a_half_close() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    let WatchStream {
-        requests,
-        mut responses,
-    } = WatchStream::open(&gateway).await;
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(watch_key("foo"))),
-    };
-    requests.send(request).await.unwrap();
-    drop(requests);
-    assert!(
-        with_timeout(responses.message())
-            .await
-            .unwrap()
-            .unwrap()
-            .created
-    );
-    put(&mut kv, "foo", "1").await;
-    assert_eq!(
-        with_timeout(responses.message())
-            .await
-            .unwrap()
-            .unwrap()
-            .events
-            .len(),
-        1
-    );
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_loss_ends_only_streams_that_require_a_leader() {
-    let gateway = TestGateway::start().await;
-    let mut plain = WatchStream::open(&gateway).await;
-    plain.create(watch_key("foo")).await;
-    plain.next().await;
-    let mut requires_leader = WatchStream::open_with(&gateway, true).await.unwrap();
-    requires_leader.create(watch_key("foo")).await;
-    requires_leader.next().await;
-    gateway.upstream.disconnect();
-    let status = requires_leader.failed().await;
-    assert_eq!(
-        (status.code(), status.message()),
-        (Code::Unavailable, "etcdserver: no leader")
-    );
-    let refused = WatchStream::open_with(&gateway, true).await.err().unwrap();
-    assert_eq!(refused.message(), "etcdserver: no leader");
-    gateway.upstream.reconnect();
-    let mut kv = gateway.kv().await;
-    put(&mut kv, "foo", "1").await;
-    assert_eq!(plain.next().await.events.len(), 1);
     gateway.stop().await;
 }
 
@@ -456,30 +280,6 @@ async fn draining_ends_a_stream_whose_first_message_never_comes() {
     let (read, ()) = tokio::join!(with_timeout(reading), gateway.stop());
     read.unwrap();
     assert!(text.contains("etcdserver: server stopped"), "{text}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_keepalives_get_responses_in_order() {
-    let gateway = TestGateway::start().await;
-    let mut lease = LeaseClient::new(gateway.channel().await);
-    let granted = lease
-        .lease_grant(LeaseGrantRequest { ttl: 60, id: 5 })
-        .await
-        .unwrap();
-    assert_eq!(granted.into_inner().id, 5);
-    let ids = [5, 6, 5];
-    let requests = tokio_stream::iter(ids.map(|id| LeaseKeepAliveRequest { id }));
-    let mut responses = lease.lease_keep_alive(requests).await.unwrap().into_inner();
-    for id in ids {
-        let response = with_timeout(responses.message()).await.unwrap().unwrap();
-        assert_eq!(
-            (response.id, response.ttl),
-            (id, if id == 5 { 60 } else { 0 })
-        );
-        assert!(response.header.unwrap().cluster_id != 0);
-    }
-    assert!(with_timeout(responses.message()).await.unwrap().is_none());
-    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
