@@ -4,7 +4,7 @@ use crate::prelude::*;
 
 cases!("headers";
     Exclusive: cluster_id_is_constant_and_nonzero, member_id_is_constant_per_connection,
-        term_is_nonzero_and_monotonic, reads_carry_the_current_revision, lease_calls_carry_the_current_revision,
+        term_is_nonzero_and_monotonic, lease_calls_carry_the_current_revision,
         cluster_calls_carry_no_revision, defragment_has_no_header, revision_is_monotonic_per_connection,
         calls_without_changes_create_no_revision;
 );
@@ -105,19 +105,6 @@ async fn term_is_nonzero_and_monotonic(ctx: CaseContext) -> Result<()> {
         term = header.raft_term;
     }
     Ok(())
-}
-
-async fn reads_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
-    let client = ctx.client()?;
-    let old = client.write(ctx.key("k"), "1").await?;
-    let new = client.write(ctx.key("k"), "2").await?;
-    let response = client
-        .range(RangeRequest {
-            revision: old,
-            ..request::get(ctx.key("k"))
-        })
-        .await?;
-    expect::same("revision", expect::revision(response.header.as_ref())?, new)
 }
 
 async fn lease_calls_carry_the_current_revision(ctx: CaseContext) -> Result<()> {

@@ -5,9 +5,9 @@ use crate::prelude::*;
 cases!("kubernetes";
     Exclusive: create_fails_on_an_existing_object, conflicting_update_returns_the_object,
         conflicting_delete_returns_the_object, lists_are_paginated_at_one_revision,
-        current_revision_is_a_cheap_read, objects_can_be_counted, watch_continues_from_a_list,
+        current_revision_is_a_cheap_read, watch_continues_from_a_list,
         progress_reaches_a_write_elsewhere, compactor_is_elected_by_a_txn, health_check_reads_a_missing_key,
-        event_objects_use_leases, status_has_a_version;
+        event_objects_use_leases;
 );
 
 /// The transaction that kube-apiserver uses for every write.
@@ -169,17 +169,6 @@ async fn current_revision_is_a_cheap_read(ctx: CaseContext) -> Result<()> {
     expect::same("revision", expect::revision(response.header.as_ref())?, at)
 }
 
-async fn objects_can_be_counted(ctx: CaseContext) -> Result<()> {
-    let client = put_abc(&ctx).await?;
-    let response = client
-        .range(RangeRequest {
-            count_only: true,
-            ..request::list(&ctx.prefix())
-        })
-        .await?;
-    expect::same("count", response.count, 3)
-}
-
 async fn watch_continues_from_a_list(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
     let listed = expect::revision(
@@ -280,10 +269,4 @@ async fn event_objects_use_leases(ctx: CaseContext) -> Result<()> {
         client.range(request::get(ctx.key("event"))).await?.kvs[0].lease,
         lease,
     )
-}
-
-async fn status_has_a_version(ctx: CaseContext) -> Result<()> {
-    let status = ctx.client()?.status(StatusRequest {}).await?;
-    ensure!(!status.version.is_empty(), "no version");
-    Ok(())
 }

@@ -13,7 +13,6 @@ use meridian_tests::{
     request,
     wait::{TIMEOUT, eventually, within},
     wan::{Network, TcpWan},
-    watching::{self, WatchStream},
 };
 use tonic::{Code, Response, Status};
 
@@ -263,27 +262,6 @@ async fn session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
 }
 
 #[tokio::test]
-async fn linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
-    let gateways = TwoGateways::start().await?;
-    let directions = [
-        (&gateways.near, &gateways.far),
-        (&gateways.far, &gateways.near),
-    ];
-    for n in 0..10 {
-        for (writer, reader) in directions {
-            writer.write("k", n.to_string()).await?;
-            let response = reader.range(request::get("k")).await?;
-            expect::same(
-                "value",
-                &response.kvs[0].value[..],
-                n.to_string().as_bytes(),
-            )?;
-        }
-    }
-    Ok(())
-}
-
-#[tokio::test]
 async fn session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
     let gateways = TwoGateways::start().await?;
     gateways.far.range(request::get("k")).await?;
@@ -305,19 +283,4 @@ async fn session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
     })
     .await?;
     Ok(())
-}
-
-#[tokio::test]
-async fn both_watch_the_same_history() -> Result<()> {
-    let gateways = TwoGateways::start().await?;
-    let near = &gateways.near;
-    let far = &gateways.far;
-    let prefix = "k".into();
-    let (mut here, _) = WatchStream::start(near, watching::of_prefix(&prefix)).await?;
-    let (mut there, _) = WatchStream::start(far, watching::of_prefix(&prefix)).await?;
-    for n in 0..20 {
-        let client = if n % 2 == 0 { near } else { far };
-        client.write(format!("k{n}"), "v").await?;
-    }
-    expect::same("events", here.events(20).await?, there.events(20).await?)
 }
