@@ -13,9 +13,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use meridian_etcd_api::etcdserverpb::{
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
-};
+use meridian_etcd_api::etcdserverpb::{PutRequest, TxnRequest};
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
 use crate::{
@@ -153,22 +151,13 @@ impl Writer {
         let puts = (0..self.rng.u64(2..12)).map(|n| {
             let put = self.put(0);
             let key = format!("{PREFIX}{:04}", (first + n) % KEYS).into();
-            RequestOp {
-                request: Some(Request::RequestPut(PutRequest { key, ..put })),
-            }
+            request::op_put_request(PutRequest { key, ..put })
         });
-        TxnRequest {
-            success: puts.collect(),
-            ..Default::default()
-        }
+        request::txn(puts.collect())
     }
 
     async fn put_with_lease(&mut self, client: &Client) -> Result<()> {
-        let grant = LeaseGrantRequest {
-            ttl: TTL_SECONDS,
-            id: 0,
-        };
-        let lease = client.lease_grant(grant).await?.id;
+        let lease = client.grant(TTL_SECONDS).await?;
         self.leases.push(lease);
         for _ in 0..3 {
             client.put(self.put(lease)).await?;
@@ -179,7 +168,7 @@ impl Writer {
     async fn revoke(&mut self, client: &Client) -> Result<()> {
         if !self.leases.is_empty() {
             let id = self.leases.remove(0);
-            client.lease_revoke(LeaseRevokeRequest { id }).await?;
+            client.revoke(id).await?;
         }
         Ok(())
     }

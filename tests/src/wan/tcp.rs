@@ -49,11 +49,7 @@ pub struct TcpWan {
 impl TcpWan {
     /// Starts an unimpaired proxy for the server at `server`.
     pub async fn start(server: SocketAddr) -> Result<Self> {
-        Self::start_seeded(server, 0).await
-    }
-
-    pub async fn start_seeded(server: SocketAddr, seed: u64) -> Result<Self> {
-        Self::start_at((Ipv4Addr::LOCALHOST, 0).into(), server, seed).await
+        Self::start_at((Ipv4Addr::LOCALHOST, 0).into(), server, 0).await
     }
 
     pub async fn start_at(listen: SocketAddr, server: SocketAddr, seed: u64) -> Result<Self> {
@@ -284,7 +280,7 @@ mod tests {
 
     async fn connect() -> Result<(TcpWan, TcpStream, TcpStream)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let wan = TcpWan::start_seeded(listener.local_addr()?, 5).await?;
+        let wan = TcpWan::start(listener.local_addr()?).await?;
         let client = TcpStream::connect(wan.address()).await?;
         let (server, _) = listener.accept().await?;
         Ok((wan, client, server))
