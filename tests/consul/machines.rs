@@ -11,7 +11,6 @@ use meridian_tests::{
     namespaces::VethPair,
     plain_http,
     release::Release,
-    request,
     wait::{TIMEOUT, eventually},
     wan::Network,
 };
@@ -209,41 +208,4 @@ async fn a_dead_client_machine_is_noticed_without_any_check() -> Result<()> {
         passing_on(gateway.consul, &[]).await
     };
     cable.near.inside(test).await
-}
-
-#[tokio::test]
-async fn checks_of_an_earlier_release_still_run() -> Result<()> {
-    let (cluster, gateway) = single().await?;
-    let etcd = cluster.connect(0)?;
-    let service = TcpListener::bind("127.0.0.1:0").await?;
-    let tcp = json!({"TCP": service.local_addr()?.to_string(), "Interval": "1s"});
-    for (kind, definition) in [("tcp", tcp), ("ttl", json!({"TTL": "1s"}))] {
-        let record = json!({"Node": "old", "CheckID": kind, "Status": "passing", "Origin": "agent", "Type": kind, "Definition": definition});
-        etcd.put(request::put(
-            format!("meridian/v1/consul/check/dc1/old/{kind}"),
-            record.to_string(),
-        ))
-        .await?;
-    }
-    let consul = gateway.consul;
-    consul
-        .put(
-            "/v1/catalog/register",
-            r#"{"Node": "old", "Address": "127.0.0.1"}"#,
-        )
-        .await?;
-    let critical = |count: usize| async move {
-        let found = consul.get("/v1/health/state/critical").await?;
-        ensure!(found.as_array().map(Vec::len) == Some(count), "{found}");
-        anyhow::Ok(())
-    };
-    eventually(DETECT_TIMEOUT, "both checks are critical", || critical(2)).await?;
-    let _owner =
-        ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), "agent = \"old\"").await?;
-    eventually(
-        DETECT_TIMEOUT,
-        "the node's gateway takes its probe back",
-        || critical(1),
-    )
-    .await
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     metrics,
     model::{Check, CheckRecord, Origin, Status},
-    nodes::{self, SERF_HEALTH},
+    nodes::SERF_HEALTH,
     presence::Gateways,
     store::Store,
 };
@@ -320,14 +320,13 @@ impl Checks {
         let mut found = HashMap::new();
         self.store.read_local_region(|region| {
             for entry in region.nodes.values() {
-                let node_has_no_agent = nodes::serf_health(entry).is_none();
                 for check in entry.checks() {
                     let record = &check.record;
                     // A gateway's machine is not probed: the gateway's lease determines its `serfHealth`.
                     if record.origin == Origin::Agent
                         && (record.check_id != SERF_HEALTH || record.machine.is_some())
                     {
-                        found.insert(key_of(check), (Arc::clone(check), node_has_no_agent));
+                        found.insert(key_of(check), Arc::clone(check));
                     }
                 }
             }
@@ -343,10 +342,9 @@ impl Checks {
         {
             pending.remove(&key);
         }
-        for (check, node_has_no_agent) in found.into_values() {
+        for check in found.into_values() {
             let state = schedule.track(&check, now);
             state.update(&check, now);
-            state.node_has_no_agent = node_has_no_agent;
         }
     }
 

@@ -72,8 +72,6 @@ pub(super) struct CheckState {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) has_answered: bool,
-    /// Whether the check's node lacks a `serfHealth` check created by a gateway. Any gateway may take over such a check.
-    pub(super) node_has_no_agent: bool,
     write_budget: WriteBudget,
     critical_since: Option<Instant>,
     deregister_not_before: Option<Instant>,
@@ -151,7 +149,6 @@ impl CheckState {
 
             grace: Duration::ZERO,
             has_answered: false,
-            node_has_no_agent: false,
             write_budget: WriteBudget::default(),
             critical_since: critical.then_some(now),
             deregister_not_before: None,
@@ -273,7 +270,7 @@ impl CheckState {
         } else {
             &gateways.live
         };
-        let may_run = is_local || record.machine.is_some() || self.node_has_no_agent;
+        let may_run = is_local || record.machine.is_some();
         if !gateways.settled || runners.contains(&record.runner) || !may_run {
             self.orphaned_since = None;
             return None;
@@ -536,6 +533,18 @@ mod tests {
             .poll(&gateways, now)
             .or_else(|| state.poll(&gateways, now + SECOND));
         assert!(matches!(action, Some(Action::Probe(_))));
+    }
+
+    #[test]
+    fn gateway_takes_its_machines_probe_from_another_machine() {
+        let now = Instant::now();
+        let mut check = check(CheckDefinition::default());
+        check.record.runner = "other".into();
+        check.record.machine = None;
+        let mut gateways = live_gateways(&["me", "other"]);
+        gateways.own_node = "n".into();
+        let action = CheckState::new(&check, now).poll(&gateways, now);
+        assert_eq!(action, Some(Action::TakeOver("other".into())));
     }
 
     /// The target may be reachable only from the runner's machine.
