@@ -185,11 +185,6 @@ pub enum StreamError {
 }
 
 impl StreamError {
-    /// Whether the peer runs a release that lacks this kind of stream.
-    pub fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Reset(code) if *code == UNKNOWN_KIND.into_inner())
-    }
-
     /// Runs stream operations with a timeout.
     pub(crate) async fn within<T>(
         limit: Duration,
