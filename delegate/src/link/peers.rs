@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use meridian_runtime::{TaskGroup, tick, tls::Reloading};
 use parking_lot::Mutex;
 use quinn::VarInt;
-use rustls_pki_types::{CertificateDer, UnixTime};
+use rustls_pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 
 use super::{
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{metrics, name::NodeName, task};
 
-/// How often open links are checked against a changed revocation list.
+/// How often open links are checked against a changed list of members.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Peers {
@@ -32,9 +32,7 @@ pub(super) struct Peers {
 
 struct OpenLink {
     link: WeakLink,
-    chain: Vec<CertificateDer<'static>>,
-    /// The chain is checked as of this time. Otherwise an expiry error would hide a revocation.
-    opened: UnixTime,
+    certificate: CertificateDer<'static>,
     checked_with: Weak<TlsConfig>,
 }
 
@@ -68,8 +66,7 @@ impl Peers {
         )?;
         self.links.lock().push(OpenLink {
             link: link.downgrade(),
-            chain,
-            opened: UnixTime::now(),
+            certificate: certificate.clone(),
             checked_with: Weak::new(),
         });
         Ok(link)
@@ -104,8 +101,7 @@ impl OpenLink {
             return false;
         };
         let previous = std::mem::replace(&mut self.checked_with, Arc::downgrade(tls));
-        if !previous.ptr_eq(&self.checked_with) && tls.verifier.is_revoked(&self.chain, self.opened)
-        {
+        if !previous.ptr_eq(&self.checked_with) && tls.verifier.is_revoked(&self.certificate) {
             metrics::link_rejected("certificate");
             tracing::warn!(node = %link.peer(), address = %link.remote_address(), "link closed: certificate revoked");
             link.close("this node's certificate is revoked. Issue a new one.");

@@ -58,16 +58,9 @@ pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>, Members);
 pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>, Members);
 
 impl ClientVerifier {
-    /// Whether a certificate in `chain` is revoked. `time` must be a time at which the chain was valid.
-    pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
-        chain.split_first().is_some_and(|(certificate, issuers)| {
-            let verdict = self.0.verify_client_cert(certificate, issuers, time);
-            !self.1.admit(certificate)
-                || matches!(
-                    verdict,
-                    Err(Error::InvalidCertificate(CertificateError::Revoked))
-                )
-        })
+    /// Whether the node of `certificate` is no longer a member.
+    pub(super) fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
+        !self.1.admit(certificate)
     }
 }
 
