@@ -87,7 +87,7 @@ pub struct Topology {
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. An empty list stands for
     /// the keys of `sites`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", alias = "places")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub site_slots: Vec<String>,
     /// Sites that were removed, and that the arbiter may still record as in sync.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -365,15 +365,8 @@ impl fmt::Debug for Trust {
 fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
     let created = key.create_revision.to_be_bytes();
     let version = key.version.to_be_bytes();
-    let mut json = String::from_utf8(record.unsigned().to_bytes()).expect("JSON is UTF-8");
-    // Signatures in etcd outlast a release, and cover the last field under its first name.
-    if let Some(at) = json
-        .rfind("\"site_slots\":")
-        .filter(|_| !record.site_slots.is_empty())
-    {
-        json.replace_range(at..at + "\"site_slots\"".len(), "\"places\"");
-    }
-    [SIGNATURE_CONTEXT, &created, &version, json.as_bytes()].concat()
+    let json = record.unsigned().to_bytes();
+    [SIGNATURE_CONTEXT, &created, &version, &json].concat()
 }
 
 #[cfg(test)]
@@ -382,7 +375,7 @@ mod tests {
 
     #[test]
     fn signature_covers_the_bytes_as_they_were_stored() {
-        let stored = br#"{"v":1,"epoch":1,"home":"us","base":2,"cluster_id":7,"phase":"open","turn":1,"succession":[],"sites":{"site_slots":[]},"places":["us","ap"]}"#;
+        let stored = br#"{"v":1,"epoch":1,"home":"us","base":2,"cluster_id":7,"phase":"open","turn":1,"succession":[],"sites":{"us":[]},"site_slots":["us","ap"]}"#;
         let record = Topology::parse(stored).unwrap();
         assert!(message(&record, KeyVersion::default()).ends_with(stored));
     }
