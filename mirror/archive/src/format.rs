@@ -37,13 +37,10 @@ pub(crate) struct Header {
     /// The installation that may append. Without one, the archive belongs to the history of its cluster.
     pub(crate) owner: Option<u64>,
     pub(crate) installation: Option<InstallationObject>,
-    #[serde(default)]
     pub(crate) clock: ClockState,
     /// For how long archivers have written this chain, in monotonic time. Retention and snapshots go by this.
-    #[serde(default)]
     pub(crate) uptime_ms: u64,
     /// Whether the archiver had caught up with the revisions from before its session.
-    #[serde(default)]
     pub(crate) is_current: bool,
     /// When the first and the last of the merged objects were written, in Unix milliseconds.
     pub(crate) since_ms: u64,
@@ -68,7 +65,6 @@ pub(crate) struct Header {
     pub(crate) probes: Vec<Probe>,
     pub(crate) users: Option<UsersObject>,
     /// For how long the archiver had not been able to read the users.
-    #[serde(default)]
     pub(crate) users_age_ms: u64,
     /// The first revision in [`Body::listed`]. It can precede `after`.
     pub(crate) listed_from: Option<i64>,
@@ -100,7 +96,6 @@ pub(crate) struct UsersObject {
     /// The users changed after this revision, and before this time.
     pub(crate) after: i64,
     pub(crate) time_ms: u64,
-    #[serde(default)]
     pub(crate) uptime_ms: u64,
 }
 
@@ -114,7 +109,6 @@ pub(crate) struct Snapshot {
     pub(crate) sequence: u64,
     pub(crate) revision: i64,
     pub(crate) time_ms: u64,
-    #[serde(default)]
     pub(crate) uptime_ms: u64,
     pub(crate) test: TestRestore,
     /// The object that the test found damaged.
@@ -148,7 +142,6 @@ pub(crate) struct Body {
     pub(crate) leases: Vec<(i64, i64, i64)>,
     /// The same for changes in the home's list of leases, which includes those without keys. A lease that has ended
     /// has the TTL zero, and the lease zero starts a new list. A snapshot has the whole list.
-    #[serde(default)]
     pub(crate) listed: Vec<(i64, i64, i64)>,
     /// With the auth revision. `None` in an object with users if etcd cannot report them.
     pub(crate) users: Option<(u64, Users)>,

@@ -212,32 +212,15 @@ fn only_a_restore_of_the_end_inherits_from_a_dead_owner() {
 }
 
 #[test]
-fn an_installation_continues_an_archive_of_release_0_3() {
+fn an_installation_continues_an_archive_without_an_owner() {
     simulate(1, async |world| {
+        let owner = world.owner.take();
         world.start("a");
         world.work(5).await;
         world.nodes.clear();
-        let store = &world.archive.store;
-        for name in world
-            .bucket
-            .names()
-            .iter()
-            .filter(|name| name.starts_with("log/"))
-        {
-            let (mut header, body) = store.get::<serde_json::Value>(name).await.unwrap();
-            for path in ["", "/users", "/snapshots/0"] {
-                if let Some(serde_json::Value::Object(fields)) = header.pointer_mut(path) {
-                    let new = ["owner", "installation", "clock", "uptime_ms", "is_current"];
-                    fields.retain(|field, _| !new.contains(&field.as_str()));
-                }
-            }
-            world
-                .bucket
-                .overwrite(name, store.seal(name, &header, body).await)
-                .await;
-        }
         let (before, _) = world.restore(Target::Latest).await.unwrap();
         assert_eq!(before.owner, None);
+        world.owner = owner;
         world.start("b");
         world.work(5).await;
         world.check().await;
