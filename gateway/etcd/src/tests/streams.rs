@@ -29,18 +29,27 @@ pub(super) struct WatchStream {
 
 impl WatchStream {
     pub(super) async fn open(gateway: &TestGateway) -> Self {
+        Self::open_with(gateway, false).await.unwrap()
+    }
+
+    async fn open_with(gateway: &TestGateway, hasleader: bool) -> Result<Self, Status> {
         let channel = gateway.channel().await;
         let (requests, sent) = mpsc::channel(64);
         let mut request = tonic::Request::new(ReceiverStream::new(sent));
         // Ignored unless a test enables authentication.
         let token = MetadataValue::from_static("secret.1");
         request.metadata_mut().insert("token", token);
+        if hasleader {
+            request
+                .metadata_mut()
+                .insert("hasleader", MetadataValue::from_static("true"));
+        }
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(request).await.unwrap().into_inner();
-        Self {
+        let responses = client.watch(request).await?.into_inner();
+        Ok(Self {
             requests,
             responses,
-        }
+        })
     }
 
     pub(super) async fn create(&self, create: WatchCreateRequest) {
@@ -178,6 +187,30 @@ async fn large_revisions_are_fragmented_only_on_request() {
             assert_eq!(first.events.len() + second.events.len(), 100);
         }
     }
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_loss_ends_only_streams_that_require_a_leader() {
+    let gateway = TestGateway::start().await;
+    let mut plain = WatchStream::open(&gateway).await;
+    plain.create(watch_key("foo")).await;
+    plain.next().await;
+    let mut requires_leader = WatchStream::open_with(&gateway, true).await.unwrap();
+    requires_leader.create(watch_key("foo")).await;
+    requires_leader.next().await;
+    gateway.upstream.disconnect();
+    let status = requires_leader.failed().await;
+    assert_eq!(
+        (status.code(), status.message()),
+        (Code::Unavailable, "etcdserver: no leader")
+    );
+    let refused = WatchStream::open_with(&gateway, true).await.err().unwrap();
+    assert_eq!(refused.message(), "etcdserver: no leader");
+    gateway.upstream.reconnect();
+    let mut kv = gateway.kv().await;
+    put(&mut kv, "foo", "1").await;
+    assert_eq!(plain.next().await.events.len(), 1);
     gateway.stop().await;
 }
 
