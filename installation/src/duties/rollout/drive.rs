@@ -147,7 +147,7 @@ impl Duty for Rollout {
 
     async fn perform(&mut self, step: Step, facts: &Facts) -> Result<()> {
         match step {
-            Step::Reload(values) => self.reload(values).await?,
+            Step::Reload => self.reload(facts.applied.reloadable(&facts.wanted)).await?,
             Step::AskForTurn => {
                 let replies = self.call_all(SettingsRequest::Turn).await;
                 let answers = replies.into_iter().filter_map(|reply| reply.ok()?.turn);

@@ -55,10 +55,11 @@ pub(crate) struct Facts {
     pub(crate) shared_problem: Option<String>,
 }
 
+/// Steps are logged, so they contain no values of settings.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
-    /// Applies these values without a restart.
-    Reload(Values),
+    /// Applies [`Applied::reloadable`].
+    Reload,
     AskForTurn,
     /// Reports the restart to the hubs, and stores it.
     BeginRestart(Restart),
@@ -235,7 +236,7 @@ impl Planner {
             } else {
                 RolloutProgress::Checking
             };
-            return (progress, Next::Do(Step::Reload(reloadable)));
+            return (progress, Next::Do(Step::Reload));
         }
         match facts.problem() {
             _ if facts.is_restarting() => {
