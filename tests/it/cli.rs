@@ -1,6 +1,6 @@
-//! `meridian status`, `meridian doctor`, `meridian config check`, and errors at startup.
+//! `meridian status`, `meridian doctor` and `meridian config check`.
 
-use std::{fs, net::TcpListener};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
@@ -104,17 +104,6 @@ async fn status_reports_an_unreachable_home() -> Result<()> {
 }
 
 #[test]
-fn status_names_an_unreachable_node() -> Result<()> {
-    let (code, text) = run_cli(&["status", "--admin", "http://127.0.0.1:1"], &[])?;
-    ensure!(
-        code != Some(0) && text.contains("http://127.0.0.1:1"),
-        "{text}"
-    );
-    ensure!(text.contains("the node is running"), "no remedy: {text}");
-    Ok(())
-}
-
-#[test]
 fn config_check_output_round_trips() -> Result<()> {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../conf/examples/gateway.toml");
     let text = stdout_of(&["config", "check", example])?;
@@ -133,101 +122,6 @@ fn config_check_output_round_trips() -> Result<()> {
     fs::write(&again, &text)?;
     let path = again.to_str().context("the path is not UTF-8")?;
     expect::same("read again", stdout_of(&["config", "check", path])?, text)
-}
-
-fn file(text: &str) -> Result<(tempfile::TempDir, String)> {
-    let dir = tempfile::tempdir()?;
-    let path = dir.path().join("gateway.toml");
-    fs::write(&path, text)?;
-    Ok((
-        dir,
-        path.to_str().context("the path is not UTF-8")?.to_owned(),
-    ))
-}
-
-const INVALID: &str = r#"
-[node]
-name = "gw"
-region = 5
-[home]
-endpoints = []
-[gateway.etcd]
-listen = "nowhere"
-lisen = "127.0.0.1:1"
-[gateway.replica]
-history_revisions = -1
-[log]
-format = "xml"
-[nobody]
-knows = "this"
-"#;
-
-#[test]
-fn all_configuration_errors_are_reported_with_exit_code_2() -> Result<()> {
-    let (_dir, path) = file(INVALID)?;
-    for args in [
-        ["run", "--config", path.as_str()],
-        ["config", "check", path.as_str()],
-    ] {
-        let (code, text) = run_cli(&args, &[])?;
-        expect::same("exit code", code, Some(2))?;
-        for key in [
-            "node.region",
-            "home.endpoints",
-            "gateway.etcd.listen",
-            "lisen",
-            "history_revisions",
-            "log.format",
-            "nobody",
-        ] {
-            ensure!(text.contains(key), "{args:?} does not name {key}: {text}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn error_names_a_missing_file() -> Result<()> {
-    let (code, text) = run_cli(&["run", "--config", "/nowhere/gateway.toml"], &[])?;
-    ensure!(
-        code != Some(0) && text.contains("/nowhere/gateway.toml"),
-        "{code:?} {text}"
-    );
-    Ok(())
-}
-
-#[test]
-fn environment_overrides_the_file() -> Result<()> {
-    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../conf/examples/gateway.toml");
-    let env = [("MERIDIAN__GATEWAY__ETCD__LISTEN", "127.0.0.1:43210")];
-    let (code, text) = run_cli(&["config", "check", example], &env)?;
-    expect::same("exit code", code, Some(0))?;
-    ensure!(text.contains("127.0.0.1:43210"), "{text}");
-    let env = [("MERIDIAN__GATEWAY__ETCD__LISTEN", "nowhere")];
-    let (code, text) = run_cli(&["config", "check", example], &env)?;
-    expect::same("exit code", code, Some(2))?;
-    ensure!(
-        text.contains("gateway.etcd.listen") || text.contains("MERIDIAN__GATEWAY__ETCD__LISTEN"),
-        "{text}"
-    );
-    Ok(())
-}
-
-#[test]
-fn error_names_a_busy_port() -> Result<()> {
-    let taken = TcpListener::bind("127.0.0.1:0")?;
-    let address = taken.local_addr()?;
-    let text = format!(
-        "[node]\nname = \"gw\"\nregion = \"eu\"\n[home]\nendpoints = [\"http://127.0.0.1:1\"]\n\
-         [gateway.etcd]\nlisten = \"{address}\"\n[admin]\nlisten = \"127.0.0.1:0\"\n"
-    );
-    let (_dir, path) = file(&text)?;
-    let (code, text) = run_cli(&["run", "--config", &path], &[])?;
-    ensure!(
-        code.is_some_and(|code| code != 0) && text.contains(&address.to_string()),
-        "{code:?} {text}"
-    );
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

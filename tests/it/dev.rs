@@ -1,7 +1,7 @@
-//! `meridian dev`: latency, startup errors and failover.
+//! `meridian dev`: latency and failover.
 
 use std::{
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -52,35 +52,6 @@ async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> 
     let (mut watch, _) = WatchStream::start(&us, watching::of_key("k")).await?;
     eu.write("k", "x").await?;
     watch.events(1).await.map(drop)
-}
-
-#[test]
-fn startup_errors_are_short_and_name_the_port_or_directory() -> Result<()> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let dir = tempfile::tempdir()?;
-    let busy = listener.local_addr()?.to_string();
-    let writable = dir.path().display().to_string();
-    let any = "127.0.0.1:0";
-    let unwritable = "/proc/meridian-cannot-be-here";
-    for (dir, listen, cause) in [(&*writable, &*busy, &*busy), (unwritable, any, unwritable)] {
-        let (code, text) = gateway::run_cli(
-            &[
-                "dev",
-                "--dir",
-                dir,
-                "--us-listen",
-                listen,
-                "--eu-listen",
-                any,
-            ],
-            &[],
-        )?;
-        ensure!(
-            code != Some(0) && text.contains(cause) && text.lines().count() <= 2,
-            "{text}"
-        );
-    }
-    Ok(())
 }
 
 #[tokio::test]

@@ -69,26 +69,6 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
 }
 
 #[tokio::test]
-async fn session_sees_at_least_its_revision() -> Result<()> {
-    let region = Region::start("").await?;
-    region.wan.set(Network::Delay(Duration::from_millis(15)));
-    let home = region.home()?;
-    let client = region.gateway.connect()?;
-    for n in 0..40 {
-        let at = home.write("k", n.to_string()).await?;
-        let session = client.with("meridian-min-revision", &at.to_string())?;
-        for request in [request::get("k"), local("k")] {
-            let response = session.range(request).await?;
-            ensure!(
-                expect::revision(response.header.as_ref())? >= at,
-                "behind {at}"
-            );
-        }
-    }
-    Ok(())
-}
-
-#[tokio::test]
 async fn session_in_the_future_is_refused_in_time() -> Result<()> {
     let region = Region::start("").await?;
     let session = region

@@ -4,7 +4,7 @@ mod peer;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hickory_proto::{
@@ -36,7 +36,7 @@ use tokio::{
     net::UdpSocket,
 };
 
-use crate::watchers::resident;
+use crate::watchers::{memory, resident};
 
 const TOO_MANY: &str = "8 etcdserver: too many requests";
 const MIB: usize = 1 << 20;
@@ -132,11 +132,7 @@ impl Fixture {
 
 /// The most memory that a process has had, in bytes.
 fn peak(pid: u32) -> Result<usize> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let mut words = status
-        .split_whitespace()
-        .skip_while(|word| *word != "VmHWM:");
-    Ok(words.nth(1).context("no VmHWM")?.parse::<usize>()? << 10)
+    memory(pid, "VmHWM:")
 }
 
 fn create(watch: WatchCreateRequest) -> Bytes {

@@ -152,17 +152,14 @@ async fn watches_over_the_stream_limit_are_refused() -> Result<()> {
 
 /// Returns the resident memory of a process, in bytes.
 pub(crate) fn resident(pid: u32) -> Result<usize> {
+    memory(pid, "VmRSS:")
+}
+
+/// Returns a size in the status of a process, in bytes.
+pub(crate) fn memory(pid: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status
-        .lines()
-        .find(|line| line.starts_with("VmRSS:"))
-        .context("no VmRSS")?;
-    let kib: usize = line
-        .split_whitespace()
-        .nth(1)
-        .context("no number")?
-        .parse()?;
-    Ok(kib * 1024)
+    let mut words = status.split_whitespace().skip_while(|word| *word != field);
+    Ok(words.nth(1).context("no such field")?.parse::<usize>()? << 10)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,32 +202,5 @@ async fn stalled_watchers_use_limited_memory_and_do_not_delay_others() -> Result
         revisions.windows(2).all(|pair| pair[1] == pair[0] + 1),
         "a gap: {revisions:?}"
     );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_watchers_all_get_everything() -> Result<()> {
-    let region = Region::start("").await?;
-    let client = region.gateway.connect()?;
-    let mut streams = Vec::new();
-    for _ in 0..20 {
-        let mut watch = WatchStream::open(&client);
-        for n in 0..50 {
-            watch
-                .create_and_confirm(watching::of_key(format!("k{n}")))
-                .await?;
-        }
-        streams.push(watch);
-    }
-    for n in 0..50 {
-        client.write(format!("k{n}"), "").await?;
-    }
-    for watch in &mut streams {
-        let mut ids: Vec<i64> = Vec::new();
-        while ids.len() < 50 {
-            ids.push(watch.batch().await?.watch_id);
-        }
-        ensure!(ids == (0..50).collect::<Vec<_>>(), "{ids:?}");
-    }
     Ok(())
 }

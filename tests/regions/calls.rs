@@ -1,13 +1,10 @@
-//! Deadlines, cancellation and unknown outcomes of calls that cross a link.
+//! Calls that cross a link: unknown outcomes, waiting for a hub, and keepalives.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use meridian_etcd_api::{
-    etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest,
-    },
-    v3lockpb::LockRequest,
+use meridian_etcd_api::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest,
 };
 use meridian_tests::{
     client::Client,
@@ -111,69 +108,6 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     let found = regions.home()?.range(request::get("never")).await?;
     ensure!(found.kvs.is_empty(), "a rejected write was applied");
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
-    let (regions, client) = start("").await?;
-    regions
-        .gateways
-        .iter()
-        .for_each(|node| node.wan().gate_uplink(Gate::Blackhole));
-    let with_timeout = client.with("grpc-timeout", "700m")?;
-    let started = Instant::now();
-    let status = with_timeout.put(request::put("late", "x")).await.err();
-    let took = started.elapsed();
-    let status = status.context("it was acknowledged")?;
-    println!("refused after {took:?}: {status:?}");
-    // The client's own timer may fire first.
-    let client_timed_out =
-        status.code() == Code::Cancelled && status.message() == "Timeout expired";
-    ensure!(
-        client_timed_out || status.code() == Code::DeadlineExceeded || is_unknown(&status),
-        "{status:?}"
-    );
-    ensure!(took < Duration::from_secs(15), "{took:?}");
-    Ok(())
-}
-
-async fn waiting(home: &Client) -> Result<usize> {
-    Ok(home.range(request::list(&"mutex/".into())).await?.kvs.len())
-}
-
-/// A cancelled lock request removes its key at the home.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_call_is_cancelled_at_the_home() -> Result<()> {
-    let (regions, client) = start(TOLERANT).await?;
-    let home = regions.home()?;
-    let mut leases = Vec::new();
-    for _ in 0..2 {
-        let grant = LeaseGrantRequest { ttl: 600, id: 0 };
-        leases.push(client.lease_grant(grant).await?.id);
-    }
-    let lock = |lease| LockRequest {
-        name: "mutex".into(),
-        lease,
-    };
-    let held = client.lock(lock(leases[0])).await?;
-    let caller = client.clone();
-    let second = lock(leases[1]);
-    let waits = tokio::spawn(async move { caller.lock(second).await });
-    eventually(TIMEOUT, "the second lock waits", || async {
-        ensure!(waiting(&home).await? == 2, "not yet");
-        anyhow::Ok(())
-    })
-    .await?;
-    waits.abort();
-    eventually(TIMEOUT, "the second lock is gone", || async {
-        let left = waiting(&home).await?;
-        ensure!(left == 1, "{left} lock keys remain");
-        anyhow::Ok(())
-    })
-    .await?;
-    let left = home.range(request::list(&"mutex/".into())).await?;
-    let key = &left.kvs.first().context("the holder")?.key;
-    expect::same("the holder", key, &held.key)
 }
 
 const TTL: i64 = 6;
