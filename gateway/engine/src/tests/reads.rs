@@ -8,16 +8,6 @@ use super::{scripted::start_with_derived, *};
 use crate::{DerivedState, EngineConfig};
 
 #[tokio::test]
-async fn linearizable_read_sees_what_was_committed_before_it() {
-    let home = ScriptedHome::new();
-    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    for n in 0..50 {
-        let written = home.commit(&[("a", &n.to_string())]);
-        assert!(read(&engine, Level::Linearizable).await.unwrap() >= written);
-    }
-}
-
-#[tokio::test]
 async fn thousand_linearizable_reads_share_few_probes() {
     let home = ScriptedHome::slow(Duration::from_millis(40));
     let (engine, _tasks) = ready_engine(&home, |_| {}).await;

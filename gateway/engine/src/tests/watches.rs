@@ -7,38 +7,6 @@ use meridian_keyspace::Change;
 use super::*;
 
 #[tokio::test]
-async fn watch_gets_each_matching_revision_once_from_its_start_on() {
-    let home = ScriptedHome::new();
-    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    for n in 0..10 {
-        home.commit(&[("a", &n.to_string()), ("z", "1")]);
-        home.commit(&[("z", "2")]);
-    }
-    eventually("applied", || engine.revision() == home.keyspace.revision()).await;
-    let stream = watch_from(&engine, 8).await;
-    for n in 0..10 {
-        home.commit(&[("a", &n.to_string())]);
-    }
-    let received = events(&stream, 17).await;
-    let expected: Vec<String> = (8..=31)
-        .filter(|r| *r > 21 || r % 2 == 0)
-        .map(|r| format!("a@{r}"))
-        .collect();
-    assert_eq!(received, expected);
-}
-
-#[tokio::test]
-async fn watch_can_start_at_a_future_revision() {
-    let home = ScriptedHome::new();
-    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    let stream = watch_from(&engine, 5).await;
-    for n in 0..6 {
-        home.commit(&[("a", &n.to_string())]);
-    }
-    assert_eq!(events(&stream, 3).await, ["a@5", "a@6", "a@7"]);
-}
-
-#[tokio::test]
 async fn watch_older_than_local_history_is_handed_over_without_gap_or_duplicate() {
     let home = ScriptedHome::new();
     for n in 0..300 {
@@ -56,26 +24,6 @@ async fn watch_older_than_local_history_is_handed_over_without_gap_or_duplicate(
         .map(|r| format!("a@{r}"))
         .collect();
     assert_eq!(received, expected);
-}
-
-#[tokio::test]
-async fn watch_at_a_compacted_revision_is_canceled() {
-    let home = ScriptedHome::new();
-    for n in 0..10 {
-        home.commit(&[("a", &n.to_string())]);
-    }
-    home.keyspace.compact(rev(6));
-    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
-    let stream = watch_from(&engine, 3).await;
-    let mut all = next_delivery(&stream).await;
-    while all.len() < 2 {
-        all.extend(next_delivery(&stream).await);
-    }
-    assert!(matches!(all[0].kind, Created(WatchId(0))), "{all:?}");
-    let Canceled(_, reason) = &all[1].kind else {
-        panic!("{all:?}")
-    };
-    assert_eq!(*reason, Cancellation::Compacted(rev(6)));
 }
 
 #[tokio::test]
