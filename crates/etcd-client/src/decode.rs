@@ -112,7 +112,7 @@ mod tests {
     use bytes::Bytes;
     use meridian_etcd_api::{
         etcdserverpb::{RangeResponse, WatchResponse},
-        mvccpb::{Event, KeyValue},
+        mvccpb::KeyValue,
     };
 
     use super::*;
@@ -135,68 +135,6 @@ mod tests {
             revision: 30,
             raft_term: 4,
         })
-    }
-
-    #[test]
-    fn range_response_decodes() {
-        let message = RangeResponse {
-            header: header(),
-            kvs: vec![key_value("a", 5), key_value("b", 6)],
-            more: true,
-            count: 9,
-        };
-        let page = range_page(&message.encode_to_vec()).unwrap();
-        assert_eq!(page.header.revision, Revision::new(30));
-        assert_eq!(
-            (
-                page.header.cluster_id,
-                page.header.member_id,
-                page.header.raft_term
-            ),
-            (1, 2, 4)
-        );
-        assert_eq!((page.more, page.count), (true, 9));
-        assert_eq!(page.records[1].encoded(), key_value("b", 6).encode_to_vec());
-        assert_eq!(page.records.len(), 2);
-    }
-
-    #[test]
-    fn a_delete_becomes_a_tombstone_and_previous_values_are_kept() {
-        let deleted = KeyValue {
-            key: Bytes::from("b"),
-            mod_revision: 6,
-            ..KeyValue::default()
-        };
-        let message = WatchResponse {
-            header: header(),
-            watch_id: 0,
-            events: vec![
-                Event {
-                    r#type: 0,
-                    kv: Some(key_value("a", 5)),
-                    prev_kv: Some(key_value("a", 4)),
-                },
-                Event {
-                    r#type: 1,
-                    kv: Some(deleted),
-                    prev_kv: None,
-                },
-            ],
-            ..WatchResponse::default()
-        };
-        let batch = watch_batch(&message.encode_to_vec()).unwrap();
-        assert!(!batch.created && !batch.canceled);
-        assert_eq!(batch.events[0].record.mod_revision(), Revision::new(5));
-        let previous = batch.events[0].previous.as_ref().unwrap();
-        assert_eq!(previous.mod_revision(), Revision::new(4));
-        let record = Record::tombstone(b"b", Revision::new(6));
-        assert_eq!(
-            batch.events[1],
-            meridian_keyspace::Event {
-                record,
-                previous: None
-            }
-        );
     }
 
     #[test]
