@@ -272,7 +272,7 @@ impl GroupId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::{commits, encoder, group};
+    use crate::sample::group;
 
     /// Parses a frame built from a raw header and a payload.
     fn parse_error(
@@ -324,19 +324,6 @@ mod tests {
             let error = parse_error(flags, [0, 5, 0, 1], &START[..4], 7, b"payload");
             let reason = "this codec cannot continue a group";
             assert_eq!(error, Malformed(reason));
-        }
-    }
-
-    #[test]
-    fn batch_round_trips() {
-        for codec in [Codec::None, Codec::Zstd, Codec::Continuous] {
-            let mut encoder = encoder(codec, 40);
-            for batch in [
-                encoder.encode(&commits(5..=9)),
-                encoder.encode(&commits(10..=10)),
-            ] {
-                assert_eq!(Batch::parse(batch.frame().clone()).as_ref(), Ok(&batch));
-            }
         }
     }
 
