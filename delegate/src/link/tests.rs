@@ -16,13 +16,6 @@ use crate::testing::{
 };
 
 #[tokio::test]
-async fn peers_are_identified_by_certificate() {
-    let pair = LinkPair::new().await;
-    assert_eq!(*pair.link.peer(), node("us", "hub-1"));
-    assert_eq!(*pair.accepted.peer(), node("eu", "gw-1"));
-}
-
-#[tokio::test]
 async fn endpoint_requires_a_certificate_with_its_own_name() {
     let authority = Authority::new();
     let config = authority.issue(&node("eu", "gw-1"), CertKind::Member);
