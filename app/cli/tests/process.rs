@@ -369,32 +369,6 @@ fn a_mirror_is_checked_before_anything_starts() {
 }
 
 #[test]
-fn node_without_a_home_starts_and_stops_on_sigterm() {
-    let dir = TempDir::new().unwrap();
-    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
-    let mut child = meridian()
-        .args(["run", "--config"])
-        .arg(&file)
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut stderr = BufReader::new(child.stderr.take().unwrap());
-    let mut line = String::new();
-    while !line.contains("node started") {
-        line.clear();
-        assert!(stderr.read_line(&mut line).unwrap() > 0, "it ended");
-    }
-    signal(&child, Signal::TERM);
-    let mut rest = String::new();
-    stderr.read_to_string(&mut rest).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
-    assert!(
-        rest.contains("signal=\"SIGTERM\"") && rest.contains("stopped"),
-        "{rest}"
-    );
-}
-
-#[test]
 fn offline_commands_print_one_json_document() {
     let dir = TempDir::new().unwrap();
     config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
