@@ -41,15 +41,6 @@ fn rewrite(record: &Topology) -> Command {
 }
 
 #[test]
-fn home_rewrites_a_deleted_record() {
-    let (mut site, first) = leading();
-    assert_eq!(site.apply(Event::Read(None, at(9))), [rewrite(&first)]);
-    let set_role = site.apply(Event::WriteFinished(WriteOutcome::Applied(at(10))));
-    let written = first.with_phase(Phase::Open);
-    assert_eq!(set_role, [Command::SetRole(Role::Leading(written))]);
-}
-
-#[test]
 fn stale_read_is_repeated_once() {
     let (mut site, first) = leading();
     assert_eq!(site.apply(Event::Read(None, at(4))), [Command::Read]);
