@@ -204,3 +204,30 @@ async fn stalled_watchers_use_limited_memory_and_do_not_delay_others() -> Result
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_watchers_all_get_everything() -> Result<()> {
+    let region = Region::start("").await?;
+    let client = region.gateway.connect()?;
+    let mut streams = Vec::new();
+    for _ in 0..20 {
+        let mut watch = WatchStream::open(&client);
+        for n in 0..50 {
+            watch
+                .create_and_confirm(watching::of_key(format!("k{n}")))
+                .await?;
+        }
+        streams.push(watch);
+    }
+    for n in 0..50 {
+        client.write(format!("k{n}"), "").await?;
+    }
+    for watch in &mut streams {
+        let mut ids: Vec<i64> = Vec::new();
+        while ids.len() < 50 {
+            ids.push(watch.batch().await?.watch_id);
+        }
+        ensure!(ids == (0..50).collect::<Vec<_>>(), "{ids:?}");
+    }
+    Ok(())
+}

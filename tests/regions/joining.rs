@@ -8,7 +8,7 @@ use meridian_tests::{
     installation::{Installation, Plan, compare_replicas},
     node::LinkStatus,
     plain_http, request,
-    wait::eventually,
+    wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
     writers::PREFIX,
 };
@@ -237,4 +237,33 @@ async fn watchers_resume_after_node_restart() -> Result<()> {
     regions.wait_for_delegate("eu").await?;
     verify_watchers(&regions, watchers, from).await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_below_a_compaction_is_refused_as_etcd_does() -> Result<()> {
+    use meridian_tests::watching::{WatchStream, of_prefix};
+    let regions = Installation::start(&Plan::one_site(&[("eu", 1)])?).await?;
+    let first = write_marker(&regions).await?;
+    for _ in 0..5 {
+        write_marker(&regions).await?;
+    }
+    let last = write_marker(&regions).await?;
+    let compact = CompactionRequest {
+        revision: last,
+        physical: false,
+    };
+    regions.home()?.compact(compact).await?;
+    let watch = || async {
+        let mut request = of_prefix(&PREFIX.into());
+        request.start_revision = first;
+        let mut watching = WatchStream::open(&regions.gateways[0].connect()?);
+        watching.create(request);
+        let responses = [watching.next().await?, watching.next().await?];
+        let refused = responses
+            .iter()
+            .any(|response| response.canceled && response.compact_revision == last);
+        ensure!(refused, "{responses:?}");
+        anyhow::Ok(())
+    };
+    eventually(TIMEOUT, "the compaction is known", watch).await
 }
