@@ -460,8 +460,15 @@ async fn setting_makes_the_etcd_port_of_one_region_plaintext() -> Result<()> {
     let gateway = &all.gateways[0];
     ensure!(write(gateway).await.is_err(), "plaintext is the default");
 
-    let set = async |setting| hub.run(&["config", "set", "--region=eu", setting]).await;
-    set("gateway.etcd.allow_plaintext=true").await?;
+    let arguments = [
+        "config",
+        "set",
+        "--region=eu",
+        "gateway.etcd.allow_plaintext=true",
+    ];
+    let changed = hub.attempt(&arguments).await?;
+    changed.expect_success()?;
+    contains(&changed.output, "clients need no certificate")?;
     eventually(TIMEOUT, "a write without TLS", || write(gateway)).await?;
     ensure!(write(hub).await.is_err(), "another region has lost its TLS");
     let out = all.dir().join("plain");
@@ -472,8 +479,16 @@ async fn setting_makes_the_etcd_port_of_one_region_plaintext() -> Result<()> {
         &fs::read_to_string(out.join("env"))?,
         &format!("http://{}", gateway.client_address()),
     )?;
+    let revoked = hub.attempt(&["credentials", "plain", "--revoke"]).await?;
+    contains(&revoked.output, "does not keep plain out")?;
 
-    set("gateway.etcd.tls.client_auth=required").await?;
+    hub.run(&[
+        "config",
+        "set",
+        "--region=eu",
+        "gateway.etcd.tls.client_auth=required",
+    ])
+    .await?;
     gateway.write("key", "value").await?;
     ensure!(write(gateway).await.is_err(), "a TLS setting was ignored");
     Ok(())

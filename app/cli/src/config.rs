@@ -27,6 +27,9 @@ use crate::{
     status::overview::table,
 };
 
+/// The installation gives each etcd port its certificates, unless its own settings have this key.
+const ETCD_PLAINTEXT: &str = "gateway.etcd.allow_plaintext";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a command waits for a hub, or for a rollout in which no machine restarts.
@@ -358,6 +361,13 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
 }
 
 fn show_caveats(summary: &Summary) {
+    for name in summary.allowing_plaintext() {
+        if summary.changes.iter().any(|change| change.name == name) {
+            show_warning(&format!(
+                "with {name}, clients need no certificate. Anyone who reaches that port can read and write, unless it requires a login"
+            ));
+        }
+    }
     for machine in &summary.machines {
         if machine.progress == RolloutProgress::Unreachable {
             show_warning(&format!(
@@ -438,6 +448,13 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
         ));
     }
     for machine in &summary.machines {
+        if machine.overrides.contains_key(ETCD_PLAINTEXT) {
+            show_warning(&format!(
+                "{ETCD_PLAINTEXT} in the meridian.toml or environment of {} does not turn its TLS off. Remove it there, and use \
+                 `meridian config set`",
+                machine.id
+            ));
+        }
         rows.extend(machine.overrides.iter().map(|(key, value)| {
             (
                 key.as_str(),

@@ -108,6 +108,15 @@ pub struct Summary {
     pub machines: Vec<MachineSummary>,
 }
 
+impl Summary {
+    /// The names of the settings that let clients connect without TLS, and so without a certificate.
+    pub fn allowing_plaintext(&self) -> impl Iterator<Item = &str> {
+        let all = self.values.iter();
+        all.filter(|(name, value)| name.ends_with(".allow_plaintext") && *value == "true")
+            .map(|(name, _)| name.as_str())
+    }
+}
+
 /// One machine in a [`Summary`].
 #[derive(Serialize, Deserialize)]
 pub struct MachineSummary {

@@ -12,7 +12,7 @@ use clap::{ArgGroup, Args};
 use meridian_conf::HIDDEN;
 use meridian_installation::{
     Clients, Directory, HubRequest, Key, Machine, Record, Refusal, RequestedKey, Role,
-    SettingsRequest,
+    SettingsRequest, Summary,
 };
 use meridian_runtime::unix_ms;
 use serde_json::json;
@@ -262,6 +262,11 @@ async fn revoke(dir: &Directory, name: &str) -> Result<()> {
             "clients can also connect without a certificate. Change this one's etcd password, if it has one",
         );
     }
+    for setting in settings(dir).await.allowing_plaintext() {
+        show_warning(&format!(
+            "{setting} lets clients connect without a certificate, so this does not keep {name} out. Unset it, or change the client's password"
+        ));
+    }
     report(
         &format!(
             "Revoked the certificates of {name}. Their open connections close within two seconds."
@@ -305,18 +310,19 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String
 
 /// Returns the names of the settings that are files or secrets.
 pub(super) async fn operators_secrets(dir: &Directory) -> Vec<String> {
-    let reply = dir
-        .call(&HubRequest::Settings(SettingsRequest::Show), Duration::ZERO)
-        .await;
-    let summary = reply
-        .ok()
-        .and_then(|reply| reply.summary)
-        .unwrap_or_default();
-    let hidden = summary
+    let hidden = settings(dir)
+        .await
         .values
         .into_iter()
         .filter(|(_, value)| value.contains(HIDDEN));
     hidden.map(|(name, _)| name).collect()
+}
+
+/// Empty if no hub responds.
+async fn settings(dir: &Directory) -> Summary {
+    let request = HubRequest::Settings(SettingsRequest::Show);
+    let reply = dir.call(&request, Duration::ZERO).await.ok();
+    reply.and_then(|reply| reply.summary).unwrap_or_default()
 }
 
 async fn retire_root(dir: &Directory) -> Result<()> {
