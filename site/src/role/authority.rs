@@ -148,6 +148,8 @@ fn of_epoch<T: Clone + Default>(result: &Option<(Epoch, T)>, epoch: Epoch) -> T 
 pub(crate) struct Publisher {
     facts: Mutex<(Facts, u64)>,
     state: watch::Sender<HubState>,
+    /// The value of `state`, for readers that must not hold its lock.
+    snapshot: Mutex<Arc<HubState>>,
     connections: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Wakes the task that compares the cluster's history with the standbys'.
     pub(crate) history_in_doubt: Notify,
@@ -160,6 +162,7 @@ impl Publisher {
         Arc::new(Self {
             facts: Mutex::default(),
             state: watch::Sender::default(),
+            snapshot: Mutex::default(),
             connections: Box::new(connections),
             history_in_doubt: Notify::new(),
         })
@@ -170,8 +173,13 @@ impl Publisher {
         self.state.subscribe()
     }
 
-    /// The current state. Updates wait until it is dropped.
-    pub(crate) fn state(&self) -> watch::Ref<'_, HubState> {
+    /// The current state.
+    pub(crate) fn state(&self) -> Arc<HubState> {
+        self.snapshot.lock().clone()
+    }
+
+    /// The current state. Updates wait until it is dropped, and they hold the arbiter's lock and that of the facts.
+    pub(crate) fn block_updates(&self) -> watch::Ref<'_, HubState> {
         self.state.borrow()
     }
 
@@ -198,6 +206,8 @@ impl Publisher {
             if wakes {
                 gauge!(HUB_SERVING).set(f64::from(new.authority.epoch().is_some()));
             }
+            // Under the same lock, so that no reader sees the new state and then the old one.
+            *self.snapshot.lock() = Arc::new(new.clone());
             *old = new;
             wakes
         });
@@ -375,6 +385,19 @@ mod tests {
             .iter()
             .for_each(|step| earlier.update(step));
         assert_eq!(publisher.state().authority, Authority::Closed);
+    }
+
+    /// Readers take the lock of the standbys both before and after they read the state. If an update had to wait for one,
+    /// and the next reader for the update, the three would wait for ever.
+    #[test]
+    fn reader_of_the_state_blocks_no_update() {
+        let publisher = Publisher::new(|| 0);
+        let before = publisher.state();
+        let (sender, updated) = std::sync::mpsc::channel();
+        let writer = publisher.clone();
+        std::thread::spawn(move || sender.send(writer.elect().number));
+        updated.recv_timeout(Duration::from_secs(30)).unwrap();
+        assert!(!before.is_elected && publisher.state().is_elected);
     }
 
     #[tokio::test(start_paused = true)]

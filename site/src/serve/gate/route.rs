@@ -177,7 +177,7 @@ impl Gate {
     }
 
     pub(super) fn try_admit(&self, request: AdmissionRequest<'_>) -> Result<Route<'_>, Obstacle> {
-        let state = self.authority.state();
+        let state = self.authority.block_updates();
         let is_write = request.class.is_write();
         let (cluster, mut validity, writes) = match &state.authority {
             Authority::Closed => return Err(Obstacle::Authority),
