@@ -198,7 +198,13 @@ impl Site {
             let mut statuses: stream::FuturesUnordered<_> =
                 members.iter().map(|member| member.status()).collect();
             let successor = loop {
-                if let Ok(other) = statuses.next().await?
+                let Some(other) = statuses.next().await else {
+                    // `members` lacks one that has only just been promoted.
+                    let mut others = own.members().await.ok()?;
+                    others.retain(|other| !other.is_learner && other.id != leader);
+                    break others.first().filter(|_| members.len() == 1)?.id;
+                };
+                if let Ok(other) = other
                     && other.leader == Some(leader)
                     && other.header.member_id != leader
                 {
@@ -212,7 +218,9 @@ impl Site {
             pause.next().await;
             Some(own.move_leader(successor).await)
         };
-        if members.len() > 1 {
+        let config = self.config();
+        let hubs = config.sites.get(&config.region).map_or(0, Vec::len);
+        if !members.is_empty() && members.len().max(hubs) > 1 {
             match timeout(TRANSFER_TIMEOUT, transfer).await {
                 Ok(None) => {}
                 Ok(Some(Ok(()))) => tracing::info!("etcd's leadership handed over"),
