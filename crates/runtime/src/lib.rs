@@ -10,6 +10,7 @@ mod blocking;
 pub mod browser;
 mod clock;
 pub mod connect;
+pub mod dns;
 mod escape;
 mod file;
 pub mod http_client;
