@@ -586,5 +586,6 @@ fn link_config(machine: &Machine) -> LinkConfig {
         window_bytes: WINDOW_BYTES,
         congestion: Congestion::Cubic,
         failure_grace: Duration::ZERO,
+        router: Default::default(),
     }
 }

@@ -1,9 +1,6 @@
 //! What the hub and the node of one process share, and how they reach the process's other components.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, OnceLock, Weak},
-};
+use std::sync::{Arc, OnceLock, Weak};
 
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{
@@ -32,20 +29,10 @@ pub struct Host {
     relays: Mutex<Vec<(Arc<Relay>, Arc<ReplicaSlot>)>>,
     /// Nodes of the region that a hub has named, and that the process's node has not seen yet.
     introductions: Mutex<Vec<NeighbourAddress>>,
-    /// The home's hub, if this process's node reaches it without a tunnel.
-    pub(crate) tunnel_target: Mutex<Option<TunnelTarget>>,
     components: OnceLock<Components>,
     site: OnceLock<Weak<dyn SiteService>>,
     /// The threads for the work that peers request: calls, snapshots and status.
     pub(crate) workers: TaskGroup,
-}
-
-/// The hub to which another hub carries tunnels.
-#[derive(Clone, Copy)]
-pub(crate) struct TunnelTarget {
-    pub(crate) address: SocketAddr,
-    /// Whether both are in the same site.
-    pub(crate) is_sibling: bool,
 }
 
 /// The components that use the links, and therefore start after them.
@@ -68,7 +55,6 @@ impl Host {
             topology: watch::Sender::default(),
             relays: Mutex::default(),
             introductions: Mutex::default(),
-            tunnel_target: Mutex::default(),
             components: OnceLock::new(),
             site: OnceLock::new(),
             workers: workers.clone(),

@@ -22,7 +22,7 @@ use self::{pump::Pump, server::HubServer, spool::Spool};
 pub use self::{registry::Reach, sibling::Sibling};
 use crate::{
     host::Host,
-    link::{Endpoint, LinkConfig, OpenError, wire::GatewayAddress},
+    link::{Endpoint, LinkConfig, OpenError, route::Service, wire::GatewayAddress},
     local::LocalNode,
     name::NodeName,
     reader::RelayLog,
@@ -87,6 +87,7 @@ impl Hub {
         } = source;
         let tasks = &tasks.child("hub");
         let endpoint = Endpoint::open(Some(config.listen), &config.link, &config.me, tasks)?;
+        endpoint.accept_tcp(Service::Hub);
         let access = LogAccess::Hub(state.clone());
         let log_server = LogServer::new(config.window_bytes, access, Some(log.clone()));
         log_server.relay.set_gated(is_gated);

@@ -13,6 +13,8 @@
 //! | hub right | The entry in a certificate that permits a node to act as a hub |
 //! | session | The control stream and the heartbeats between a node and its hub or delegate |
 //! | neighbour | Another node of the same region. Links between neighbours need no hub |
+//! | carrier | The UDP flow or TCP connection in which the packets of a link travel |
+//! | detour | A path through a neighbour, another site or a witness |
 //! | term | The sequence number of a delegate assignment. It is unrelated to Raft |
 //! | record | The topology record. In code that handles keys, a key with its value and metadata |
 //! | relay, window | A process's buffer of recent compressed log batches |
@@ -59,7 +61,7 @@ mod tests;
 pub use host::{Components, Host};
 pub use hub::{Hub, HubConfig, HubSource, Reach, SPOOL_DIR, Sibling};
 pub use link::{
-    Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind, wire::GatewayAddress,
+    Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind, route, wire::GatewayAddress,
     wire::StandbyPosition,
 };
 pub use metrics::METRICS;
@@ -71,4 +73,5 @@ pub use replica::ReplicaSource;
 pub use site::SiteService;
 pub use status::{
     LinkRole, LinkStatus, MemberStatus, NodeDocument, PeerStatus, RegionStatus, SnapshotProgress,
+    Transport,
 };

@@ -111,7 +111,6 @@ impl LocalNode {
                     | StreamKind::Sibling
                     | StreamKind::Instance
                     | StreamKind::Neighbour
-                    | StreamKind::Tunnel
             );
             task::spawn(
                 if is_replication { &tasks } else { &workers },

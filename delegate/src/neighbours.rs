@@ -1,13 +1,12 @@
 //! Links between the nodes of a region, which depend on no hub (decision 0025).
 //!
 //! Both ends of a link send their [`NeighbourState`] twice a second, with the addresses that are new to the peer.
-//! A link also carries a [`NeighbourChannel`], snapshots for a node that starts, and tunnels to a hub.
+//! A link also carries a [`NeighbourChannel`], and snapshots for a node that starts.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -25,11 +24,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     link::{
-        AcceptedStream, Link, RecvStream, SendStream, StreamError, StreamKind, tunnel,
-        wire::NeighbourState,
+        AcceptedStream, Link, RecvStream, SendStream, StreamError, StreamKind, wire::NeighbourState,
     },
     local::LocalNode,
     machine::neighbours::{Contact, Directory},
+    name::NodeName,
     task,
 };
 
@@ -80,8 +79,8 @@ struct State {
     directory: Directory,
     links: BTreeMap<String, Neighbour>,
     channels: Option<mpsc::Sender<NeighbourChannel>>,
-    /// The address of the hub that this node reaches without a tunnel.
-    hub: Option<SocketAddr>,
+    /// Whether this node reaches the home's hub without a detour.
+    has_hub: bool,
     is_duplicate: bool,
 }
 
@@ -115,7 +114,7 @@ impl Neighbours {
                 directory: Directory::new(&local.me.name, address),
                 links: BTreeMap::new(),
                 channels: None,
-                hub: None,
+                has_hub: false,
                 is_duplicate: false,
             }),
             silence_timeout: SILENCE_TIMEOUT + failure_grace,
@@ -133,8 +132,8 @@ impl Neighbours {
         })
     }
 
-    pub(crate) fn set_hub(&self, address: Option<SocketAddr>) {
-        self.state.lock().hub = address;
+    pub(crate) fn set_has_hub(&self, has_hub: bool) {
+        self.state.lock().has_hub = has_hub;
     }
 
     /// Notes whether the hub refuses this node because another has its name. Its links would replace the other's,
@@ -161,14 +160,14 @@ impl Neighbours {
     }
 
     /// A random neighbour that reaches a hub directly.
-    pub(crate) fn with_hub(&self) -> Option<Link> {
+    fn with_hub(&self) -> Option<NodeName> {
         let state = self.state.lock();
         let usable: Vec<_> = state
             .links
             .values()
             .filter(|peer| peer.reported.has_hub)
             .collect();
-        fastrand::choice(usable).map(|peer| peer.link.clone())
+        fastrand::choice(usable).map(|peer| peer.link.peer().clone())
     }
 
     /// The neighbours whose replica this node may copy, the most recent replica first.
@@ -219,6 +218,7 @@ impl Neighbours {
                     continue;
                 }
             }
+            self.local.endpoint.router().set_neighbour(self.with_hub());
             let missing = self.plan(&dials, &seeds);
             dials.retain(|address, dial| dial.is_running || missing.contains(address));
             for address in missing {
@@ -275,7 +275,7 @@ impl Neighbours {
             .into_values()
             .filter(|entry| !links.contains_key(&entry.name))
             .map(|entry| &entry.address);
-        let seeds = seeds.iter().filter(|_| state.hub.is_none());
+        let seeds = seeds.iter().filter(|_| !state.has_hub);
         missing.chain(seeds).cloned().collect()
     }
 
@@ -304,20 +304,13 @@ impl Neighbours {
         if kind == StreamKind::Neighbour {
             return self.run_link(link, false, send, recv).await;
         }
-        if kind == StreamKind::Channel {
-            let replaced = CancellationToken::new();
-            let guard = replaced.clone().drop_guard();
-            if self.with(link, |peer| peer.channel = Some(guard)).is_some()
-                && recv.frame().await.is_ok()
-            {
-                let channel = self.run_channel(link, send, recv);
-                replaced.run_until_cancelled(channel).await;
-            }
-            return;
-        }
-        let hub = self.state.lock().hub;
-        if let Some(hub) = self.with(link, |_| hub).flatten() {
-            tunnel::serve(hub, send, recv).await;
+        let replaced = CancellationToken::new();
+        let guard = replaced.clone().drop_guard();
+        if self.with(link, |peer| peer.channel = Some(guard)).is_some()
+            && recv.frame().await.is_ok()
+        {
+            let channel = self.run_channel(link, send, recv);
+            replaced.run_until_cancelled(channel).await;
         }
     }
 
@@ -388,7 +381,7 @@ impl Neighbours {
                 NeighbourState {
                     own: Some(state.directory.own.clone()),
                     others: state.directory.news(&mut cursor),
-                    has_hub: state.hub.is_some(),
+                    has_hub: state.has_hub,
                     replica,
                     is_wanted,
                 }

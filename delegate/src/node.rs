@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 use self::{driver::Driver, state::NodeState, subscription::NodeOrigin};
 use crate::{
     host::Host,
-    link::{Endpoint, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
+    link::{Endpoint, LinkConfig, OpenError, StreamError, route::Service, wire::GatewayAddress},
     local::LocalNode,
     name::NodeName,
     neighbours::{NeighbourChannel, Neighbours},
@@ -90,6 +90,7 @@ impl Node {
     ) -> Result<Self, OpenError> {
         let tasks = &tasks.child("link");
         let endpoint = Endpoint::open(config.listen, &config.link, &config.me, tasks)?;
+        endpoint.accept_tcp(Service::Relay);
         let address = config
             .advertise
             .unwrap_or(endpoint.local_addr().to_string());
@@ -219,7 +220,7 @@ impl Node {
     /// Fetches the status of all nodes from the hub.
     pub async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
         let hub = self.state.hub_link().ok_or(
-            "this node is not connected to a hub. Query another node, or check that the hubs' UDP ports are reachable.",
+            "this node is not connected to a hub. Query another node, or run `meridian doctor` here.",
         )?;
         let all = StreamError::within(STATUS_ALL_TIMEOUT, fetch_documents(&hub)).await;
         all.map_err(|error| {
@@ -248,6 +249,7 @@ impl Node {
         let common = state.local.link_status();
         let delegate = state.delegate();
         let term = state.term();
+        let via = state.hub_link().and_then(|link| link.via());
         let reported = state.reported.lock();
         let head = reported.head.get().max(common.position);
         let lag_revisions = head.saturating_sub(common.position);
@@ -259,11 +261,7 @@ impl Node {
             },
             source: reported.source.label().to_owned(),
             hub: reported.hub.as_ref().map(NodeName::to_string),
-            via: reported
-                .hub
-                .as_ref()
-                .and(reported.via.as_ref())
-                .map(NodeName::to_string),
+            via,
             delegate: delegate.as_ref().map(NodeName::to_string),
             term: term.get(),
             head,

@@ -32,7 +32,7 @@ pub struct LinkStatus {
     /// Where the log comes from: `home`, `hub`, `delegate` or `none`.
     pub source: String,
     pub hub: Option<String>,
-    /// The neighbour or the other site's hub that carries the link to the hub, while this node has no path of its own.
+    /// The neighbour, site or witness that carries the link to the hub, while this node has no path of its own.
     pub via: Option<String>,
     pub delegate: Option<String>,
     /// The term of the delegate's assignment.
@@ -45,7 +45,7 @@ pub struct LinkStatus {
     pub lag_revisions: i64,
     /// An upper bound on the replica's staleness, if known.
     pub lag_ms: Option<u64>,
-    /// This and the next three fields count UDP bytes since startup.
+    /// This and the next three fields count the bytes of QUIC packets since startup.
     pub wan_in_bytes: u64,
     pub wan_out_bytes: u64,
     pub lan_in_bytes: u64,
@@ -82,6 +82,17 @@ impl LinkStatus {
     }
 }
 
+/// What carries the packets of a link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transport {
+    /// Used wherever it works.
+    #[default]
+    Udp,
+    /// A connection to the peer's TCP port, which other machines may pass on.
+    Tcp,
+}
+
 /// QUIC's statistics for one link.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "documented only where the name is not enough")]
@@ -90,6 +101,7 @@ pub struct PeerStatus {
     pub peer: String,
     /// Whether the peer is in another region.
     pub wan: bool,
+    pub transport: Transport,
     pub rtt_ms: f64,
     pub rtt_min_ms: f64,
     pub jitter_ms: f64,

@@ -163,6 +163,7 @@ impl Authority {
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
             failure_grace: std::time::Duration::ZERO,
+            router: Default::default(),
         }
     }
 }

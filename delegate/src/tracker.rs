@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use meridian_runtime::ticker;
 use parking_lot::Mutex;
 
-use crate::{link::Link, status::PeerStatus};
+use crate::{
+    link::{Link, Path},
+    status::{PeerStatus, Transport},
+};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,7 +30,7 @@ impl Distance {
     }
 }
 
-/// UDP payload bytes.
+/// Bytes of QUIC packets.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Traffic {
     pub(crate) sent: u64,
@@ -105,6 +108,10 @@ impl LinkTracker {
             PeerStatus {
                 peer: entry.link.peer().to_string(),
                 wan: entry.distance == Distance::Wan,
+                transport: match entry.link.path() {
+                    Path::Udp => Transport::Udp,
+                    Path::Tcp | Path::Sibling | Path::Detour(_) => Transport::Tcp,
+                },
                 rtt_ms: ms(stats.path.rtt),
                 rtt_min_ms: ms(stats.path.min_rtt),
                 jitter_ms: ms(entry.jitter.lock().value),

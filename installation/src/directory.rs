@@ -3,6 +3,7 @@
 mod certificates;
 pub(crate) mod layout;
 pub(crate) mod restore;
+mod routes;
 mod settings;
 
 use std::{
@@ -13,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_delegate::link::member_line;
+use meridian_delegate::{link::member_line, route::Router};
 use meridian_runtime::{tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ use crate::{
         files::{MemberFiles, OFFERED, Origin},
     },
     keys::Key,
-    protocol::{HubRequest, Refusal, Reply, Token, call_any, hash},
+    protocol::{Caller, HubAddress, HubRequest, Network, Refusal, Reply, Token, call_any, hash},
     record::{
         Address, Machine, Record, Role,
         removal::{Departure, Removal},
@@ -85,6 +86,7 @@ impl Missed {
 pub struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    router: Arc<Router>,
 }
 
 impl Directory {
@@ -111,7 +113,11 @@ impl Directory {
     }
 
     pub(crate) fn on(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self { disk, path }
+        Self {
+            disk,
+            path,
+            router: Arc::default(),
+        }
     }
 
     /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given the members' directory. The
@@ -137,6 +143,7 @@ impl Directory {
                 key: self.path(Self::NODE_KEY),
             },
             login: None,
+            router: self.router.clone(),
         }
     }
 
@@ -266,6 +273,7 @@ impl Directory {
         let address = Address {
             host: me.host.clone(),
             listen: me.listen,
+            site_address: me.site_address.clone(),
         };
         self.stored_record()?.set_address(&me.key, &address)?;
         self.write(ADDRESS, serde_json::to_vec(&address)?)?;
@@ -284,6 +292,7 @@ impl Directory {
         if let Some((me, address)) = me.zip(self.address()) {
             me.host = address.host;
             me.listen = address.listen;
+            me.site_address = address.site_address;
         }
         Ok(record)
     }
@@ -306,23 +315,34 @@ impl Directory {
         request: &HubRequest,
         limit: Duration,
     ) -> Result<Reply, Refusal> {
-        let read = || anyhow::Ok((self.key(Self::NODE_KEY)?, self.root()?, self.record()?));
-        let (key, root, (mut record, me)) = read().map_err(Refusal::unavailable)?;
+        let (mut record, me) = self.record().map_err(Refusal::unavailable)?;
         if record.hubs().len() > 1 {
             record
                 .machines
                 .retain(|one| Some(one.id().to_string().as_str()) != suspect);
         }
         let hubs = record.hubs_for(&me, &self.missed(&record).removals);
-        call_any(&key, &root, &hubs, request, limit).await
+        self.call_hubs(&hubs, request, limit).await
     }
 
     /// Sends a request to one hub, once.
     pub async fn call_hub(&self, hub: &Machine, request: &HubRequest) -> Result<Reply, Refusal> {
-        let key = self.key(Self::NODE_KEY).map_err(Refusal::unavailable)?;
-        let root = self.root().map_err(Refusal::unavailable)?;
         let address = [(hub.address(hub.port), Some(hub.key.clone()))];
-        call_any(&key, &root, &address, request, Duration::ZERO).await
+        self.call_hubs(&address, request, Duration::ZERO).await
+    }
+
+    async fn call_hubs(
+        &self,
+        hubs: &[HubAddress],
+        request: &HubRequest,
+        limit: Duration,
+    ) -> Result<Reply, Refusal> {
+        let key = &self.key(Self::NODE_KEY).map_err(Refusal::unavailable)?;
+        let root = &self.root().map_err(Refusal::unavailable)?;
+        self.load_routes().map_err(Refusal::unavailable)?;
+        self.router
+            .call_any(Caller { key, root }, hubs, request, limit)
+            .await
     }
 
     /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if
@@ -330,7 +350,11 @@ impl Directory {
     pub async fn find_hubs(&self, token: &Token) -> Result<bool> {
         let stored = self.stored_record()?;
         let known = stored.hubs();
-        let is_known = |address: &String| known.iter().any(|hub| hub.address(hub.port) == *address);
+        let is_known = |address: &String| {
+            known
+                .iter()
+                .any(|hub| hub.entry_from(&token.region) == *address)
+        };
         let unknown = token.hubs.iter().filter(|hub| !is_known(hub));
         let hubs: Vec<_> = unknown.map(|hub| (hub.clone(), None)).collect();
         if hubs.is_empty() {
@@ -437,6 +461,7 @@ impl Directory {
             }
         }
         self.store_roots(record)?;
+        self.set_routes(record, me, &missed.removals)?;
         // A witness needs no link, and must not get the data.
         let members = record
             .machines

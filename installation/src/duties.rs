@@ -25,6 +25,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     future::pending,
+    net::SocketAddr,
     path::PathBuf,
     sync::{
         Arc, OnceLock,
@@ -35,6 +36,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
+use meridian_delegate::route;
 use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
 use meridian_site::Outlook;
@@ -187,19 +189,42 @@ pub struct Driver {
     unacknowledged: Mutex<Vec<PathBuf>>,
     backup: Mutex<Option<CachedBackup>>,
     member_tasks: TaskGroup,
+    /// They end after the members, which need the port until then.
+    network_tasks: OnceLock<TaskGroup>,
 }
 
 impl Driver {
-    /// Starts the machine's members. Fails if it has one, and etcd is missing.
-    pub async fn start(local: Arc<LocalRecord>, options: MemberOptions) -> Result<Arc<Self>> {
+    /// Opens the machine's TCP port at `listen`, and starts its members. Fails if it has one, and etcd is missing.
+    pub async fn start(
+        local: Arc<LocalRecord>,
+        listen: SocketAddr,
+        options: MemberOptions,
+    ) -> Result<Arc<Self>> {
         if local.me.in_site_cluster() || local.get().arbiter().any(|one| one.key == local.me.key) {
             find_etcd(options.binary.as_deref()).await?;
         }
+        let root = TaskGroup::root("machine");
+        let thread = |name| {
+            root.child_with_threads(name, 1)
+                .context("cannot start a thread")
+        };
+        // The arbiter depends on the port, so neither clients nor a disk may delay it.
+        let port_tasks = thread("port")?;
+        let router = local.dir.router()?;
+        route::open_port(router, listen, &port_tasks)
+            .context("cannot open the TCP port for other machines")?;
+        let proxy =
+            (local.me.role != Role::Gateway).then(|| route::open_proxy(router, &port_tasks));
+        let proxy = proxy
+            .transpose()
+            .context("cannot open a port on loopback")?;
+        root.spawn_until_stopped("names", local.clone().keep_names_resolved());
         // One thread that lives as long as the members: the kernel ties them to it. It may block on their disk.
-        let tasks = TaskGroup::root("etcd").child_with_threads("etcd", 1);
-        let tasks = tasks.context("cannot start a thread")?;
-        let etcd = Arc::new(StockEtcd::new(tasks.clone()));
-        Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)
+        let tasks = thread("etcd")?;
+        let etcd = Arc::new(StockEtcd::new(proxy, tasks.clone()));
+        let driver = Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)?;
+        let _ = driver.network_tasks.set(root);
+        Ok(driver)
     }
 
     pub(crate) fn start_with(
@@ -238,6 +263,7 @@ impl Driver {
             unacknowledged: Mutex::default(),
             backup: Mutex::default(),
             member_tasks,
+            network_tasks: OnceLock::new(),
         });
         for kind in [Kind::Site, Kind::Arbiter] {
             let this = driver.clone();
@@ -312,6 +338,9 @@ impl Driver {
             let _ = timeout(REMOVAL_TIMEOUT, left).await;
         }
         self.member_tasks.clone().stop(STOP_TIMEOUT).await;
+        if let Some(tasks) = self.network_tasks.get() {
+            tasks.clone().stop(STOP_TIMEOUT).await;
+        }
     }
 
     /// Leaves the installation, because the site has more machines than its size. Retries for up to `limit`. Call

@@ -42,7 +42,7 @@ pub use authorities::Authorities;
 pub use clients::{ClientCertificate, Clients, Revocation};
 pub use directory::{
     Directory,
-    layout::{Layout, LinkLayout, SiteLayout, SiteMember},
+    layout::{Layout, LinkLayout, SiteLayout, SiteMember, WitnessLayout},
     restore::{Backup, prepare_image},
 };
 pub use duties::{

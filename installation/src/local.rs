@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    directory::{CERTIFICATE, Directory, ETCD_ROOT, Missed},
+    directory::{CERTIFICATE, Directory, ETCD_ROOT, Missed, layout::Layout},
     disk::blocking,
     hub::Hub,
     keys::{Key, PublicKey, check_fresh, check_hub, check_prefixes},
@@ -127,6 +127,22 @@ impl LocalRecord {
         self.record.borrow().clone()
     }
 
+    /// Returns the machine's layout. Its router follows later records.
+    pub fn layout(&self) -> Result<Layout> {
+        self.dir.layout(&self.get())
+    }
+
+    /// Keeps the addresses of the other machines' names on disk. Never returns.
+    pub(crate) async fn keep_names_resolved(self: Arc<Self>) {
+        let mut records = self.subscribe();
+        loop {
+            if let Err(error) = self.dir.store_resolved().await {
+                tracing::warn!("cannot store the addresses of other machines: {error:#}");
+            }
+            let _ = timeout(RESPONSE_TIMEOUT, records.changed()).await;
+        }
+    }
+
     /// Runs `read` while no newer record can change the directory's files.
     pub(crate) fn while_unchanged<T>(&self, read: impl FnOnce(&Arc<Record>) -> T) -> T {
         blocking(|| read(&self.record.borrow()))
@@ -143,7 +159,16 @@ impl LocalRecord {
 
     /// Sends a request to one hub.
     pub(crate) async fn call(&self, hub: &Machine, request: &HubRequest) -> Result<Reply, Refusal> {
-        let hub = (hub.address(hub.port), Some(hub.key.clone()));
+        self.call_at(hub.address(hub.port), hub, request).await
+    }
+
+    pub(crate) async fn call_at(
+        &self,
+        address: String,
+        hub: &Machine,
+        request: &HubRequest,
+    ) -> Result<Reply, Refusal> {
+        let hub = (address, Some(hub.key.clone()));
         self.network.call(self.caller(), &hub, request).await
     }
 
@@ -160,8 +185,10 @@ impl LocalRecord {
     }
 
     /// Whether `source` is an address of `host`. On one computer, a request can come from any loopback address.
-    pub(crate) async fn is_address_of(&self, host: &str, source: IpAddr) -> bool {
-        let source = source.to_canonical();
+    pub(crate) async fn is_address_of(&self, host: &str, source: Option<IpAddr>) -> bool {
+        let Some(source) = source.map(|ip| ip.to_canonical()) else {
+            return false;
+        };
         let addresses = self.network.resolve(host).await;
         let mut addresses = addresses.iter().map(IpAddr::to_canonical);
         addresses.any(|ip| ip == source || ip.is_loopback() && source.is_loopback())
@@ -277,7 +304,7 @@ impl LocalRecord {
         record.machines.iter().filter_map(describe).collect()
     }
 
-    /// Notes a request from a witness, which has no port at which to probe it.
+    /// Notes a request from a witness, which serves none itself.
     pub(crate) fn observe_witness(&self, key: &PublicKey) {
         let mut seen = self.witnesses.lock();
         seen.retain(|(other, at)| other != key && at.elapsed() < WITNESS_SILENCE);
@@ -343,7 +370,7 @@ impl LocalRecord {
     pub(crate) fn gateway_contacts(&self, hub: &dyn Hub) -> BTreeMap<PublicKey, Instant> {
         let record = self.get();
         let is_home = hub.is_home();
-        // A gateway whose link passes through a neighbour cannot ask for the record.
+        // An open link shows that a gateway runs, even if its requests for the record fail.
         let linked = hub.linked_nodes();
         let mut seen = self.gateways.lock();
         let watched = record

@@ -3,14 +3,15 @@
 //! The caller signs keying material of the TLS session with its node key. It needs no certificate, so a node whose
 //! certificate has expired can renew it.
 
-use std::{fmt, io, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use meridian_delegate::route::{Router, Service};
 use meridian_revlog::Epoch;
-use meridian_runtime::{connect, tls::provider, unix_ms};
+use meridian_runtime::{tls::provider, unix_ms};
 use rustls::{ClientConfig, ConnectionCommon, version::TLS13};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
@@ -88,10 +89,12 @@ impl Token {
         let mut hubs = record.hubs();
         let mut regions = std::collections::BTreeSet::new();
         hubs.sort_by_cached_key(|hub| (hub.key != *inviter, !regions.insert(hub.region.clone())));
+        let mut entries = std::collections::BTreeSet::new();
+        hubs.retain(|hub| entries.insert(hub.entry_from(region)));
         hubs.truncate(TOKEN_HUBS_MAX);
         // The first one that responds certifies the machine, and chains have a limited length.
         hubs.sort_by_key(|hub| hub.state.depth);
-        let hubs = hubs.iter().map(|hub| hub.address(hub.port)).collect();
+        let hubs = hubs.iter().map(|hub| hub.entry_from(region)).collect();
         Ok((
             Self {
                 role,
@@ -410,17 +413,15 @@ pub(crate) trait Network: Send + Sync {
     }
 }
 
-pub(crate) struct Tcp;
-
 #[async_trait]
-impl Network for Tcp {
+impl Network for Router {
     async fn call(
         &self,
         caller: Caller<'_>,
         hub: &HubAddress,
         request: &HubRequest,
     ) -> Result<Reply, Refusal> {
-        call(caller, hub, request).await
+        call(self, caller, hub, request).await
     }
 
     async fn resolve(&self, host: &str) -> Vec<IpAddr> {
@@ -430,12 +431,12 @@ impl Network for Tcp {
     }
 
     async fn refuses(&self, address: &str) -> bool {
-        let result = timeout(CONNECT_TIMEOUT, connect::tcp(address)).await;
-        matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+        self.is_stopped(address).await
     }
 }
 
 async fn call(
+    router: &Router,
     Caller { key, root }: Caller<'_>,
     (address, hub_key): &HubAddress,
     request: &HubRequest,
@@ -451,7 +452,7 @@ async fn call(
         };
         let config = config.with_no_client_auth();
         let connect = async {
-            let stream = connect::tcp(address).await?;
+            let stream = router.open(address, Service::Installation).await?;
             anyhow::Ok(
                 TlsConnector::from(Arc::new(config))
                     .connect(HUB_NAME.try_into()?, stream)
@@ -484,7 +485,7 @@ async fn call(
         .map_err(Refusal::unavailable)?
 }
 
-/// Tries `hubs` in turn until one decides, or until `limit` has passed.
+/// Tries `hubs` in turn until one decides, or until `limit` has passed. It dials each address as it is.
 pub async fn call_any(
     key: &Key,
     root: &PublicKey,
@@ -492,7 +493,8 @@ pub async fn call_any(
     request: &HubRequest,
     limit: Duration,
 ) -> Result<Reply, Refusal> {
-    Tcp.call_any(Caller { key, root }, hubs, request, limit)
+    Router::default()
+        .call_any(Caller { key, root }, hubs, request, limit)
         .await
 }
 

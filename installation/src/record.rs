@@ -11,8 +11,9 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_conf::check_name;
-use meridian_delegate::NodeName;
+use meridian_delegate::{NodeName, route::Service};
 use meridian_revlog::Epoch;
+use meridian_runtime::dns;
 use meridian_site::Recovery;
 use serde::{Deserialize, Serialize};
 
@@ -55,8 +56,11 @@ pub struct Machine {
     pub name: String,
     /// What it runs.
     pub role: Role,
-    /// The DNS name or IP address at which others reach it.
+    /// The DNS name or IP address at which its region reaches it.
     pub host: String,
+    /// The `HOST:PORT` at which other regions reach it, unless they use `host`. A site's machines can share one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_address: Option<String>,
     /// The address on which it listens.
     pub listen: IpAddr,
     /// The first of its six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
@@ -114,6 +118,7 @@ pub struct MachineState {
 pub struct Address {
     pub(crate) host: String,
     pub(crate) listen: IpAddr,
+    pub(crate) site_address: Option<String>,
 }
 
 impl Machine {
@@ -134,6 +139,17 @@ impl Machine {
         }
     }
 
+    /// Returns the `HOST:PORT` that a machine in `region` dials for this hub or witness.
+    pub fn entry_from(&self, region: &str) -> String {
+        let shared = self.site_address.clone().filter(|_| self.region != region);
+        shared.unwrap_or_else(|| self.address(self.port))
+    }
+
+    fn has_site_host(&self, host: &str) -> bool {
+        let shared = self.site_address.as_deref().and_then(dns::split);
+        shared.is_some_and(|(own, _)| canonical_host(own) == canonical_host(host))
+    }
+
     /// The name of its etcd members, without their generation.
     pub(crate) fn member_name(&self) -> String {
         format!("{}@{}", self.name, self.region)
@@ -142,14 +158,14 @@ impl Machine {
     pub(crate) fn client_address(&self, kind: Kind) -> String {
         match kind {
             Kind::Site => self.address(self.port + 2),
-            Kind::Arbiter => self.address(self.port + 4),
+            Kind::Arbiter => self.address(self.port + Service::ArbiterClient.offset()),
         }
     }
 
     pub(crate) fn peer_address(&self, kind: Kind) -> String {
         match kind {
             Kind::Site => self.address(self.port + 3),
-            Kind::Arbiter => self.address(self.port + 5),
+            Kind::Arbiter => self.address(self.port + Service::ArbiterPeer.offset()),
         }
     }
 
@@ -206,6 +222,19 @@ impl Machine {
         Ok(())
     }
 
+    /// Fails if the two have one site address, but would not pass connections on to each other.
+    fn check_site_address_against(&self, other: &Self) -> Result<()> {
+        let is_sibling =
+            self.region == other.region && (self.role, other.role) == (Role::Site, Role::Site);
+        let is_shared = self.site_address.is_some() && self.site_address == other.site_address;
+        ensure!(
+            !is_shared || is_sibling || self.key == other.key,
+            "{} has this --site-address. Each site and each witness needs its own address or port",
+            other.id()
+        );
+        Ok(())
+    }
+
     /// Checks the values that the machine has chosen.
     pub fn check(&self) -> Result<()> {
         check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;
@@ -219,6 +248,16 @@ impl Machine {
             "--address {:?} is not valid. Use this machine's IP address or lowercase DNS name, without a port",
             self.host
         );
+        if let Some(address) = &self.site_address {
+            ensure!(
+                self.role != Role::Gateway,
+                "--site-address is for sites and witnesses. Other regions do not connect to a gateway, so omit it"
+            );
+            ensure!(
+                dns::split(address).is_some_and(|(host, port)| is_valid_host(host) && port > 0),
+                "--site-address {address:?} is not valid. Use an IP address or a lowercase DNS name, with an optional port"
+            );
+        }
         Ok(())
     }
 }
@@ -446,6 +485,7 @@ impl Record {
         let moved = Machine {
             host: address.host.clone(),
             listen: address.listen,
+            site_address: address.site_address.clone(),
             ..self.machines[index].clone()
         };
         moved.check()?;
@@ -458,6 +498,7 @@ impl Record {
         }
         for other in &self.machines {
             moved.check_names_against(other)?;
+            moved.check_site_address_against(other)?;
         }
         self.machines[index] = moved;
         Ok(())
@@ -592,6 +633,7 @@ impl Record {
                 == Machine {
                     state: new.state,
                     grant: new.grant.clone(),
+                    site_address: new.site_address.as_ref().and(old.site_address.clone()),
                     ..old.clone()
                 };
             ensure!(
@@ -631,6 +673,11 @@ impl Record {
             grant,
             ..new.clone()
         };
+        if new.role == Role::Site && new.site_address.is_none() {
+            let is_sibling = |old: &&Machine| old.role == Role::Site && old.region == new.region;
+            let mut siblings = self.machines.iter().filter(is_sibling);
+            new.site_address = siblings.find_map(|old| old.site_address.clone());
+        }
         new.state.is_address_unproven = !self.may_certify_address(&new);
         // Its clients may use only the token's hosts, such as a load balancer.
         let can_do_without = new.role == Role::Gateway && !new.grant.hosts.is_empty();
@@ -645,6 +692,7 @@ impl Record {
                 "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub"
             );
             new.check_names_against(old)?;
+            new.check_site_address_against(old)?;
             let is_sibling =
                 old.region == new.region && (old.role, new.role) == (Role::Site, Role::Site);
             ensure!(
@@ -732,7 +780,8 @@ impl Record {
         let mut holders = self
             .machines
             .iter()
-            .filter(|old| old.is_certified_for(&new.host));
+            // Every request through a load balancer may seem to come from there.
+            .filter(|old| old.is_certified_for(&new.host) || old.has_site_host(&new.host));
         // Behind NAT, no request comes from a private address. Only under the operator's CA could a certificate for one
         // deceive the clients of other services.
         let is_harmless = is_private(&new.host) && self.endorsement.is_empty();
@@ -812,6 +861,7 @@ pub(crate) mod tests {
 
     pub(crate) fn machine(region: &str, name: &str, role: Role) -> Machine {
         Machine {
+            site_address: None,
             region: region.into(),
             name: name.into(),
             role,
@@ -943,6 +993,37 @@ pub(crate) mod tests {
                 "{host}"
             );
         }
+    }
+
+    #[test]
+    fn site_address_belongs_to_all_machines_of_one_site() -> Result<()> {
+        let shared = Some("192.0.2.1:7379".to_owned());
+        let behind = |region, role| Machine {
+            site_address: shared.clone(),
+            ..machine(region, "a", role)
+        };
+        let mut record = Record::default();
+        admit(
+            &mut record,
+            &behind("us", Role::Site),
+            ("us", Role::Site),
+            0,
+        )?;
+        let second = machine("us", "b", Role::Site);
+        for _repeated in 0..2 {
+            admit(&mut record, &second, ("us", Role::Site), 0)?;
+            assert_eq!(record.machines[1].site_address, shared);
+        }
+        let impostor = Machine {
+            host: "192.0.2.1".into(),
+            ..machine("eu", "a", Role::Gateway)
+        };
+        let others = [Role::Site, Role::Witness, Role::Gateway].map(|role| behind("eu", role));
+        for new in others.iter().chain([&impostor]) {
+            let error = admit(&mut record.clone(), new, ("eu", new.role), 0).unwrap_err();
+            assert!(error.to_string().contains("-address"), "{error}");
+        }
+        Ok(())
     }
 
     #[test]

@@ -1,16 +1,17 @@
 //! The hub's side of `protocol`.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_delegate::route::Service;
 use meridian_runtime::{
-    TaskGroup, accept,
-    limits::{ClientLimits, Limit, Limiter, Resource},
+    TaskGroup, connect,
+    limits::{ClientLimits, Limiter},
     tls::{self, Stream},
 };
 use tokio::{io::AsyncReadExt, time::timeout};
@@ -31,48 +32,46 @@ use crate::{
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each node keeps one connection to each hub.
-const CONNECTIONS: Limit = Limit {
-    per_client: 256,
-    total: 3_072,
-};
-
-/// Serves the record to other nodes at `address`, and changes it for them. Hubs that join get the password in
+/// Serves the record to other nodes at the machine's port, and changes it for them. Hubs that join get the password in
 /// `password_file`.
 ///
 /// Fails unless `driver` has a record and a hub.
 pub fn listen(
     driver: &Arc<Driver>,
-    address: SocketAddr,
     password_file: Option<PathBuf>,
     tasks: &TaskGroup,
 ) -> Result<()> {
     let machine = driver.as_hub()?;
     let dir = &machine.local.dir;
-    let listener = accept::bind(address).context("cannot open the hub's TCP port")?;
+    let mut connections = dir.router()?.accept(Service::Installation);
     let tls = tls::server_config(&dir.path(CERTIFICATE), &dir.path(Directory::NODE_KEY), None)?;
-    let limiter = Limiter::new(ClientLimits::default().with(Resource::Connections, CONNECTIONS));
+    let tls = Arc::new(tls);
     let server = Arc::new(Server {
         machine,
         password_file,
     });
-    accept::Server::new("installation", tasks).listen(
-        listener,
-        Some(Arc::new(tls)),
-        &limiter,
-        move |connection| {
+    let limiter = Limiter::new(ClientLimits::default());
+    let requests = tasks.child("installation");
+    tasks.spawn_until_stopped("installation requests", async move {
+        while let Some(incoming) = connections.recv().await {
+            let source = incoming.source();
+            let account = limiter.account(source.unwrap_or(Ipv4Addr::UNSPECIFIED.into()));
             let server = server.clone();
-            async move {
-                let served = connection
-                    .draining
-                    .run_until_cancelled(server.serve(connection.stream, connection.peer.ip()))
-                    .await;
-                if let Some(Err(error)) = served {
-                    tracing::debug!(peer = %connection.peer, %error, "installation request failed");
+            let tls = tls.clone();
+            let handler = move |stream, _| async move {
+                if let Err(error) = server.serve(stream, source).await {
+                    tracing::debug!(?source, %error, "installation request failed");
                 }
-            }
-        },
-    );
+            };
+            let stop = requests.token();
+            requests.spawn("request", async move {
+                let serving = incoming.serve(|stream| tls::serve(Some(&tls), stream, handler));
+                // Each address waits for its own turn at the CPU.
+                stop.run_until_cancelled(account.meter(Box::pin(serving)))
+                    .await;
+            });
+        }
+    });
     Ok(())
 }
 
@@ -82,7 +81,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    async fn serve(&self, stream: Stream<tokio::net::TcpStream>, source: IpAddr) -> Result<()> {
+    async fn serve(&self, stream: Stream<connect::Stream>, source: Option<IpAddr>) -> Result<()> {
         let Stream::Right(mut stream) = stream else {
             return Ok(());
         };
@@ -108,11 +107,11 @@ impl Server {
         timeout(RESPONSE_TIMEOUT, send(&mut stream, &reply)).await?
     }
 
-    /// Handles a request that has come from the address `source`, and that `key` has signed.
+    /// Handles a request that `key` has signed. It has no `source` if another machine has passed it on.
     pub(crate) async fn respond(
         &self,
         key: &PublicKey,
-        source: IpAddr,
+        source: Option<IpAddr>,
         request: HubRequest,
     ) -> Result<Reply, Refusal> {
         let local = &self.machine.local;
@@ -270,7 +269,7 @@ impl Server {
     async fn join(
         &self,
         key: &PublicKey,
-        source: IpAddr,
+        source: Option<IpAddr>,
         request: &HubRequest,
         commit: Commit,
     ) -> Result<Reply, Refusal> {
@@ -377,6 +376,7 @@ impl Server {
         let HubMachine { local, hub, .. } = &self.machine;
         let moved = Machine {
             host: address.host.clone(),
+            site_address: address.site_address.clone(),
             ..caller.clone()
         };
         moved.check().map_err(Refusal::rejected)?;
@@ -385,7 +385,7 @@ impl Server {
         let known = local.get();
         if known
             .machine(&caller.key)
-            .is_some_and(|one| one.host == address.host)
+            .is_some_and(|one| one.host == address.host && one.site_address == address.site_address)
         {
             return Ok((*known).clone());
         }

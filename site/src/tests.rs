@@ -22,6 +22,7 @@ mod moves;
 mod network;
 mod node;
 mod planted;
+mod routes;
 mod space;
 mod world;
 
@@ -44,6 +45,7 @@ const SMALL: Setup = Setup {
     hubs: 1,
     mode: Mode::Asynchronous,
     has_arbiter: false,
+    has_balancers: false,
     home_lease: ms(2_000),
     round_trip: ms(20),
     pace: None,

@@ -14,8 +14,8 @@ mod callers;
 mod fault;
 mod injector;
 mod losses;
+mod paths;
 mod sites;
-mod tunnel;
 
 use std::{
     sync::Arc,

@@ -332,8 +332,8 @@ losses() {
     on us-1 && eventually is_protected
     on us-1 && join us-2 site us
     eventually has_voters 2 us-1 7381
-    local member=$(grep -lx etcd /proc/[0-9]*/comm | head -n 1)
-    refuses 0 grep -zc _PROXY= "${member%comm}environ"
+    local member
+    for member in $(grep -lx etcd /proc/[0-9]*/comm); do refuses 0 grep -zcF "_PROXY=$HTTPS_PROXY" "${member%comm}environ"; done
 
     echo "$SECONDS s: a machine whose etcd never started is removed, and does not block the next one"
     mkdir broken

@@ -3,6 +3,7 @@
 //! A machine is a directory and a loopback address, with the default ports. It is named `REGION/NAME`. Dropping the
 //! installation kills all machines. Set `MERIDIAN_KEEP_LOGS` to keep their directories.
 
+mod balancers;
 mod machine;
 pub(crate) mod network;
 mod plan;
@@ -22,6 +23,7 @@ use meridian_testkit::Identity;
 use tempfile::TempDir;
 
 pub use self::{
+    balancers::Balancers,
     machine::{CommandOutput, Machine, PRIVATE_PORT, Role},
     network::Network,
     plan::{ASYNCHRONOUS, Group, Hosts, Plan, REGIONS, SITES, SYNCHRONOUS, TOLERANT},
@@ -382,6 +384,11 @@ impl Installation {
                 u8::try_from(self.count + 1)?,
             ),
         };
+        let admin = SocketAddr::from((address, ADMIN_PORT));
+        let is_private = self.plan.has_balancers;
+        let address = host
+            .filter(|_| is_private)
+            .map_or(address, network::private_address);
         let id = format!("{region}/{name}");
         let dir = self.dir().join(&name);
         let site = self.site_index(region).filter(|_| role == Role::Site);
@@ -396,7 +403,7 @@ impl Installation {
             None => cluster.map(|cluster| cluster.endpoints()),
         };
         let mut machine = Machine {
-            process: NodeProcess::installed(&id, (address, ADMIN_PORT).into(), &dir, host),
+            process: NodeProcess::installed(&id, admin, &dir, host),
             id,
             region: region.to_owned(),
             name,
@@ -419,12 +426,19 @@ impl Installation {
             format!("--address={address}"),
             format!("--etcd={}", Release::newest()?.etcd.display()),
         ];
+        // The other machines of a site get it from the first.
+        if is_private && role != Role::Gateway && earlier == 0 {
+            options.push(format!("--site-address={}", balancers::name(region)));
+        }
         options.extend(endpoints.map(|urls| format!("--endpoints={}", urls.join(","))));
         let arguments = command
             .iter()
             .copied()
             .chain(options.iter().map(String::as_str));
         machine.run(&arguments.collect::<Vec<_>>()).await?;
+        if is_private {
+            machine.set(&format!("admin.listen = '{admin}'"))?;
+        }
         if let Some(cluster) = cluster.filter(|_| self.plan.peer_ports) {
             let peers: Vec<_> = (0..cluster.size()).map(|n| cluster.peer_url(n)).collect();
             machine.set(&format!("home.peers.endpoints = {peers:?}"))?;
@@ -433,9 +447,12 @@ impl Installation {
             machine.set(settings)?;
         }
         if let Some(conditions) = self.plan.wan {
-            let place = self
-                .mesh
-                .add(region, machine.process.pid.clone(), conditions);
+            let place = self.mesh.add(
+                region,
+                &machine.name,
+                machine.process.pid.clone(),
+                conditions,
+            );
             machine.emulate(place).await?;
         }
         if let Some(hosts) = self.plan.hosts {

@@ -122,6 +122,12 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
         packages: &["etcd-server", "etcd-client"],
     },
     SystemTool {
+        name: "HAProxy",
+        needed_by: Tests::All,
+        is_installed: || Path::new("/usr/sbin/haproxy").exists(),
+        packages: &["haproxy"],
+    },
+    SystemTool {
         name: "Kerberos",
         needed_by: Tests::All,
         is_installed: || {

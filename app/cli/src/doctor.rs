@@ -1,6 +1,6 @@
 //! `meridian doctor`: checks a node and its peers, and suggests a fix for each problem. It changes nothing.
 
-mod probes;
+pub(crate) mod probes;
 
 use std::path::PathBuf;
 
@@ -131,12 +131,14 @@ async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) ->
             }
         },
     }
-    let (hubs, clusters) = tokio::join!(
+    let (paths, hubs, clusters) = tokio::join!(
+        probes::probe_paths(spec, is_stopped),
         probes::probe_hubs(spec, is_stopped, &mut observation, tasks),
         probes::probe_clusters(spec, tasks)
     );
     let own = findings
         .into_iter()
+        .chain(paths)
         .chain(hubs)
         .chain(clusters)
         .map(|finding| finding.about(&name));

@@ -172,7 +172,10 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
     logging::install(log.format, &log.level)?;
     match LocalRecord::open(dir).await {
         Ok(local) => match read_config(file) {
-            Some(spec) => run(file, &spec, Some(local)).await,
+            Some(NodeSpec { conf, .. }) => {
+                let layout = local.layout()?;
+                run(file, &NodeSpec { conf, layout }, Some(local)).await
+            }
             None => invalid,
         },
         // A service manager must not restart a removed node.
@@ -187,12 +190,12 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
 async fn run(file: &Path, spec: &NodeSpec, local: Option<Arc<LocalRecord>>) -> Result<End> {
     let conf = &spec.conf;
     let mut signals = Signals::listen()?;
-    let is_witness = matches!(spec.layout, Layout::Witness);
+    let is_witness = matches!(spec.layout, Layout::Witness(_));
     let ports = (!is_witness).then(|| Ports::open(spec));
     let ports = ports.transpose()?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
     let root = TaskGroup::root(conf.node.name.clone());
-    let driver = local.map(|local| installation::start_driver(conf, local));
+    let driver = local.map(|local| installation::start_driver(spec, local));
     let driver = OptionFuture::from(driver).await.transpose()?;
     let driver = driver.as_ref();
     let witness = driver

@@ -168,6 +168,7 @@ pub(super) fn link_config(links: &LinkLayout, link: &Link) -> LinkConfig {
         key: links.identity.key.clone(),
         window_bytes: meridian_delegate::link::WINDOW_BYTES,
         failure_grace: link.failure_grace,
+        router: links.router.clone(),
         congestion: match link.congestion {
             CongestionConf::Cubic => Congestion::Cubic,
             CongestionConf::Bbr => Congestion::Bbr,

@@ -260,6 +260,7 @@ pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
         let udp = || UdpSocket::bind(address).map(drop);
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" => udp(),
+            "--port" => tcp(),
             "gateway.consul.dns" => tcp().and(udp()),
             key if key.ends_with(".http") || key.ends_with("listen") => tcp(),
             _ => return None,
@@ -274,6 +275,7 @@ pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
     };
     let mut all = settings(&spec.conf);
     for (key, address) in [
+        ("--port", spec.tcp_address()),
         ("hub.listen", spec.hub_address()),
         ("link.listen", spec.relay_address()),
     ] {

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use meridian_conf::Conf;
 use meridian_installation::{
     Directory, Driver, Layout, LocalRecord, Record, RecordFollower, SiteHub, etcd::MemberOptions,
 };
-use meridian_runtime::{TaskGroup, connect};
+use meridian_runtime::{TaskGroup, connect, dns};
 use meridian_site::Site;
 
 use crate::{
@@ -19,8 +18,12 @@ use crate::{
     status::Components,
 };
 
-/// Starts the driver, and the machine's etcd members.
-pub async fn start_driver(conf: &Conf, local: Arc<LocalRecord>) -> Result<Arc<Driver>> {
+/// Starts the driver, the machine's TCP port and its etcd members.
+pub async fn start_driver(spec: &NodeSpec, local: Arc<LocalRecord>) -> Result<Arc<Driver>> {
+    let conf = &spec.conf;
+    let listen = spec
+        .tcp_address()
+        .context("the node is in no installation")?;
     let home = conf.home.as_ref().map(remote_config).transpose();
     let home = home.context("cannot use [home]")?;
     let options = MemberOptions {
@@ -28,7 +31,7 @@ pub async fn start_driver(conf: &Conf, local: Arc<LocalRecord>) -> Result<Arc<Dr
         flags: conf.etcd.flags.clone(),
         login: home.and_then(|home| home.credentials),
     };
-    Driver::start(local, options).await
+    Driver::start(local, listen, options).await
 }
 
 /// Returns what applies later records to a node that has started with `layout`. A witness has no `node`.
@@ -68,11 +71,14 @@ pub(crate) fn attach(
     }));
     site.protect_logins(own_logins(conf)?);
     let password_file = operators_login(conf).map(|login| login.password_file.clone());
-    // The TCP port has the number of the hub's UDP port.
+    // The hubs of a site reach each other directly, so no load balancer accepts this.
     site.probe_hosts_with(Box::new(|address| {
-        Box::pin(async { connect::tcp(address).await.is_ok() })
+        Box::pin(async move {
+            let found = dns::resolve(&address).await.unwrap_or_default();
+            connect::tcp(&found[..]).await.is_ok()
+        })
     }));
-    meridian_installation::listen(driver, site.hub().local_addr(), password_file, tasks)
+    meridian_installation::listen(driver, password_file, tasks)
 }
 
 /// Returns the current hubs of the other sites.

@@ -64,7 +64,7 @@ pub use settings::ConfiguredNode;
 pub use shutdown::{StopReason, all_ended};
 pub use site::space_quota;
 pub use spec::NodeSpec;
-pub use standby::{connect_cluster, logical_scope, site_cluster};
+pub use standby::{connect_cluster, connect_cluster_of, logical_scope, site_cluster};
 use status::Components;
 pub use upstream::Upstream;
 pub use verification::{Verification, VerifyRequest};

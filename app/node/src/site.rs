@@ -48,6 +48,7 @@ pub(super) async fn start(
     let connect = || {
         let config = RemoteConfig {
             local_socket: local_socket(site),
+            connector: spec.connector(home),
             ..remote_config(home)?
         };
         let clients = RemoteConfig {
@@ -80,7 +81,11 @@ pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Ve
     let Some(arbiter) = &site.arbiter else {
         return Ok(Vec::new());
     };
-    connect_members(arbiter, &threads.authority).context("cannot connect to the arbiter")
+    let config = RemoteConfig {
+        connector: Some(site.links.router.clone()),
+        ..remote_config(arbiter)?
+    };
+    connect_members(arbiter, &config, &threads.authority).context("cannot connect to the arbiter")
 }
 
 fn site_config(spec: &NodeSpec, site: &SiteLayout, trust: Trust) -> SiteConfig {

@@ -1,9 +1,10 @@
 //! What a node starts from.
 
-use std::{net::SocketAddr, path::Path};
+use std::{net::SocketAddr, path::Path, sync::Arc};
 
-use meridian_conf::{Conf, Inherited, LoadError};
+use meridian_conf::{Cluster, Conf, Inherited, LoadError};
 use meridian_installation::{Directory, Layout};
+use meridian_runtime::connect::Connector;
 
 /// A node's settings and its layout.
 #[derive(Clone, Debug)]
@@ -60,6 +61,24 @@ impl NodeSpec {
     pub(crate) fn relay_address(&self) -> Option<SocketAddr> {
         let links = self.layout.links()?;
         Some(self.conf.link.listen.unwrap_or(links.listen))
+    }
+
+    /// Returns where the machine accepts the TCP connections of other machines, if it is in an installation.
+    pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
+        match &self.layout {
+            Layout::Standalone => None,
+            Layout::Gateway(_) => self.relay_address(),
+            Layout::Site(_) => self.hub_address(),
+            Layout::Witness(witness) => Some(witness.listen),
+        }
+    }
+
+    /// Returns what reaches the members of `cluster`, if that is the arbiter or the site's managed cluster.
+    pub fn connector(&self, cluster: &Cluster) -> Option<Arc<dyn Connector>> {
+        let site = self.layout.site()?;
+        let own = self.conf.home.as_ref().filter(|_| site.member.is_some());
+        let is_managed = [own, site.arbiter.as_ref()].contains(&Some(cluster));
+        is_managed.then(|| site.links.router.clone() as _)
     }
 
     /// Rejects the keys for an external cluster on a machine with a managed one.

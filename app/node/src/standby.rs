@@ -39,7 +39,7 @@ pub fn site_cluster(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Option<Standby
         .home
         .as_ref()
         .filter(|_| spec.layout.site().is_some());
-    own.map(|own| connect_cluster(own, tasks).context("cannot use [home]"))
+    own.map(|own| connect_cluster_of(spec, own, tasks).context("cannot use [home]"))
         .transpose()
 }
 
@@ -48,13 +48,26 @@ pub fn connect_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Stand
     Ok(connect_with_log(cluster, remote_config(cluster)?, tasks)?.0)
 }
 
+/// Like [`connect_cluster`], for a cluster of `spec` that the installation may manage.
+pub fn connect_cluster_of(
+    spec: &NodeSpec,
+    cluster: &ClusterConf,
+    tasks: &TaskGroup,
+) -> Result<Standby> {
+    let config = RemoteConfig {
+        connector: spec.connector(cluster),
+        ..remote_config(cluster)?
+    };
+    Ok(connect_with_log(cluster, config, tasks)?.0)
+}
+
 /// Like [`connect_cluster`], but with this `config`. Also returns the cluster's log.
 pub(super) fn connect_with_log(
     cluster: &ClusterConf,
     config: RemoteConfig,
     tasks: &TaskGroup,
 ) -> Result<(Standby, Arc<dyn Log>)> {
-    let members = connect_each(cluster, &config, tasks)?;
+    let members = connect_members(cluster, &config, tasks)?;
     let (cluster, log) = connect(config, tasks)?;
     Ok((Standby { cluster, members }, log))
 }
@@ -66,27 +79,27 @@ fn connect(config: RemoteConfig, tasks: &TaskGroup) -> Result<(Cluster, Arc<Remo
 }
 
 /// Connects to each member separately.
-pub(super) fn connect_members(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Vec<Cluster>> {
-    connect_each(cluster, &remote_config(cluster)?, tasks)
-}
-
-fn connect_each(
+pub(super) fn connect_members(
     cluster: &ClusterConf,
     config: &RemoteConfig,
     tasks: &TaskGroup,
 ) -> Result<Vec<Cluster>> {
     let connect_member = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
-        let config = RemoteConfig {
+        let own = RemoteConfig {
             endpoints: vec![endpoint.to_string()],
             connections: MEMBER_CONNECTIONS,
             ..config.clone()
         };
-        let (member, _) = connect(config, tasks)?;
+        let (member, _) = connect(own, tasks)?;
         let Some(peers) = &cluster.peers else {
             return Ok(member);
         };
         let tls = peers.tls.as_ref().map(remote_tls);
-        let port = PeerPort::new(&peers.endpoints[index].to_string(), tls);
+        let port = PeerPort::new(
+            &peers.endpoints[index].to_string(),
+            tls,
+            config.connector.clone(),
+        );
         Ok(member.with_peer_port(port.context("cannot use the peer endpoints")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(connect_member);

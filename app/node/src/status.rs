@@ -138,7 +138,7 @@ impl Components {
         let why = self.engine.not_ready(self.ready_staleness)?;
         Some(match self.upstream.status() {
             Some(link) if link.role != LinkRole::Hub && link.hub.is_none() => {
-                let fix = "check that they run, and that their UDP ports can be reached from here. If all have new addresses, repeat `meridian join` with a new token";
+                let fix = "check that they run, and run `meridian doctor` here to test the way to them. If all have new addresses, repeat `meridian join` with a new token";
                 format!("{why}; no hub is reachable: {fix}")
             }
             Some(_) | None => why,

@@ -32,7 +32,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, connect};
 pub use version::Version;
 
 pub use self::metrics::METRICS;
@@ -65,6 +65,8 @@ pub struct RemoteConfig {
     pub tls: Option<RemoteTls>,
     /// A cheaper way to one of the endpoints.
     pub local_socket: Option<LocalSocket>,
+    /// Opens the connections, unless the endpoints can be dialled as they are.
+    pub connector: Option<Arc<dyn connect::Connector>>,
     /// The timeout of calls without a deadline, and the maximum time to wait for a connection.
     pub call_timeout: Duration,
     /// The number of HTTP/2 connections per endpoint.
@@ -86,6 +88,7 @@ impl RemoteConfig {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             tls: None,
             local_socket: None,
+            connector: None,
             call_timeout: timeouts::CALL_TIMEOUT,
             connections: CONNECTIONS,
             credentials: None,
@@ -122,6 +125,9 @@ impl RemoteHome {
             .as_ref()
             .is_some_and(|tls| tls.identity.is_some());
         let mut dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
+        for dialer in &mut dialers {
+            dialer.connector.clone_from(&config.connector);
+        }
         if let Some(LocalSocket { member, path }) = config.local_socket
             && let Some(dialer) = dialers.iter_mut().find(|it| *it.url.address() == member)
         {

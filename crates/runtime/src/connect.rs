@@ -3,16 +3,31 @@
 //! hyper's connector divides one timeout among the addresses. With many addresses or a short timeout, none then
 //! has enough time. Here the attempts overlap, and the caller's deadline applies to all of them.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{fmt::Debug, io, net::SocketAddr, time::Duration};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::{TcpStream, ToSocketAddrs, lookup_host},
     time::timeout,
 };
 
 /// The delay between connection attempts that RFC 8305 recommends.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+
+/// A connection, whatever carries it.
+pub type Stream = Box<dyn Duplex>;
+
+/// See [`Stream`].
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
+
+/// Reaches addresses that cannot simply be dialled, such as those in another region's private network.
+pub trait Connector: Debug + Send + Sync {
+    /// Connects to `HOST:PORT`. The caller must set a deadline. Cancel-safe.
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
+}
 
 /// Connects to the first address of `target` that accepts. If all fail, returns the last error.
 ///

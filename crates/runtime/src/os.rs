@@ -167,6 +167,14 @@ pub fn set_send_timeout(listener: &impl AsFd, timeout: Duration) -> io::Result<(
     system::set_send_timeout(listener, timeout)
 }
 
+/// Makes writes to a TCP `socket` wait while the kernel has more than `bytes` that it has not sent.
+///
+/// # Errors
+/// If the system is not Linux.
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    system::limit_unsent_bytes(socket, bytes)
+}
+
 /// Reads sizes from a file with lines such as `VmRSS: 1024 kB`.
 fn read_sizes<const N: usize>(file: &str, fields: [&str; N]) -> [Option<u64>; N] {
     let text = fs::read_to_string(file).unwrap_or_default();
@@ -209,6 +217,10 @@ mod system {
         }
     }
 
+    pub(super) fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+        socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes)
+    }
+
     pub(super) fn set_send_timeout(listener: &impl AsFd, timeout: Duration) -> io::Result<()> {
         let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         Ok(sockopt::set_tcp_user_timeout(listener, millis)?)
@@ -230,6 +242,10 @@ mod system {
     }
 
     pub(super) fn path_mtu(_: &UdpSocket) -> io::Result<u32> {
+        Err(needs_linux())
+    }
+
+    pub(super) fn limit_unsent_bytes(_: &impl AsFd, _: u32) -> io::Result<()> {
         Err(needs_linux())
     }
 

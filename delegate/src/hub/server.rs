@@ -16,7 +16,7 @@ use meridian_home::{
 use meridian_runtime::ticker;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::watch,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ use crate::{
     },
     control::{ControlEvent, ControlStream},
     link::{
-        AcceptedStream, Link, LinkSlots, StreamError, StreamKind, tunnel,
+        AcceptedStream, Link, LinkSlots, StreamError, StreamKind,
         wire::{
             Complaint, Control, ControlBody, DUPLICATE_NAME, GatewayList, Heartbeat, Hello,
             MoveNotice, NeighbourAddress, PROTOCOL,
@@ -55,9 +55,6 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 const QUIET_ROUND_TRIPS: u32 = 4;
 const QUIET_MIN: Duration = Duration::from_millis(200);
 
-/// Each tunnel has a socket. Enough for a region of a thousand nodes.
-const TUNNELS_MAX: usize = 1024;
-
 pub(super) struct HubServer {
     local: Arc<LocalNode>,
     state: watch::Receiver<HubState>,
@@ -66,7 +63,6 @@ pub(super) struct HubServer {
     pub(super) registry: Mutex<Registry>,
     pub(super) directory: GatewayDirectory,
     siblings: SiblingServer,
-    tunnels: Semaphore,
     open_calls: OpenCalls,
     /// See [`HubConfig::certificate_users`](super::HubConfig::certificate_users).
     certificate_users: Vec<(String, String)>,
@@ -100,7 +96,6 @@ impl HubServer {
             registry: Mutex::new(Registry::new(failure_grace)),
             directory: GatewayDirectory::default(),
             siblings: SiblingServer::default(),
-            tunnels: Semaphore::new(TUNNELS_MAX),
             open_calls: OpenCalls::default(),
             last_status: Default::default(),
         }
@@ -192,10 +187,8 @@ impl HubServer {
                 Box::pin(self.siblings.serve(&self.local, &link, send, recv)).await
             }
             StreamKind::Tunnel => {
-                let target = self.tunnel_target(&link);
-                if let (Some(hub), Ok(_slot)) = (target, self.tunnels.try_acquire()) {
-                    Box::pin(tunnel::serve(hub, send, recv)).await;
-                }
+                let router = self.local.endpoint.router();
+                Box::pin(router.serve_tunnel(&link, send, recv)).await;
                 Ok(())
             }
             StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
@@ -312,12 +305,12 @@ impl HubServer {
     }
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
-        control.send(self.move_notice(control.link)).await?;
+        control.send(self.move_notice()).await?;
         // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
         // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             control.receive_topology(&hello.topology);
-            control.send(self.move_notice(control.link)).await?;
+            control.send(self.move_notice()).await?;
             if self.authority(serves) {
                 break;
             }
@@ -367,11 +360,11 @@ impl HubServer {
                 () = self.stopping.cancelled() => break,
                 () = self.wait_for(|authority| !serves(authority)), if leads => {
                     (leads, forwards) = (false, self.authority(is_forwarding));
-                    control.send(self.move_notice(control.link)).await?;
+                    control.send(self.move_notice()).await?;
                 }
                 () = self.wait_for(is_forwarding), if !leads && !forwards => {
                     forwards = true;
-                    control.send(self.move_notice(control.link)).await?;
+                    control.send(self.move_notice()).await?;
                 }
                 // The node starts a new session in the new epoch.
                 () = self.wait_for(serves), if !leads => {
@@ -392,7 +385,7 @@ impl HubServer {
         // After this notice, the node sends no new calls to this hub. It keeps the link until open calls finish.
         control
             .send
-            .finish_with(&Control::from(self.move_notice(control.link)))
+            .finish_with(&Control::from(self.move_notice()))
             .await?;
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
@@ -424,20 +417,13 @@ impl HubServer {
         }
     }
 
-    /// The home's other hubs carry no tunnel for a site. If sites reach one of them better, it should be elected.
-    fn tunnel_target(&self, link: &Link) -> Option<std::net::SocketAddr> {
-        let target = (*self.local.host.tunnel_target.lock())?;
-        (!target.is_sibling || !link.peer_identity().is_hub).then_some(target.address)
-    }
-
-    fn move_notice(&self, link: &Link) -> ControlBody {
+    fn move_notice(&self) -> ControlBody {
         // Read the state before the record. Otherwise an older record could be sent as confirmed.
         let state = self.state.borrow().clone();
         ControlBody::Moved(MoveNotice {
             is_confirmed: state.has_read_record,
             topology: self.local.topology_bytes(),
             forwards: is_forwarding(&state.authority),
-            offers_tunnel: self.tunnel_target(link).is_some(),
         })
     }
 

@@ -7,6 +7,8 @@ use quinn::{
     congestion::{BbrConfig, ControllerFactory, CubicConfig},
 };
 
+use super::route::Router;
+
 /// Certificates and transport settings for a node's links.
 #[derive(Clone, Debug)]
 pub struct LinkConfig {
@@ -24,6 +26,8 @@ pub struct LinkConfig {
     pub congestion: Congestion,
     /// Added to the timeouts after which a silent or lagging hub or delegate is replaced.
     pub failure_grace: Duration,
+    /// Finds the other machines, and carries links where UDP does not.
+    pub router: Arc<Router>,
 }
 
 /// A congestion controller.
@@ -46,7 +50,7 @@ const WINDOWS_PER_LINK: u64 = 4;
 const STREAMS_MAX: u32 = 8_192;
 
 /// Long enough to survive a routing change. Heartbeats detect failures much sooner.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Two keepalives can be lost within the idle timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);

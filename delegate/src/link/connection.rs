@@ -16,6 +16,7 @@ use super::{
     frame::FrameBuffer,
     identity::NodeIdentity,
     quota::{QuotaExceeded, Quotas, Reservation},
+    socket::{Carrier, Path, Socket},
     stream::{CloseReason, RecvStream, SendStream, StreamError, StreamKind, UNKNOWN_KIND},
 };
 use crate::{
@@ -43,11 +44,21 @@ impl WeakLink {
 
 struct Inner {
     connection: quinn::Connection,
+    socket: Arc<Socket>,
     peer: NodeIdentity,
     quotas: Arc<Quotas>,
     _slot: Option<Reservation>,
     pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>>,
     _closed: CountOnDrop,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        // At the accepting end, the carrier of a closed link may now be that of another one.
+        if self.connection.side().is_client() && self.connection.close_reason().is_some() {
+            self.socket.release(self.connection.remote_address());
+        }
+    }
 }
 
 /// A stream that the peer has opened.
@@ -56,6 +67,7 @@ pub(crate) type AcceptedStream = (StreamKind, SendStream, RecvStream);
 impl Link {
     pub(super) fn new(
         connection: quinn::Connection,
+        socket: Arc<Socket>,
         peer: NodeIdentity,
         quotas: Arc<Quotas>,
     ) -> Result<Self, QuotaExceeded> {
@@ -66,6 +78,7 @@ impl Link {
                 .transpose()?,
             quotas,
             connection,
+            socket,
             peer,
             pending: tokio::sync::Mutex::default(),
             _closed: CountOnDrop(metrics::LINKS_CLOSED),
@@ -95,9 +108,45 @@ impl Link {
         self.inner.peer.is_hub
     }
 
-    /// The peer's current UDP address.
+    /// The address of the peer, or of the next machine on the path to it.
     pub fn remote_address(&self) -> SocketAddr {
-        self.inner.connection.remote_address()
+        match self.carrier() {
+            Some(carrier) => carrier.remote,
+            None => self.inner.connection.remote_address(),
+        }
+    }
+
+    pub(crate) fn path(&self) -> Path {
+        (self.carrier()).map_or(Path::Udp, |carrier| carrier.path.clone())
+    }
+
+    /// The machine or site that carries the link, if it takes a detour.
+    pub(crate) fn via(&self) -> Option<String> {
+        match self.path() {
+            Path::Detour(via) => Some(via),
+            Path::Udp | Path::Tcp | Path::Sibling => None,
+        }
+    }
+
+    /// Makes an outgoing link look for a new path. It keeps the present one meanwhile.
+    pub(crate) fn reroute(&self) {
+        if let Some(carrier) = self.carrier() {
+            carrier.failed.cancel();
+        }
+    }
+
+    /// `None` if the link arrives at the endpoint's UDP port, or has ended.
+    pub(super) fn carrier(&self) -> Option<Arc<Carrier>> {
+        let alias = self.inner.connection.remote_address();
+        self.inner.socket.carrier(alias)
+    }
+
+    /// Continues on the path of `other`, which then receives nothing.
+    pub(super) fn take_carrier_of(&self, other: &Self) {
+        if let Some(carrier) = other.carrier() {
+            let alias = self.inner.connection.remote_address();
+            self.inner.socket.switch(alias, carrier);
+        }
     }
 
     /// Opens a stream, waiting if the peer's stream limit is reached. Sends nothing before the first write.

@@ -1,33 +1,32 @@
-//! A node's UDP socket, which dials and accepts links.
+//! Dials and accepts links.
 
 use std::{
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    pin::Pin,
+    net::{Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
-use meridian_runtime::{TaskGroup, batching, connect, tls::TlsError};
-use quinn::{AsyncTimer, AsyncUdpSocket, EndpointConfig, Incoming, Runtime, TokioRuntime, VarInt};
-use socket2::SockRef;
+use meridian_runtime::{TaskGroup, tls::TlsError};
+use quinn::{Incoming, VarInt};
 use tokio::{
-    sync::{Mutex, Semaphore, mpsc, oneshot},
-    time::{Instant, timeout, timeout_at},
+    sync::{Mutex, Semaphore, mpsc},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     config::LinkConfig,
     connection::Link,
-    identity::{HUB_NAME, NodeIdentity},
+    dialler::{self, Dialler, HANDSHAKE_TIMEOUT, LinkError},
+    identity::NodeIdentity,
+    net,
     peers::Peers,
-    stream::{CloseReason, StreamKind},
-    tls, tunnel,
+    route::{Router, Service},
+    socket::Socket,
+    stream::CloseReason,
+    tls,
 };
 use crate::{metrics, name::NodeName, task};
-
-/// Covers DNS, two round trips of 220 ms, and two lost packets at up to a second each.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Concurrent incoming handshakes. Each costs about 0.5 ms of CPU.
 const HANDSHAKES_MAX: usize = 256;
@@ -40,12 +39,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Established links that wait for [`Endpoint::accept`].
 const ACCEPTED_MAX: usize = 64;
-
-/// Socket buffer size: 30 ms at 1 Gbit/s. Linux caps it at `net.core.rmem_max` and `wmem_max`.
-const SOCKET_BYTES: usize = 4 << 20;
-
-/// The TLS server name of every node.
-const NODE_NAME: &str = "node.meridian.internal";
 
 /// Why an endpoint cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -65,29 +58,11 @@ pub enum OpenError {
     },
 }
 
-/// Why a link could not be established.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum LinkError {
-    #[error("cannot resolve the address: {0}")]
-    Resolve(std::io::Error),
-    #[error("no response within {HANDSHAKE_TIMEOUT:?}")]
-    Timeout,
-    #[error(transparent)]
-    Connect(#[from] quinn::ConnectError),
-    #[error(transparent)]
-    Handshake(#[from] CloseReason),
-    #[error("{0}")]
-    Rejected(String),
-    #[error("the address belongs to another node, {0}")]
-    OtherNode(NodeName),
-}
-
 /// Dials and accepts links. Reloads the certificate files when they change.
 pub struct Endpoint {
     local_addr: SocketAddr,
-    /// A separate socket, because the listening address (loopback, for example) may have no route to a peer.
-    dialler: quinn::Endpoint,
+    listener: Option<Arc<Socket>>,
+    pub(super) dialler: Arc<Dialler>,
     peers: Arc<Peers>,
     accepted: Mutex<mpsc::Receiver<Link>>,
 }
@@ -103,24 +78,55 @@ impl Endpoint {
     ) -> Result<Self, OpenError> {
         let _threads = tasks.enter();
         let peers = Arc::new(Peers::new(tls::reloading(config, me)?));
-        let (dialler, mut local_addr) = bind((Ipv6Addr::UNSPECIFIED, 0).into(), None)
-            .or_else(|_| bind((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;
+        let (quic, socket, mut local_addr) = bind((Ipv4Addr::UNSPECIFIED, 0).into(), None, tasks)?;
+        let dialler = Arc::new(Dialler {
+            quic,
+            socket,
+            peers: peers.clone(),
+            router: config.router.clone(),
+            without_udp: Default::default(),
+            tasks: tasks.clone(),
+        });
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
+        let mut listener = None;
         if let Some(address) = listen {
-            let (listener, bound) = bind(address, Some((*peers.tls.current().server).clone()))?;
+            let server = (*peers.tls.current().server).clone();
+            let (quic, socket, bound) = bind(address, Some(server), tasks)?;
             local_addr = bound;
-            tasks.spawn_permanent("listener", close_on_stop(listener.clone(), tasks.token()));
-            let accepting = accept_links(listener, peers.clone(), sender, tasks.clone());
+            listener = Some(socket.clone());
+            let accepting = accept_links(quic, socket, peers.clone(), sender, tasks.clone());
             task::spawn_permanent(tasks, "handshakes", accepting);
         }
-        tasks.spawn_permanent("dialler", close_on_stop(dialler.clone(), tasks.token()));
         task::spawn_permanent(tasks, "revocations", peers.clone().enforce_revocations());
         Ok(Self {
             local_addr,
+            listener,
             dialler,
             peers,
             accepted: Mutex::new(receiver),
         })
+    }
+
+    /// Makes an endpoint that listens also accept the links that arrive for `service` at the machine's TCP port.
+    pub(crate) fn accept_tcp(&self, service: Service) {
+        let Some(socket) = self.listener.clone() else {
+            return;
+        };
+        let mut connections = self.router().accept(service);
+        let tasks = self.dialler.tasks.clone();
+        task::spawn(&self.dialler.tasks, "carriers", async move {
+            while let Some(incoming) = connections.recv().await {
+                let (path, remote) = incoming.path();
+                let socket = socket.clone();
+                let stop = tasks.token();
+                let carry = move |stream| socket.add_tcp(stream, path, remote, stop).1;
+                tasks.spawn("carrier", incoming.serve(carry));
+            }
+        });
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.dialler.router
     }
 
     /// What this node's own certificate states.
@@ -138,148 +144,46 @@ impl Endpoint {
     /// In TLS 1.3 the client finishes first. If the hub rejects our certificate, this call succeeds and the link
     /// then closes with [`CloseReason::Tls`].
     pub async fn connect_hub(&self, address: &str) -> Result<Link, LinkError> {
-        self.connect(address, HUB_NAME).await
+        self.dialler.connect(address, Service::Hub).await
     }
 
     /// Connects to the node `name` at `host:port`. Cancel-safe.
     pub async fn connect_node(&self, address: &str, name: &NodeName) -> Result<Link, LinkError> {
-        let link = self.connect(address, NODE_NAME).await?;
-        if link.peer() == name {
-            return Ok(link);
-        }
-        link.close("expected another node at this address");
-        metrics::count(metrics::DIALS_FAILED);
-        Err(LinkError::OtherNode(link.peer().clone()))
+        let link = self.connect_any(address).await?;
+        dialler::expect(link, name).inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
     }
 
-    /// Connects to any node at `host:port`. If the host has several addresses, picks one at random, because the
-    /// first one may be this node's. Cancel-safe.
+    /// Connects to any node at `host:port`. If the host has several addresses, picks one at random. Cancel-safe.
     pub(crate) async fn connect_any(&self, address: &str) -> Result<Link, LinkError> {
-        let remotes = tokio::net::lookup_host(address).await;
-        let mut remotes: Vec<_> = remotes.map_err(LinkError::Resolve)?.collect();
-        fastrand::shuffle(&mut remotes);
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        self.dial_any(remotes.into_iter(), NODE_NAME, deadline)
-            .await
-    }
-
-    /// Connects to the hub that the peer of `carrier` uses, through a tunnel that runs in `tasks`. Cancel-safe.
-    pub(crate) async fn connect_hub_through(
-        &self,
-        carrier: &Link,
-        tasks: &TaskGroup,
-    ) -> Result<Link, LinkError> {
-        // The tunnel's entrance is a loopback socket, which the dialler takes for the hub.
-        let entrance = async {
-            let dialler = (Ipv4Addr::LOCALHOST, self.dialler.local_addr()?.port());
-            let socket = tunnel::Socket::connect(dialler.into()).await?;
-            std::io::Result::Ok((socket.local_addr()?, socket))
-        };
-        let (address, socket) = entrance.await.map_err(LinkError::Resolve)?;
-        let opened = timeout(HANDSHAKE_TIMEOUT, carrier.open(StreamKind::Tunnel)).await;
-        let (send, recv) = opened.map_err(|_| LinkError::Timeout)??;
-        let (open, closed) = oneshot::channel::<()>();
-        let tunnel = task::spawn_guarded(tasks, "tunnel", async move {
-            tunnel::carry(socket, send, recv).await;
-            drop(open);
-        });
-        let address = address.to_string();
-        let link = tokio::select! {
-            link = self.connect_hub(&address) => link?,
-            _ = closed => return Err(LinkError::Rejected(format!("{} closed the tunnel", carrier.peer()))),
-        };
-        // The tunnel now ends when the link falls silent, so that calls can finish after the session has ended.
-        tunnel.disarm();
-        Ok(link)
+        self.dialler.connect(address, Service::Relay).await
     }
 
     /// Accepts the next link, or returns `None` after shutdown. Cancel-safe.
     pub async fn accept(&self) -> Option<Link> {
         self.accepted.lock().await.recv().await
     }
-
-    async fn connect(&self, address: &str, server_name: &str) -> Result<Link, LinkError> {
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        match timeout_at(deadline, tokio::net::lookup_host(address)).await {
-            Ok(Ok(remotes)) => self.dial_any(remotes, server_name, deadline).await,
-            Ok(Err(error)) => Err(LinkError::Resolve(error)),
-            Err(_) => Err(LinkError::Timeout),
-        }
-        .inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
-    }
-
-    /// Returns the first link that is established. If all fail, a failed handshake is reported rather than a timeout.
-    pub(super) async fn dial_any(
-        &self,
-        remotes: impl Iterator<Item = SocketAddr>,
-        server_name: &str,
-        deadline: Instant,
-    ) -> Result<Link, LinkError> {
-        let mut error = LinkError::Timeout;
-        let dial = |remote| self.dial(remote, server_name);
-        let dials = connect::first(remotes.collect(), dial, |new| {
-            if !matches!(error, LinkError::Handshake(_)) {
-                error = new;
-            }
-        });
-        let link = timeout_at(deadline, dials).await;
-        link.ok().flatten().ok_or(error)
-    }
-
-    async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, LinkError> {
-        let client = self.peers.tls.current().client.clone();
-        let connecting = self.dialler.connect_with(client, remote, server_name)?;
-        let connection = connecting.await.map_err(CloseReason::from)?;
-        self.peers.admit(connection).map_err(LinkError::Rejected)
-    }
 }
 
 fn bind(
     address: SocketAddr,
     server: Option<quinn::ServerConfig>,
-) -> Result<(quinn::Endpoint, SocketAddr), OpenError> {
-    #[cfg(feature = "simulation")]
-    if let Some(bound) = super::simulation::bind(address.port(), server.clone()) {
-        return Ok(bound);
-    }
+    tasks: &TaskGroup,
+) -> Result<(quinn::Endpoint, Arc<Socket>, SocketAddr), OpenError> {
     let failed = |source| OpenError::Bind { address, source };
-    let socket = UdpSocket::bind(address).map_err(failed)?;
-    let bound = socket.local_addr().map_err(failed)?;
-    let options = SockRef::from(&socket);
-    let resized = options.set_recv_buffer_size(SOCKET_BYTES);
-    if let Err(error) = resized.and(options.set_send_buffer_size(SOCKET_BYTES)) {
-        tracing::debug!(%error, "cannot enlarge the UDP socket buffers");
-    }
-    let runtime = Arc::new(BatchingRuntime);
-    let endpoint = quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime);
-    Ok((endpoint.map_err(failed)?, bound))
-}
-
-/// Lets the calls of a busy link share packets.
-#[derive(Debug)]
-struct BatchingRuntime;
-
-impl Runtime for BatchingRuntime {
-    fn new_timer(&self, at: std::time::Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(at)
-    }
-
-    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        tokio::spawn(batching(task));
-    }
-
-    fn wrap_udp_socket(&self, socket: UdpSocket) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
-        TokioRuntime.wrap_udp_socket(socket)
-    }
-
-    fn now(&self) -> std::time::Instant {
-        TokioRuntime.now()
-    }
+    let socket = net::bind_udp(address)
+        .and_then(Socket::new)
+        .map_err(failed)?;
+    let quic = net::start_quic(socket.clone(), server).map_err(failed)?;
+    let bound = quic.local_addr().map_err(failed)?;
+    tasks.spawn_permanent("endpoint", close_on_stop(quic.clone(), tasks.token()));
+    task::spawn_permanent(tasks, "aliases", socket.clone().expire_aliases());
+    Ok((quic, socket, bound))
 }
 
 /// Runs handshakes concurrently, so that a slow peer does not delay others.
 async fn accept_links(
     listener: quinn::Endpoint,
+    socket: Arc<Socket>,
     peers: Arc<Peers>,
     accepted: mpsc::Sender<Link>,
     tasks: TaskGroup,
@@ -299,9 +203,11 @@ async fn accept_links(
         };
         let peers = peers.clone();
         let accepted = accepted.clone();
+        let socket = socket.clone();
         task::spawn(&tasks, "handshake", async move {
             let remote = incoming.remote_address();
-            match handshake(incoming, &peers).await {
+            let remote = socket.carrier(remote).map_or(remote, |it| it.remote);
+            match handshake(incoming, &peers, &socket).await {
                 Ok(link) => drop(accepted.send(link).await),
                 Err(error) => {
                     metrics::link_rejected("handshake");
@@ -313,11 +219,15 @@ async fn accept_links(
     }
 }
 
-async fn handshake(incoming: Incoming, peers: &Peers) -> Result<Link, LinkError> {
+async fn handshake(
+    incoming: Incoming,
+    peers: &Peers,
+    socket: &Arc<Socket>,
+) -> Result<Link, LinkError> {
     let server = peers.tls.current().server.clone();
     let connecting = incoming.accept_with(server).map_err(CloseReason::from)?;
     match timeout(HANDSHAKE_TIMEOUT, connecting).await {
-        Ok(Ok(connection)) => peers.admit(connection).map_err(LinkError::Rejected),
+        Ok(Ok(connection)) => peers.admit(connection, socket).map_err(LinkError::Rejected),
         Ok(Err(error)) => Err(CloseReason::from(error).into()),
         Err(_) => Err(LinkError::Timeout),
     }

@@ -17,6 +17,7 @@ use super::{
     connection::{Link, WeakLink},
     identity::NodeIdentity,
     quota::Quotas,
+    socket::Socket,
     tls::TlsConfig,
 };
 use crate::{metrics, name::NodeName, task};
@@ -46,12 +47,20 @@ impl Peers {
     }
 
     /// Turns a connection that has completed its handshake into a link, or closes it.
-    pub(super) fn admit(&self, connection: quinn::Connection) -> Result<Link, String> {
-        self.register(connection.clone())
+    pub(super) fn admit(
+        &self,
+        connection: quinn::Connection,
+        socket: &Arc<Socket>,
+    ) -> Result<Link, String> {
+        self.register(connection.clone(), socket)
             .inspect_err(|reason| connection.close(VarInt::from_u32(1), reason.as_bytes()))
     }
 
-    fn register(&self, connection: quinn::Connection) -> Result<Link, String> {
+    fn register(
+        &self,
+        connection: quinn::Connection,
+        socket: &Arc<Socket>,
+    ) -> Result<Link, String> {
         let chain = connection
             .peer_identity()
             .and_then(|any| any.downcast().ok());
@@ -61,7 +70,7 @@ impl Peers {
             format!("the peer's certificate is not a node certificate: {problem}")
         })?;
         let quotas = self.quotas_of(&peer.name);
-        let link = Link::new(connection, peer, quotas).map_err(
+        let link = Link::new(connection, socket.clone(), peer, quotas).map_err(
             |_| "too many links use this node name. Give each node its own certificate.",
         )?;
         self.links.lock().push(OpenLink {

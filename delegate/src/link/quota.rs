@@ -16,7 +16,7 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
 /// Snapshots per peer: a quarter of the limit for all peers.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
-/// Tunnels per peer. A node uses one, and earlier ones stay open for their last calls.
+/// Tunnels per peer. A node keeps one open, and needs others briefly.
 const TUNNELS_MAX: usize = 8;
 
 /// Streams per peer that have their own connection to etcd: database snapshots and range streams. This is

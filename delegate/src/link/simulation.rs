@@ -1,28 +1,49 @@
-//! An in-memory network under the QUIC endpoints of simulated [`Process`]es. Only tests enable this module.
+//! An in-memory network with UDP and TCP for simulated [`Process`]es. Only tests enable this module.
 
 use std::{
     cell::RefCell,
     collections::BTreeMap,
     fmt,
     io::{self, IoSliceMut},
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
+    ops::Range,
     pin::Pin,
     sync::{Arc, Weak},
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
-use meridian_runtime::simulation::{Process, inherit};
+use futures_util::{StreamExt, stream::BoxStream};
+use meridian_runtime::{
+    connect::Stream,
+    simulation::{Process, inherit},
+};
 use parking_lot::Mutex;
 use quinn::{
-    AsyncTimer, AsyncUdpSocket, EndpointConfig, Runtime, ServerConfig, TokioRuntime,
-    TransportConfig, UdpPoller,
+    AsyncTimer, AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, TransportConfig, UdpPoller,
     udp::{RecvMeta, Transmit},
 };
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split},
+    sync::mpsc,
+    time::{Instant, Sleep, sleep, sleep_until},
+};
+use tokio_stream::wrappers::ReceiverStream;
 
-/// The first port for sockets that request none.
-const EPHEMERAL_PORT: u16 = 10_000;
+/// The ports for UDP sockets that request none.
+const UDP_PORTS: Range<u16> = 10_000..40_000;
+
+/// The source ports of TCP connections.
+const TCP_PORTS: Range<u16> = 40_000..u16::MAX;
+
+/// TCP's buffers, and the segments in flight.
+const TCP_BYTES: usize = 64 << 10;
+const SEGMENTS_MAX: usize = 1024;
+
+/// Linux's first timeouts for a SYN and for data. They double, and the sender gives up after a few.
+const SYN_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+const TRANSMISSIONS_MAX: u32 = 7;
 
 thread_local! {
     static NETWORK: RefCell<Option<Arc<Network>>> = const { RefCell::new(None) };
@@ -35,12 +56,116 @@ type Route = Box<dyn Fn(SocketAddr, SocketAddr) -> Option<Duration> + Send + Syn
 struct Network {
     route: Route,
     sockets: Mutex<BTreeMap<SocketAddr, Weak<Socket>>>,
+    listeners: Mutex<BTreeMap<SocketAddr, mpsc::Sender<(Stream, SocketAddr)>>>,
+    /// The load balancers, each with its backends.
+    balancers: Mutex<BTreeMap<SocketAddr, Vec<SocketAddr>>>,
+    /// How many ports each machine has taken.
+    ports: Mutex<BTreeMap<IpAddr, usize>>,
+}
+
+impl Network {
+    fn current() -> Option<(Arc<Self>, IpAddr)> {
+        Some((NETWORK.with_borrow(Clone::clone)?, Process::current()?.ip))
+    }
+
+    fn next_address(&self, ip: IpAddr, ports: Range<u16>) -> SocketAddr {
+        let mut taken = self.ports.lock();
+        let count = taken.entry(ip).or_default();
+        *count += 1;
+        SocketAddr::new(ip, ports.start + (*count % ports.len()) as u16)
+    }
+
+    /// Repeats a TCP segment until it passes. Returns its time of arrival, or `None` if the sender gives up.
+    async fn transmit(&self, from: SocketAddr, to: SocketAddr, wait: Duration) -> Option<Instant> {
+        for attempt in 0..TRANSMISSIONS_MAX {
+            match (self.route)(from, to) {
+                Some(delay) => return Some(Instant::now() + delay),
+                None => sleep(wait * (1 << attempt)).await,
+            }
+        }
+        None
+    }
+
+    async fn connect(self: Arc<Self>, ip: IpAddr, to: SocketAddr) -> io::Result<Stream> {
+        let from = self.next_address(ip, TCP_PORTS);
+        for (from, to) in [(from, to), (to, from)] {
+            let arrival = self.transmit(from, to, SYN_TIMEOUT).await;
+            sleep_until(arrival.ok_or(io::ErrorKind::TimedOut)?).await;
+        }
+        let (client, client_end) = duplex(TCP_BYTES);
+        let (server, server_end) = duplex(TCP_BYTES);
+        let backends = self.balancers.lock().get(&to).cloned();
+        if let Some(backend) = backends.and_then(fastrand::choice) {
+            self.clone().balance(server, to.ip(), backend);
+        } else {
+            let listener = self.listeners.lock().get(&to).cloned();
+            let accepted = listener.and_then(|it| it.try_send((Box::new(server), from)).ok());
+            accepted.ok_or(io::ErrorKind::ConnectionRefused)?;
+        }
+        let (from_client, to_client) = split(client_end);
+        let (from_server, to_server) = split(server_end);
+        // These are the kernels' work, which goes on when a process is frozen or killed.
+        tokio::spawn(self.clone().carry((from, from_client), (to, to_server)));
+        tokio::spawn(self.carry((to, from_server), (from, to_client)));
+        Ok(Box::new(client))
+    }
+
+    fn balance(self: Arc<Self>, mut client: DuplexStream, ip: IpAddr, backend: SocketAddr) {
+        tokio::spawn(async move {
+            let mut backend = self.connect(ip, backend).await?;
+            tokio::io::copy_bidirectional(&mut client, &mut backend).await
+        });
+    }
+
+    async fn carry(
+        self: Arc<Self>,
+        (from, mut reader): (SocketAddr, ReadHalf<DuplexStream>),
+        (to, mut writer): (SocketAddr, WriteHalf<DuplexStream>),
+    ) {
+        let (sender, mut in_flight) = mpsc::channel(SEGMENTS_MAX);
+        let sending = async move {
+            loop {
+                let mut segment = Vec::with_capacity(TCP_BYTES / 16);
+                let length = reader.read_buf(&mut segment).await.ok()?;
+                let arrival = self.transmit(from, to, RETRANSMISSION_TIMEOUT).await?;
+                sender.send((arrival, segment)).await.ok()?;
+                if length == 0 {
+                    return Some(());
+                }
+            }
+        };
+        let delivering = async move {
+            while let Some((arrival, segment)) = in_flight.recv().await {
+                sleep_until(arrival).await;
+                writer.write_all(&segment).await?;
+            }
+            writer.shutdown().await
+        };
+        let _ = tokio::join!(sending, delivering);
+    }
 }
 
 /// Gives the simulated processes of this thread a new network.
 pub fn install(route: Route) {
-    let sockets = Mutex::default();
-    NETWORK.set(Some(Arc::new(Network { route, sockets })));
+    NETWORK.set(Some(Arc::new(Network {
+        route,
+        sockets: Mutex::default(),
+        listeners: Mutex::default(),
+        balancers: Mutex::default(),
+        ports: Mutex::default(),
+    })));
+}
+
+/// Adds a TCP load balancer. It accepts every connection, and gives it to a random backend, even a dead one.
+pub fn add_balancer(address: SocketAddr, backends: Vec<SocketAddr>) {
+    if let Some(network) = NETWORK.with_borrow(Clone::clone) {
+        network.balancers.lock().insert(address, backends);
+    }
+}
+
+/// Whether a packet between these addresses belongs to a TCP connection.
+pub fn is_tcp(from: SocketAddr, to: SocketAddr) -> bool {
+    TCP_PORTS.contains(&from.port()) || TCP_PORTS.contains(&to.port())
 }
 
 /// Switches on the bug with this name in the simulated processes of this thread, or none.
@@ -59,29 +184,35 @@ pub(super) fn limit_streams(config: &mut TransportConfig) {
     }
 }
 
-/// Opens an endpoint at the address of the current process. Returns `None` outside a simulation.
-pub(super) fn bind(
-    port: u16,
-    server: Option<ServerConfig>,
-) -> Option<(quinn::Endpoint, SocketAddr)> {
-    let socket = open(port)?;
-    let address = socket.address;
+/// This and the next functions return `None` outside a simulation.
+pub(super) fn quic_settings() -> Option<(EndpointConfig, Arc<dyn Runtime>)> {
+    Network::current()?;
     let mut config = EndpointConfig::default();
     config.rng_seed(Some(std::array::from_fn(|_| fastrand::u8(..))));
-    let runtime = Arc::new(Simulated);
-    let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime);
-    Some((endpoint.expect("the socket has an address"), address))
+    Some((config, Arc::new(Simulated)))
 }
 
-fn open(port: u16) -> Option<Arc<Socket>> {
-    let process = Process::current()?;
-    let network = NETWORK.with_borrow(Clone::clone)?;
-    let mut sockets = network.sockets.lock();
-    let port = match port {
-        0 => EPHEMERAL_PORT + sockets.len() as u16,
-        port => port,
+pub(super) async fn connect_tcp(
+    addresses: &[SocketAddr],
+) -> Option<io::Result<(Stream, SocketAddr)>> {
+    let (network, ip) = Network::current()?;
+    let stream = network.connect(ip, addresses[0]).await;
+    Some(stream.map(|stream| (stream, addresses[0])))
+}
+
+pub(super) fn listen_tcp(address: SocketAddr) -> Option<BoxStream<'static, (Stream, SocketAddr)>> {
+    let (network, _) = Network::current()?;
+    let (sender, backlog) = mpsc::channel(SEGMENTS_MAX);
+    network.listeners.lock().insert(address, sender);
+    Some(ReceiverStream::new(backlog).boxed())
+}
+
+pub(super) fn bind_udp(port: u16) -> Option<Arc<dyn AsyncUdpSocket>> {
+    let (network, ip) = Network::current()?;
+    let address = match port {
+        0 => network.next_address(ip, UDP_PORTS),
+        port => SocketAddr::new(ip, port),
     };
-    let address = SocketAddr::new(process.ip, port);
     let socket = Arc::new(Socket {
         address,
         network: network.clone(),
@@ -92,47 +223,11 @@ fn open(port: u16) -> Option<Arc<Socket>> {
             reader: Waker::noop().clone(),
         }),
     });
-    sockets.insert(address, Arc::downgrade(&socket));
+    network
+        .sockets
+        .lock()
+        .insert(address, Arc::downgrade(&socket));
     Some(socket)
-}
-
-/// One end of a tunnel.
-pub(super) struct ConnectedSocket {
-    socket: Arc<Socket>,
-    remote: SocketAddr,
-}
-
-impl ConnectedSocket {
-    /// Returns `None` outside a simulation.
-    pub(super) fn open(mut remote: SocketAddr) -> Option<Self> {
-        let socket = open(0)?;
-        if remote.ip().is_loopback() {
-            remote.set_ip(socket.address.ip());
-        }
-        Some(Self { socket, remote })
-    }
-
-    pub(super) fn local_addr(&self) -> SocketAddr {
-        self.socket.address
-    }
-
-    pub(super) fn send(&self, contents: &[u8]) -> io::Result<()> {
-        self.socket.try_send(&Transmit {
-            destination: self.remote,
-            ecn: None,
-            contents,
-            segment_size: None,
-            src_ip: None,
-        })
-    }
-
-    pub(super) async fn recv(&self, packet: &mut [u8]) -> io::Result<usize> {
-        let mut meta = [RecvMeta::default()];
-        let mut buffers = [IoSliceMut::new(packet)];
-        std::future::poll_fn(|context| self.socket.poll_recv(context, &mut buffers, &mut meta))
-            .await?;
-        Ok(meta[0].len)
-    }
 }
 
 struct Socket {
@@ -161,7 +256,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, packet: &Transmit<'_>) -> io::Result<()> {
-        let Network { route, sockets } = &*self.network;
+        let Network { route, sockets, .. } = &*self.network;
         let target = sockets
             .lock()
             .get(&packet.destination)

@@ -23,8 +23,8 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// when it is used up. The limit on streams per link bounds the memory that these frames use.
 const UNMETERED_BYTES: usize = 4 << 10;
 
-/// More than the largest UDP packet of a link.
-pub(super) const PACKET_BYTES_MAX: usize = 2048;
+/// The largest frame of a [`StreamKind::Tunnel`].
+pub(super) const TUNNEL_FRAME_BYTES: usize = 16 << 10;
 
 // QUIC stream error codes.
 const CANCELLED: VarInt = VarInt::from_u32(1);
@@ -73,7 +73,7 @@ pub enum StreamKind {
     Neighbour = 23,
     /// The messages of a [`NeighbourChannel`](crate::NeighbourChannel).
     Channel = 24,
-    /// The packets of the peer's link to the home's hub.
+    /// A request about the installation, from a node that does not reach the hub's TCP port.
     Tunnel = 25,
     /// The times and authors of revisions.
     Stamps = 40,
@@ -121,7 +121,7 @@ impl StreamKind {
                 16 << 20
             }
             Self::Status | Self::Channel => 1 << 20,
-            Self::Tunnel => PACKET_BYTES_MAX,
+            Self::Tunnel => TUNNEL_FRAME_BYTES,
             _ => self.message_bytes_max(),
         }
     }

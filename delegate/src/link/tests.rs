@@ -322,7 +322,9 @@ async fn unresponsive_address_does_not_hide_the_next_one() {
     ];
     let endpoint = &pair.node.endpoint;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    let dialing = endpoint.dial_any(remotes.into_iter(), identity::HUB_NAME, deadline);
+    let dialing = endpoint
+        .dialler
+        .over_any_flow(remotes.into(), route::Service::Hub, deadline);
     let link = dialing.await.unwrap();
     assert_eq!(*link.peer(), node("us", "hub-1"));
 }

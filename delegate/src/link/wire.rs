@@ -225,9 +225,6 @@ pub struct MoveNotice {
     /// Whether the hub has read a record from its own cluster, and not only from peers.
     #[prost(bool, tag = "3")]
     pub is_confirmed: bool,
-    /// Whether the hub would carry a tunnel to the home.
-    #[prost(bool, tag = "4")]
-    pub offers_tunnel: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -266,7 +263,7 @@ pub struct NeighbourState {
     /// The position of the sender's replica, if it is loaded.
     #[prost(message, optional, tag = "3")]
     pub replica: Option<LogPosition>,
-    /// Whether the sender reaches a hub without a tunnel.
+    /// Whether the sender reaches a hub without a detour.
     #[prost(bool, tag = "4")]
     pub has_hub: bool,
     /// Whether the sender needs this link.

@@ -19,13 +19,12 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use super::{
-    session::{self, Carrier},
+    session,
     state::{DelegateEvent, HubEvent, NodeEvent, NodeState, SessionError, StreamEvent, TaskId},
     subscription,
 };
 use crate::{
     calls::client::LinkProvider,
-    host::TunnelTarget,
     link::{Link, wire::SubscribeRequest},
     machine::{
         Assignment, TICK, Term,
@@ -52,17 +51,6 @@ const LINGER_DELAY: Duration = Duration::from_secs(1);
 /// How long a node does not dial a delegate whose certificate has too few rights. The certificate may be replaced.
 const UNTRUSTED_DELAY: Duration = Duration::from_secs(30);
 
-/// The session that goes through a tunnel. The [`HubChooser`] does not know it, and keeps dialling all hubs.
-const TUNNEL: HubIndex = HubIndex(usize::MAX);
-const TUNNEL_LABEL: &str = "through a tunnel";
-
-/// How long a node is without a hub before it tries a tunnel. After a single fault, it finds one sooner.
-const TUNNEL_DELAY: Duration = Duration::from_millis(1500);
-const TUNNEL_RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// How long the offer of a tunnel counts. A node without a hub dials each standby several times meanwhile.
-const OFFER_VALIDITY: Duration = Duration::from_secs(2);
-
 pub(super) struct Driver {
     node: Arc<NodeState>,
     started: Instant,
@@ -75,10 +63,6 @@ pub(super) struct Driver {
     addresses: Vec<String>,
     sessions: BTreeMap<HubIndex, HubSession>,
     current_hub: Option<HubIndex>,
-    /// The [`Driver::dial_clock`] from which a tunnel may be opened.
-    tunnel_at: Duration,
-    /// The hub that last offered a tunnel, and the [`Driver::dial_clock`] at that time.
-    offer: Option<(HubIndex, Duration)>,
     delegate: Option<(NodeName, Task)>,
     /// The term in which this node is the delegate.
     delegate_term: watch::Sender<Option<Term>>,
@@ -163,8 +147,6 @@ impl Driver {
             addresses,
             sessions: BTreeMap::new(),
             current_hub: None,
-            tunnel_at: TUNNEL_DELAY,
-            offer: None,
             delegate: None,
             stream: None,
             attempt: None,
@@ -228,60 +210,18 @@ impl Driver {
             *self.node.links.last_hub_contact.lock() = Some(Instant::now());
         }
         self.leave_silent_former_hub();
-        self.check_tunnel();
+        self.node.neighbours.set_has_hub(self.has_direct_hub());
         self.step_hubs(hubs::Event::Tick);
         self.step_source(source::Event::Tick);
     }
 
-    /// Offers a direct link to other nodes, or uses one of theirs while there is none. A tunnel is never offered, so
-    /// tunnels cannot form a loop.
-    fn check_tunnel(&mut self) {
-        let direct = self.current_hub.filter(|index| *index != TUNNEL);
-        let leading = direct.filter(|index| self.phase(*index) == Some(SessionPhase::Leading));
-        let link = leading.and_then(|index| self.link(index));
-        (self.node.neighbours).set_hub(link.as_ref().map(Link::remote_address));
-        *self.node.local.host.tunnel_target.lock() = link.map(|link| TunnelTarget {
-            address: link.remote_address(),
-            is_sibling: link.peer().region == self.node.local.me.region,
-        });
-        let now = self.dial_clock();
-        match self.phase(TUNNEL) {
-            _ if leading.is_some() => self.tunnel_at = now + TUNNEL_DELAY,
-            Some(SessionPhase::Dialling | SessionPhase::Leading) => {}
-            // The home has moved. The next tunnel goes to the carrier's new hub.
-            Some(_) => self.abandon_hub(TUNNEL),
-            None if now < self.tunnel_at => {}
-            None => {
-                if let Some(carrier) = self.choose_carrier(now) {
-                    self.tunnel_at = now + TUNNEL_RETRY_DELAY;
-                    self.start_session(TUNNEL, Some(carrier));
-                }
-            }
-        }
-    }
-
-    fn choose_carrier(&self, now: Duration) -> Option<Carrier> {
-        let local = &self.node.local;
-        if self.node.links.own_hub.is_some() {
-            // Whether sites reach each other is an input of failover, so it must not depend on a gateway. The
-            // home's own hubs need no other site.
-            if local.host.topology().as_ref()?.home == local.me.region {
-                return None;
-            }
-        } else if let Some(neighbour) = self.node.neighbours.with_hub() {
-            return Some(Carrier::Neighbour(neighbour));
-        }
-        planted!(NoTunnelThroughSites, return None);
-        let offer = self.offer.filter(|(_, at)| now < *at + OFFER_VALIDITY);
-        // A former home that this node still uses is not dialled, and so makes no offer.
-        let hub = offer.map(|(hub, _)| hub).or(self.current_hub)?;
-        Some(Carrier::Site(self.address(hub).to_owned()))
-    }
-
-    fn address(&self, index: HubIndex) -> &str {
-        self.addresses
-            .get(index.0)
-            .map_or(TUNNEL_LABEL, String::as_str)
+    fn has_direct_hub(&self) -> bool {
+        let leads = |index: &HubIndex| self.phase(*index) == Some(SessionPhase::Leading);
+        let link = self
+            .current_hub
+            .filter(leads)
+            .and_then(|hub| self.link(hub));
+        link.is_some_and(|link| link.via().is_none())
     }
 
     /// The source chooser monitors a hub only while it leads. A former one may restart and lead again, and its address
@@ -395,10 +335,7 @@ impl Driver {
             return;
         };
         session.last_event = now;
-        let address = self
-            .addresses
-            .get(index.0)
-            .map_or(TUNNEL_LABEL, String::as_str);
+        let address = self.addresses[index.0].as_str();
         let is_current = self.current_hub == Some(index);
         let leads = is_current && session.phase == SessionPhase::Leading;
         match event {
@@ -409,10 +346,7 @@ impl Driver {
                 session.phase = SessionPhase::Leading;
                 session.link = Some(link);
                 session.epoch = epoch;
-                match index {
-                    TUNNEL => self.use_tunnel(),
-                    _ => self.step_hubs(hubs::Event::Up(index)),
-                }
+                self.step_hubs(hubs::Event::Up(index));
             }
             HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
@@ -448,10 +382,7 @@ impl Driver {
             }
             HubEvent::Down(error) => {
                 let event = match error {
-                    SessionError::NotHome { offers_tunnel } => {
-                        if offers_tunnel && index != TUNNEL {
-                            self.offer = Some((index, now));
-                        }
+                    SessionError::NotHome => {
                         *self.node.links.last_hub_contact.lock() = Some(Instant::now());
                         hubs::Event::NotHome(index)
                     }
@@ -558,7 +489,7 @@ impl Driver {
                 }
                 source::Command::DropHub => {
                     if let Some(index) = self.current_hub {
-                        tracing::warn!(address = self.address(index), "hub unresponsive");
+                        tracing::warn!(address = self.addresses[index.0], "hub unresponsive");
                         self.abandon_hub(index);
                     }
                 }
@@ -578,17 +509,10 @@ impl Driver {
         if self.phase(index) == Some(SessionPhase::Inactive) {
             return self.step_hubs(hubs::Event::NotHome(index));
         }
-        self.start_session(index, None);
-    }
-
-    fn start_session(&mut self, index: HubIndex, via: Option<Carrier>) {
-        let address = self.address(index).to_owned();
+        let address = self.addresses[index.0].clone();
         let (complaints, receiver) = watch::channel(Term::default());
         let task = self.spawn("hub session", |node, id| async move {
-            let Err(error) = match via {
-                Some(carrier) => session::connect_through(&node, id, carrier, receiver).await,
-                None => session::connect_to_hub(&node, id, &address, receiver).await,
-            };
+            let Err(error) = session::connect_to_hub(&node, id, &address, receiver).await;
             node.report(NodeEvent::Hub(id, HubEvent::Down(error))).await;
         });
         let session = HubSession {
@@ -603,19 +527,7 @@ impl Driver {
         self.sessions.insert(index, session);
     }
 
-    fn use_tunnel(&mut self) {
-        // The chooser must know that the former home is no longer in use.
-        if let Some(former) = self.current_hub {
-            self.abandon_hub(former);
-        }
-        self.use_hub(TUNNEL);
-    }
-
     fn use_hub(&mut self, index: HubIndex) {
-        if index != TUNNEL {
-            self.end_session(TUNNEL);
-            self.node.reported.lock().via = None;
-        }
         if let Some(former) = self.current_hub {
             if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
                 metrics::count(metrics::MOVES);

@@ -24,7 +24,7 @@ use crate::{
         },
     },
     machine::{
-        HEARTBEAT_INTERVAL, Term,
+        Term,
         hubs::{HANDSHAKE_INTERVAL, STANDBY_REDIAL_DELAY},
     },
     name::NodeName,
@@ -38,15 +38,8 @@ use crate::{
 /// about 6 KB/s.
 const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A path that carries only the hub's packets is left after so many heartbeats (2 s), if a neighbour has a better one.
-const UNACKNOWLEDGED_MAX: u32 = 10;
-
-/// A node that carries a tunnel to the home's hub.
-pub(super) enum Carrier {
-    Neighbour(Link),
-    /// The address of a hub that does not lead.
-    Site(String),
-}
+/// A path that carries only the hub's packets is replaced after so many heartbeats (1 s).
+const UNACKNOWLEDGED_MAX: u32 = 5;
 
 /// Connects to a hub and runs the session until it fails.
 pub(super) async fn connect_to_hub(
@@ -89,29 +82,6 @@ async fn hedge<F: Future>(handshake: impl Fn() -> F) -> F::Output {
     }
 }
 
-/// Like [`connect_to_hub`], through a tunnel to the hub of `carrier`. The session does not count as connected,
-/// so that a direct one to the same hub replaces it.
-pub(super) async fn connect_through(
-    node: &Arc<NodeState>,
-    id: TaskId,
-    carrier: Carrier,
-    complaints: watch::Receiver<Term>,
-) -> Result<Infallible, SessionError> {
-    let endpoint = &node.local.endpoint;
-    let tasks = &node.local.tasks;
-    let carrier = match carrier {
-        Carrier::Neighbour(link) => link,
-        Carrier::Site(address) => endpoint.connect_hub(&address).await?,
-    };
-    node.reported.lock().via = Some(carrier.peer().clone());
-    let link = endpoint.connect_hub_through(&carrier, tasks).await?;
-    let is_own_hub = node.links.own_hub.is_some() && *link.peer() == node.local.me;
-    if is_own_hub || node.connected_hubs.borrow().contains(link.peer()) {
-        return Err(SessionError::Duplicate);
-    }
-    join_hub(node, id, &link, complaints).await
-}
-
 async fn join_hub(
     node: &Arc<NodeState>,
     id: TaskId,
@@ -122,7 +92,7 @@ async fn join_hub(
     let mut control = open_control(node, link).await?;
     let welcome = match exchange_hello(node, &mut control).await? {
         Ok(welcome) => welcome,
-        Err(MoveNotice { offers_tunnel, .. }) => {
+        Err(_) => {
             // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it
             // detects that another site has taken over.
             if is_home(node) {
@@ -133,15 +103,13 @@ async fn join_hub(
                 let _ = exchange_hello(node, &mut control).await?;
             }
             link.close("this node needs the leading hub");
-            return Err(SessionError::NotHome { offers_tunnel });
+            return Err(SessionError::NotHome);
         }
     };
     let epoch = Epoch::new(welcome.epoch);
     if epoch < node.local.host.newest_epoch() {
         link.close("a newer epoch exists");
-        return Err(SessionError::NotHome {
-            offers_tunnel: false,
-        });
+        return Err(SessionError::NotHome);
     }
     node.local
         .relay()
@@ -186,8 +154,9 @@ async fn run_hub_session(
                     if std::mem::replace(&mut acknowledged, beat.acknowledged) != beat.acknowledged {
                         unacknowledged = 0;
                     }
-                    if unacknowledged > UNACKNOWLEDGED_MAX && node.links.own_hub.is_none() && node.neighbours.with_hub().is_some() {
-                        return Err(StreamError::Timeout(HEARTBEAT_INTERVAL * UNACKNOWLEDGED_MAX));
+                    if unacknowledged > UNACKNOWLEDGED_MAX {
+                        unacknowledged = 0;
+                        control.link.reroute();
                     }
                     report(HubEvent::Heartbeat { head: beat.revision(), lacks_lease: beat.lacks_lease }).await;
                 }
@@ -251,9 +220,7 @@ pub(super) async fn connect_to_delegate(
     }
     let mut control = open_control(node, &link).await?;
     let welcome = exchange_hello(node, &mut control).await?;
-    welcome.map_err(|_| SessionError::NotHome {
-        offers_tunnel: false,
-    })?;
+    welcome.map_err(|_| SessionError::NotHome)?;
     let _serving = serve_in_background(node, &link);
     node.report(NodeEvent::Delegate(id, DelegateEvent::Up(link.clone())))
         .await;
@@ -407,7 +374,7 @@ async fn serve_stream(
             site::serve(node.local.host.site(), &link, send, recv).await
         }
         (StreamKind::History, send, recv) => super::history::serve(&node, &link, send, recv).await,
-        (StreamKind::Neighbour | StreamKind::Channel | StreamKind::Tunnel, ..) => {
+        (StreamKind::Neighbour | StreamKind::Channel, ..) => {
             node.neighbours.serve(&link, accepted).await;
             Ok(())
         }

@@ -67,8 +67,6 @@ pub(super) struct NodeState {
 #[derive(Default)]
 pub(super) struct ReportedState {
     pub(super) hub: Option<NodeName>,
-    /// The neighbour or hub through which the node last tried to reach a hub, unless it has a direct link.
-    pub(super) via: Option<NodeName>,
     pub(super) head: Revision,
     pub(super) source: Source,
     pub(super) snapshot: Option<SnapshotProgress>,
@@ -133,7 +131,7 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("the hub does not lead")]
-    NotHome { offers_tunnel: bool },
+    NotHome,
     #[error("the delegate's certificate has fewer rights than this node's")]
     UntrustedDelegate,
     #[error("the hub was already connected under another address")]
@@ -224,6 +222,8 @@ impl NodeState {
     }
 
     pub(super) fn set_hub_link(&self, link: Option<Link>) {
+        let router = self.local.endpoint.router();
+        router.set_hub(link.as_ref(), &self.local.tasks);
         self.has_hub.send_replace(link.is_some());
         self.links.hub.send_replace(link);
     }

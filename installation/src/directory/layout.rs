@@ -1,9 +1,10 @@
 //! What one machine runs and whom it talks to, derived from the record.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use anyhow::{Result, ensure};
 use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
+use meridian_delegate::route::{Router, Service};
 use meridian_runtime::tls::Identity;
 use meridian_site::{FailoverConfig, Recovery, SiteConfig};
 
@@ -23,7 +24,16 @@ pub enum Layout {
     /// A machine of a site.
     Site(Box<SiteLayout>),
     /// Only a member of the arbiter.
-    Witness,
+    Witness(WitnessLayout),
+}
+
+/// A witness.
+#[derive(Clone, Debug)]
+pub struct WitnessLayout {
+    /// Its TCP port.
+    pub listen: SocketAddr,
+    /// Reaches the other machines.
+    pub router: Arc<Router>,
 }
 
 /// A node's links.
@@ -41,6 +51,8 @@ pub struct LinkLayout {
     pub advertise: String,
     /// The hubs of all sites by region, as `HOST:PORT`.
     pub hubs: BTreeMap<String, Vec<String>>,
+    /// Reaches the other machines.
+    pub router: Arc<Router>,
 }
 
 /// A machine of a site.
@@ -77,7 +89,15 @@ impl Layout {
         match self {
             Self::Gateway(links) => Some(links),
             Self::Site(site) => Some(&site.links),
-            Self::Standalone | Self::Witness => None,
+            Self::Standalone | Self::Witness(_) => None,
+        }
+    }
+
+    /// Returns the router of a machine in an installation.
+    pub fn router(&self) -> Option<&Arc<Router>> {
+        match self {
+            Self::Witness(witness) => Some(&witness.router),
+            Self::Standalone | Self::Gateway(_) | Self::Site(_) => Some(&self.links()?.router),
         }
     }
 
@@ -85,7 +105,7 @@ impl Layout {
     pub fn site(&self) -> Option<&SiteLayout> {
         match self {
             Self::Site(site) => Some(site),
-            Self::Standalone | Self::Gateway(_) | Self::Witness => None,
+            Self::Standalone | Self::Gateway(_) | Self::Witness(_) => None,
         }
     }
 
@@ -129,15 +149,18 @@ impl Directory {
         let record = &self.with_own_address(record)?;
         let me = self.own_entry(record)?;
         Ok(match me.role {
-            Role::Witness => Layout::Witness,
-            Role::Gateway => Layout::Gateway(self.links(record, me)),
+            Role::Witness => Layout::Witness(WitnessLayout {
+                listen: SocketAddr::new(me.listen, me.port),
+                router: self.router()?.clone(),
+            }),
+            Role::Gateway => Layout::Gateway(self.links(record, me)?),
             Role::Site => {
                 let member = SiteMember {
                     client: me.client_address(Kind::Site).parse()?,
                     dir: self.path("etcd"),
                 };
                 Layout::Site(Box::new(SiteLayout {
-                    links: self.links(record, me),
+                    links: self.links(record, me)?,
                     listen: SocketAddr::new(me.listen, me.port),
                     first_home: record.first.clone(),
                     state_dir: self.path("site"),
@@ -163,7 +186,7 @@ impl Directory {
         })
     }
 
-    fn links(&self, record: &Record, me: &Machine) -> LinkLayout {
+    fn links(&self, record: &Record, me: &Machine) -> Result<LinkLayout> {
         let mut hubs = BTreeMap::<_, Vec<_>>::new();
         for one in &record.machines {
             if one.role == Role::Site && (one.state.has_started || one == me) {
@@ -171,14 +194,16 @@ impl Directory {
                 site.push(one.address(one.port));
             }
         }
-        LinkLayout {
+        let relay_port = me.port + Service::Relay.offset();
+        Ok(LinkLayout {
             ca: self.path(LINK_ROOTS),
             identity: self.access().identity,
             members: Some(self.path(LINK_MEMBERS)),
-            listen: SocketAddr::new(me.listen, me.port + 1),
-            advertise: me.address(me.port + 1),
+            listen: SocketAddr::new(me.listen, relay_port),
+            advertise: me.address(relay_port),
             hubs,
-        }
+            router: self.router()?.clone(),
+        })
     }
 
     fn arbiter(&self, record: &Record) -> Result<Option<Cluster>> {
@@ -227,7 +252,12 @@ impl Directory {
             .filter(|old| is_member(old) && members.iter().all(|new| new.id() != old.id()))
             .map(Machine::member_name)
             .chain(record.former_peers(kind, &me.region));
-        let Access { ca, identity, .. } = self.access();
+        let Access {
+            ca,
+            identity,
+            router,
+            ..
+        } = self.access();
         Ok(Some(MemberConfig {
             launch: Launch {
                 kind,
@@ -246,6 +276,7 @@ impl Directory {
             removed: removed.collect(),
             restart_version: record.restart_version(kind),
             login: options.login,
+            router,
         }))
     }
 }

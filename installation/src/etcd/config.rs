@@ -3,8 +3,10 @@
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
+use meridian_delegate::route::Router;
 use meridian_home::cluster::Credentials;
 use meridian_runtime::{address::HostPort, tls::Identity};
 
@@ -95,6 +97,8 @@ pub struct MemberConfig {
     pub restart_version: i64,
     /// A user with the role root, if the cluster has users.
     pub login: Option<Credentials>,
+    /// Reaches the cluster's members.
+    pub router: Arc<Router>,
 }
 
 /// The settings of a member's process.
@@ -130,6 +134,7 @@ pub(crate) struct Access {
     pub(crate) ca: PathBuf,
     pub(crate) identity: Identity,
     pub(crate) login: Option<Credentials>,
+    pub(crate) router: Arc<Router>,
 }
 
 impl Members {
@@ -148,6 +153,7 @@ impl MemberConfig {
             ca: self.launch.ca.clone(),
             identity: self.launch.identity.clone(),
             login: self.login.clone(),
+            router: self.router.clone(),
         }
     }
 }

@@ -197,6 +197,8 @@ pub fn exec_if_child() -> io::Result<()> {
 pub(crate) struct StockEtcd {
     /// By the member's directory.
     prepared: Mutex<BTreeMap<PathBuf, Prepared>>,
+    /// The URL of the proxy through which a member of the arbiter reaches the others. A gateway has none.
+    proxy: Option<String>,
     tasks: TaskGroup,
 }
 
@@ -208,9 +210,10 @@ struct Prepared {
 
 impl StockEtcd {
     /// Connections run in `tasks`.
-    pub(crate) fn new(tasks: TaskGroup) -> Self {
+    pub(crate) fn new(proxy: Option<String>, tasks: TaskGroup) -> Self {
         Self {
             prepared: Mutex::default(),
+            proxy,
             tasks,
         }
     }
@@ -272,7 +275,11 @@ impl Etcd for StockEtcd {
             format!("--initial-cluster-state={state}"),
             format!("--initial-cluster-token={}", cluster_token()),
         ];
-        let child = ChildProcess::spawn(launch, self.prepared(launch)?, &flags);
+        let proxy = self
+            .proxy
+            .as_deref()
+            .filter(|_| launch.kind == Kind::Arbiter);
+        let child = ChildProcess::spawn(launch, self.prepared(launch)?, &flags, proxy);
         Ok(Box::new(child.with_context(|| {
             format!("cannot start etcd in {}", member_dir(launch).display())
         })?))
@@ -353,6 +360,7 @@ impl ChildProcess {
         launch: &Launch,
         Prepared { lock, binary }: Prepared,
         cluster_flags: &[String],
+        proxy: Option<&str>,
     ) -> io::Result<Self> {
         let dir = member_dir(launch);
         let log_path = dir.join("etcd.log");
@@ -377,6 +385,7 @@ impl ChildProcess {
             .args(launch.arguments(minor, database_bytes, socket_dir))
             // The arbiter has two keys. Further threads would only be woken to look for work.
             .envs((launch.kind == Kind::Arbiter).then_some(("GOMAXPROCS", "1")))
+            .envs(proxy.map(|url| ("HTTPS_PROXY", url)))
             .stdin(lock)
             .stdout(Stdio::null())
             .stderr(log.try_clone()?)

@@ -147,7 +147,7 @@ impl State {
         };
         let is_reachable = self.hosts[from].side == self.hosts[hub].side;
         is_reachable.then(|| {
-            run.spawn(async move { server.respond(&key, ip_address(from), request).await })
+            run.spawn(async move { server.respond(&key, Some(ip_address(from)), request).await })
         })
     }
 

@@ -51,6 +51,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
         HubRequest::Renew,
         HubRequest::Outlook,
         HubRequest::Move(Address {
+            site_address: None,
             host: caller.host.clone(),
             listen: caller.listen,
         }),

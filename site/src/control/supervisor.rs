@@ -117,7 +117,7 @@ impl Supervisor {
             let is_replacing = was_waiting && role == ElectionRole::Candidate;
             if candidacy.deposes && is_replacing && self.siblings.elected().is_some() {
                 tracing::warn!(
-                    "replacing the elected hub: more nodes reach this hub. Check the other hub's UDP port"
+                    "replacing the elected hub: more nodes reach this hub. Check the other hub's port"
                 );
             }
             self.set_problem(match &result {

@@ -4,6 +4,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::future::join_all;
+use meridian_delegate::link::simulation::is_tcp;
 use meridian_home::{CallError, Method, cluster::WriteOp};
 use meridian_keyspace::LeaseId;
 use meridian_runtime::simulation::Process;
@@ -33,6 +34,8 @@ pub(super) enum Fault {
     FreezeWithWrite(usize),
     /// Nothing reaches the port on which the hub accepts nodes.
     BlockPort,
+    /// Only TCP passes to and from the region.
+    BlockUdp,
     CutHubFromEtcd,
     /// All hubs and the cluster.
     CrashSite,
@@ -85,6 +88,7 @@ impl Setup {
             home_lease: ms([2_000, 2_000, 5_000][random.usize(..3)]),
             round_trip: ms([4, 20, 80, 160][random.usize(..4)]),
             pace: Some(ms(400)),
+            has_balancers: random.u8(..4) == 0,
         }
     }
 }
@@ -100,7 +104,7 @@ impl Fault {
             slow,
             EtcdFault::Unreliable,
         ][random.usize(..4)];
-        match random.u8(..25) {
+        match random.u8(..26) {
             0 | 1 => Self::CrashHub,
             2 => Self::RestartHub,
             3 | 4 => Self::FreezeHub,
@@ -119,6 +123,7 @@ impl Fault {
                 reuse: [None, Some(Reuse::LeaseExpiry), Some(Reuse::Delete)][random.usize(..3)],
             }),
             20..24 => Self::SwitchOver(0),
+            24 => Self::BlockUdp,
             _ => Self::FailOver,
         }
     }
@@ -132,6 +137,7 @@ impl Fault {
             Self::CrashHub | Self::RestartHub | Self::FreezeHub | Self::CutHubFromEtcd => {
                 setup.hubs > 1 || tolerates_site
             }
+            Self::BlockUdp => true,
             Self::BlockPort => setup.hubs > 1 || !is_home,
             Self::CrashSite | Self::Isolate | Self::Etcd(EtcdFault::Down | EtcdFault::Stalled) => {
                 tolerates_site
@@ -175,6 +181,10 @@ impl Fault {
                 return log_outcome(freeze_with_write(world, hub, to).await);
             }
             Self::BlockPort => network.cut(move |_, to| (to.ip(), to.port()) == (ip, HUB_PORT)),
+            Self::BlockUdp => network.cut(move |from, to| {
+                let crosses = (region_of(from) == site) != (region_of(to) == site);
+                crosses && !is_tcp(from, to) && [from.port(), to.port()].contains(&HUB_PORT)
+            }),
             Self::CutHubFromEtcd => {
                 network.cut(move |from, to| (from.ip(), to) == (ip, etcd_address))
             }

@@ -1,12 +1,18 @@
 //! A region keeps working when its way to the log or to the home is slow or broken.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use meridian_delegate::{PeerStatus, Transport, link::simulation::is_tcp};
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use super::{
     Checked, SMALL,
     faults::Fault,
     ms,
     network::region_of,
+    node::Node,
+    routes::balancer,
     scenario,
     world::{AP, EU, Mode, SA, Setup, US, World},
 };
@@ -64,7 +70,7 @@ fn region_follows_a_switchover_to_a_site_that_it_cannot_reach() {
 }
 
 #[test]
-fn tunnel_does_not_carry_another_tunnel() {
+fn detour_has_only_one_region_in_between() {
     scenario(THREE_SITES, async |world| {
         let _cuts = [
             Fault::Partition(EU).inject(world, US).await,
@@ -84,6 +90,139 @@ fn tunnel_does_not_carry_another_tunnel() {
         drop(cut);
         world.settle().await
     });
+}
+
+#[test]
+fn link_uses_tcp_while_udp_is_blocked_and_returns_without_an_interruption() {
+    for round_trip in [ms(20), ms(220)] {
+        scenario(
+            Setup {
+                round_trip,
+                ..THREE_SITES
+            },
+            async |world| {
+                let blocked = Fault::BlockUdp.inject(world, EU).await;
+                world
+                    .until("eu uses TCP", || uses(world, Transport::Tcp))
+                    .await?;
+                world.settle().await?;
+                assert_eq!(via(world, EU), None);
+                let hub = world.hub(EU).site().unwrap().node().has_hub();
+                drop(blocked);
+                world
+                    .until("eu uses UDP", || uses(world, Transport::Udp))
+                    .await?;
+                sleep(ms(15_000)).await;
+                assert!(!hub.has_changed().unwrap(), "the session has ended");
+                assert_eq!(world.home(), Some(US));
+                Ok(())
+            },
+        );
+    }
+}
+
+#[test]
+fn dead_flows_are_replaced() {
+    scenario(SMALL, async |world| {
+        let flows = Arc::new(Mutex::new(BTreeSet::new()));
+        let seen = flows.clone();
+        let recording = world.network.cut(move |from, to| {
+            seen.lock().insert((from, to));
+            false
+        });
+        sleep(ms(5_000)).await;
+        drop(recording);
+        let _dead = world.network.cut(move |from, to| {
+            region_of(from) != region_of(to)
+                && (is_tcp(from, to) || flows.lock().contains(&(from, to)))
+        });
+        world.resumes(|_| true).await?;
+        world.settle().await
+    });
+}
+
+const BEHIND_BALANCERS: Setup = Setup {
+    sites: 2,
+    hubs: 3,
+    has_balancers: true,
+    round_trip: ms(80),
+    ..THREE_SITES
+};
+
+#[test]
+fn standby_reaches_the_home_through_the_witness() {
+    scenario(BEHIND_BALANCERS, async |world| {
+        let cut = Fault::Partition(EU).inject(world, US).await;
+        let uses_witness = || via(world, EU).as_deref() == Some("arbiter/witness");
+        world.until("eu uses the witness", uses_witness).await?;
+        world.settle().await?;
+        drop(cut);
+        world
+            .until("eu has a direct link", || via(world, EU).is_none())
+            .await?;
+        assert_eq!(world.home(), Some(US));
+        Ok(())
+    });
+}
+
+#[test]
+fn loss_of_the_machine_in_the_middle_does_not_move_the_home() {
+    for is_silent in [false, true] {
+        scenario(BEHIND_BALANCERS, async |world| {
+            let elected = world.hub(US).ip;
+            let middle = world.hubs_of(US).find(|hub| hub.ip != elected).unwrap();
+            let only = middle.ip;
+            let forced = world.network.cut(move |from, to| {
+                from.ip() == balancer(US).ip() && region_of(to) == US && to.ip() != only
+            });
+            world.resumes(|_| true).await?;
+            world.settle().await?;
+            assert_eq!(world.hub(US).ip, elected);
+            drop(forced);
+            let session = world.hub(EU).site().unwrap().node().has_hub();
+            let _lost = if is_silent {
+                middle.freeze()
+            } else {
+                middle.crash()
+            };
+            world.resumes(|node| node.ip != only).await?;
+            sleep(ms(10_000)).await;
+            assert!(
+                is_silent || !session.has_changed().unwrap(),
+                "the link has not migrated"
+            );
+            assert_eq!(world.home(), Some(US));
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn load_balancer_that_accepts_does_not_hide_the_loss_of_its_site() {
+    let setup = Setup {
+        mode: Mode::Continue,
+        ..BEHIND_BALANCERS
+    };
+    scenario(setup, async |world| {
+        let lost = tokio::time::Instant::now();
+        let _frozen: Vec<_> = world.hubs_of(US).map(Node::freeze).collect();
+        world
+            .until("eu takes over", || world.home() == Some(EU))
+            .await?;
+        assert!(lost.elapsed() < ms(3_500), "{:?}", lost.elapsed());
+        world.resumes(|node| node.region != US).await
+    });
+}
+
+/// Whether the link from `EU` to the home uses `transport`.
+fn uses(world: &World, transport: Transport) -> bool {
+    let status = world.hub(EU).site().unwrap().node().status();
+    let is_hub = |peer: &&PeerStatus| Some(&peer.peer) == status.hub.as_ref();
+    status
+        .peers
+        .iter()
+        .find(is_hub)
+        .is_some_and(|peer| peer.transport == transport)
 }
 
 /// The node that carries the link of `site` to the home.

@@ -113,7 +113,7 @@ impl Network {
         }
     }
 
-    /// The delay of a UDP packet, or `None` if it is lost.
+    /// The delay of a packet, or `None` if it is lost.
     pub(super) fn route(&self, from: SocketAddr, to: SocketAddr) -> Option<Duration> {
         let is_wan = region_of(from) != region_of(to);
         let (loss, delay) = self

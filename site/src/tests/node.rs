@@ -9,7 +9,7 @@ use std::{
 
 use meridian_delegate::{
     Components, Congestion, Host, HubConfig, LinkConfig, NodeConfig, NodeName, ReplicaSource,
-    link::WINDOW_BYTES,
+    link::WINDOW_BYTES, route::Router,
 };
 use meridian_engine::{DerivedState, Engine, EngineConfig};
 use meridian_keyspace::{Fingerprint, SharedKeyspace};
@@ -72,6 +72,7 @@ impl Installer {
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
             failure_grace: ms(0),
+            router: Default::default(),
         };
         (dir.join("state"), link)
     }
@@ -88,6 +89,8 @@ fn seeded_key() -> KeyPair {
 pub(super) trait Environment: Send + Sync {
     /// The addresses of the hubs in regions other than `except`.
     fn hubs(&self, except: Option<usize>) -> Vec<String>;
+    /// Opens the node's TCP port.
+    fn router(&self, node: &Node, tasks: &TaskGroup) -> Arc<Router>;
     /// Whether the process of the hub at `address` exists, even if it is frozen.
     fn has_process(&self, address: &str) -> bool;
     fn site(&self, node: &Node, tasks: &TaskGroup) -> (SiteConfig, Clusters);
@@ -257,12 +260,16 @@ impl Node {
         let (Some(environment), tasks) = (self.environment.upgrade(), &running.tasks) else {
             return;
         };
+        let link = LinkConfig {
+            router: environment.router(&self, tasks),
+            ..self.link.clone()
+        };
         let uplink = NodeConfig {
             me: self.name.clone(),
             hubs: environment.hubs(self.is_hub.then_some(self.region)),
             listen: Some(SocketAddr::new(self.ip, UPLINK_PORT)),
             advertise: None,
-            link: self.link.clone(),
+            link: link.clone(),
             window_bytes: LOG_WINDOW_BYTES,
         };
         let (home, log, host, reset_log): (_, _, _, Box<dyn Fn() + Send>) = if self.is_hub {
@@ -270,7 +277,7 @@ impl Node {
                 me: self.name.clone(),
                 listen: SocketAddr::new(self.ip, HUB_PORT),
                 certificate_users: Vec::new(),
-                link: self.link.clone(),
+                link: link.clone(),
                 window_bytes: LOG_WINDOW_BYTES,
             };
             let (config, clusters) = environment.site(&self, tasks);

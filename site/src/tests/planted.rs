@@ -90,7 +90,7 @@ bugs! {
     FetchesOwnWritesAgain in former_home_continues_the_log_after_its_own_writes,
     GivesUpBeforeTheHub in subscriber_waits_for_a_hub_with_slow_history,
     RetriesWithSameTimeout in subscriber_waits_longer_after_each_stall,
-    NoTunnelThroughSites in region_reaches_the_home_through_another_site,
+    NoDetours in region_reaches_the_home_through_another_site,
 }
 
 const SYNCHRONOUS: Setup = Setup {
@@ -225,7 +225,7 @@ impl Bug {
                 },
                 STALE_READ,
             ),
-            Self::NoTunnelThroughSites => (SYNCHRONOUS, "during Partition"),
+            Self::NoDetours => (SYNCHRONOUS, "during Partition"),
             Self::TrustsReplicaUntilServing => (SMALL, "sa drops the lost write"),
             Self::FetchesOwnWritesAgain => (SMALL, "fetched its own writes"),
             Self::GivesUpBeforeTheHub | Self::RetriesWithSameTimeout => {
@@ -412,7 +412,7 @@ impl Bug {
                 drop(frozen);
                 tolerate(world, Fault::BlockPort, US).await
             }
-            Self::NoTunnelThroughSites => tolerate(world, Fault::Partition(SA), US).await,
+            Self::NoDetours => tolerate(world, Fault::Partition(SA), US).await,
             Self::TrustsReplicaUntilServing => {
                 super::moves::restore_home_past_its_copies(world).await
             }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_delegate::route::Router;
 use meridian_embedded::MemoryDisk;
 use meridian_engine::{DerivedState, Engine};
 use meridian_home::{Durability, cluster::Cluster};
@@ -24,6 +25,7 @@ use super::{
     ms,
     network::{Heal, Network},
     node::{Environment, HUB_PORT, Installer, Node},
+    routes::passes_firewall,
 };
 use crate::{
     Clusters, FailoverConfig, MoveProgress, MoveRequest, MoveStep, SiteConfig, SiteStatus, Stage,
@@ -62,6 +64,8 @@ pub(super) struct Setup {
     pub(super) hubs: u8,
     pub(super) mode: Mode,
     pub(super) has_arbiter: bool,
+    /// Whether only TCP to one load balancer per site passes between the regions. A witness then carries links too.
+    pub(super) has_balancers: bool,
     pub(super) home_lease: Duration,
     pub(super) round_trip: Duration,
     /// The average time between two random calls at each node. `None` for no such calls.
@@ -94,7 +98,9 @@ impl World {
         let installer = Installer::new();
         let routes = network.clone();
         meridian_delegate::link::simulation::install(Box::new(move |from, to| {
-            routes.route(from, to)
+            routes
+                .route(from, to)
+                .filter(|_| !setup.has_balancers || passes_firewall(from, to))
         }));
         let etcd =
             |region: usize| Etcd::start(format!("{}-etcd", REGIONS[region]), region, &network);
@@ -118,6 +124,9 @@ impl World {
             started: Instant::now(),
             installer,
         });
+        if setup.has_balancers {
+            world.start_balancers();
+        }
         world.nodes.iter().for_each(Node::update);
         world
     }
@@ -430,6 +439,10 @@ impl Environment for World {
             .filter(|node| node.is_hub && Some(node.region) != except);
         hubs.map(|hub| SocketAddr::new(hub.ip, HUB_PORT).to_string())
             .collect()
+    }
+
+    fn router(&self, node: &Node, tasks: &TaskGroup) -> Arc<Router> {
+        self.open_router(node.ip, tasks)
     }
 
     fn has_process(&self, address: &str) -> bool {

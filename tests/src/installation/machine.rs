@@ -21,7 +21,7 @@ use crate::{
     pki::{Authority, NodeCertificate},
     plain_http::{self, admin_json},
     wait::{TIMEOUT, eventually, poll, within},
-    wan::{Host, Port, TcpWan, UdpWan},
+    wan::{Host, Port, UdpWan},
 };
 
 /// Longer than any command waits for another machine while there is little data.
@@ -71,7 +71,7 @@ pub struct Machine {
     pub(super) has_users: bool,
     /// The URL of the first member of its site's external cluster.
     pub(super) external: Option<String>,
-    pub(super) emulated: Option<(Host, Option<TcpWan>)>,
+    pub(super) emulated: Option<Host>,
 }
 
 impl Machine {
@@ -83,7 +83,7 @@ impl Machine {
         new.retain(|table, _| match self.role {
             Role::Site => true,
             Role::Gateway => !["archive", "etcd", "home", "hub", "move"].contains(&table),
-            Role::Witness => false,
+            Role::Witness => table == "admin",
         });
         let mut all = fs::read_to_string(self.process.file())?.parse()?;
         merge(&mut all, new);
@@ -120,7 +120,13 @@ impl Machine {
         self.kill().await?;
         let file = self.dir.join("installation.json");
         let mut record: Value = serde_json::from_slice(&fs::read(&file)?)?;
-        record["machines"][hub.number]["port"] = DETOUR_PORT.into();
+        // It asks only this entry for the record. Under another name, that does not pass through the link either.
+        let machines = record["machines"].as_array_mut().context("no machines")?;
+        let mut stand_in = machines[hub.number].clone();
+        stand_in["name"] = "stand-in".into();
+        stand_in["port"] = DETOUR_PORT.into();
+        machines[hub.number]["state"]["has_started"] = false.into();
+        machines.push(stand_in);
         fs::write(file, record.to_string())?;
         let [detour, private] = [DETOUR_PORT, PRIVATE_PORT].map(|port| (hub.address, port).into());
         let proxy = UdpWan::start_at(detour, private, 0)?;
@@ -140,29 +146,27 @@ impl Machine {
     }
 
     /// Puts the machine behind the emulator, as if behind a NAT.
-    pub(super) async fn emulate(&mut self, host: Host) -> Result<()> {
+    pub(super) async fn emulate(&mut self, mut host: Host) -> Result<()> {
         let at = |port| SocketAddr::from((self.address, port));
         let private = at(PRIVATE_PORT);
-        let mut tcp = None;
         match self.role {
             Role::Site => {
-                host.expose(Port::Hub, at(HUB_PORT), private)?;
-                tcp = Some(TcpWan::start_at(at(HUB_PORT), private, 0).await?);
+                host.expose(Port::Hub, at(HUB_PORT), private).await?;
                 self.set(&format!("hub.listen = '{private}'"))?;
             }
             Role::Gateway => {
-                host.expose(Port::Relay, at(RELAY_PORT), private)?;
+                host.expose(Port::Relay, at(RELAY_PORT), private).await?;
                 self.set(&format!("link.listen = '{private}'"))?;
             }
             Role::Witness => {}
         }
-        self.emulated = Some((host, tcp));
+        self.emulated = Some(host);
         Ok(())
     }
 
-    /// Controls the machine's links. Its TCP connections, for the list of machines and to the arbiter, are not affected.
+    /// Controls the machine's links. Its connections for the list of machines and to the arbiter are not affected.
     pub fn wan(&self) -> &Host {
-        &self.emulated.as_ref().expect("the plan has a WAN").0
+        self.emulated.as_ref().expect("the plan has a WAN")
     }
 
     /// Starts the node. It does not wait until the node is ready.

@@ -26,12 +26,14 @@ use crate::process::stdout_of;
 const ISOLATED: &str = "MERIDIAN_ISOLATED";
 
 /// Host `n` is in region `n % 4`.
-const REGIONS: [&str; 4] = ["us", "eu", "ap", "sa"];
+pub(super) const REGIONS: [&str; 4] = ["us", "eu", "ap", "sa"];
 
-/// The test's index among the router's ports. Three hosts per region come first.
-const TEST: usize = 3 * REGIONS.len();
+/// The router's ports are three machines per region, a load balancer per region, and the test.
+const BALANCERS: usize = 3 * REGIONS.len();
+const TEST: usize = BALANCERS + REGIONS.len();
 
 const MTU: usize = 1_500;
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 const IN_FLIGHT_PACKETS_MAX: usize = 10_000;
 
@@ -39,13 +41,23 @@ const IN_FLIGHT_PACKETS_MAX: usize = 10_000;
 pub(crate) fn host(region: &str, number: usize) -> Result<usize> {
     let first = REGIONS.iter().position(|name| *name == region);
     let host = first.map(|first| first + number * REGIONS.len());
-    host.filter(|host| *host < TEST)
+    host.filter(|host| *host < BALANCERS)
         .with_context(|| format!("the network has no host {number} in {region}"))
 }
 
 /// Returns a host's address. Loopback addresses need no TLS, and also work without namespaces.
 pub(crate) fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(127, 100 + host as u8, 0, 1)
+}
+
+/// Returns a host's second address. Unlike the first, etcd reaches it through a proxy if it has one.
+pub(crate) fn private_address(host: usize) -> Ipv4Addr {
+    Ipv4Addr::new(10, 100 + host as u8, 0, 1)
+}
+
+/// Returns the host of a region's load balancer.
+pub(super) fn balancer(region: &str) -> Result<usize> {
+    Ok(BALANCERS + host(region, 0)?)
 }
 
 /// Returns `command`, changed to run in the host's namespace.
@@ -59,6 +71,8 @@ pub(crate) fn in_namespace(host: usize, command: &Command) -> Command {
 /// Controls the router, which runs until the process exits.
 #[derive(Clone, Debug, Default)]
 pub struct Network {
+    /// Whether only TCP to the load balancers passes between regions.
+    pub(super) has_firewall: Arc<AtomicBool>,
     is_hub_blocked: Arc<[AtomicBool; TEST]>,
     loss_percent: Arc<[[AtomicU8; TEST]; TEST]>,
 }
@@ -124,12 +138,13 @@ impl Network {
             let queue = queue.clone();
             let loss = network.loss_percent.clone();
             let blocked = network.is_hub_blocked.clone();
+            let has_firewall = network.has_firewall.clone();
             thread::spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(seed ^ from as u64);
                 let mut packet = [0; MTU];
                 while let Ok(length) = ports[from].recv(&mut packet) {
                     let to = usize::from(packet[17].wrapping_sub(100));
-                    if to > TEST || packet[16..20] != address(to).octets() {
+                    if to > TEST || !matches!(packet[16..20], [10 | 127, _, 0, 1]) {
                         continue;
                     }
                     let is_client = from == TEST || to == TEST;
@@ -138,9 +153,15 @@ impl Network {
                     }
                     // The protocol, and the destination port after a header without options.
                     let is_for_hub = packet[9] == UDP && packet[22..24] == HUB_PORT.to_be_bytes();
+                    let is_balancer = |host, port: &[u8]| {
+                        host >= BALANCERS && packet[9] == TCP && port == HUB_PORT.to_be_bytes()
+                    };
+                    let is_permitted = !has_firewall.load(Ordering::Relaxed)
+                        || is_balancer(from, &packet[20..22])
+                        || is_balancer(to, &packet[22..24]);
                     if is_client || from % REGIONS.len() == to % REGIONS.len() {
                         drop(ports[to].send(&packet[..length]));
-                    } else if !(is_for_hub && blocked[to].load(Ordering::Relaxed)) {
+                    } else if is_permitted && !(is_for_hub && blocked[to].load(Ordering::Relaxed)) {
                         let due = Instant::now() + delay;
                         drop(queue.try_send((due, to, packet[..length].to_vec())));
                     }
@@ -177,8 +198,10 @@ fn create_port(port: usize) -> Result<Iface> {
          ip address add 127.0.0.1/32 dev lo
          echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
          ip address add {}/8 dev wan scope global
+         ip address add {}/8 dev wan
          ip link set wan mtu {MTU} txqueuelen {IN_FLIGHT_PACKETS_MAX} up",
-        address(port)
+        address(port),
+        private_address(port)
     ));
     if port != TEST {
         let name = format!("host-{port}");

@@ -39,6 +39,8 @@ pub struct Plan {
     /// The emulator's seed.
     pub seed: u64,
     pub hosts: Option<Hosts>,
+    /// Whether the `hosts` are behind the test's [`Balancers`](super::Balancers).
+    pub has_balancers: bool,
     /// For [`Machine::set`] on all machines.
     pub settings: Vec<String>,
     /// Enables authentication in the external clusters. Hubs log in as [`NODE_USER`](super::NODE_USER), and clients as root.

@@ -1,10 +1,10 @@
 //! An emulated WAN between processes that all know each other under the same addresses.
 //!
 //! The mesh listens at those addresses. It finds out which process has sent a datagram, and gives each pair of a sender
-//! and a port its own [`UdpWan`].
+//! and a port its own [`UdpWan`]. The links that use TCP get a [`TcpWan`] with the same conditions.
 
 use std::{
-    collections::{HashMap, HashSet, hash_map::Entry},
+    collections::{HashMap, HashSet},
     fs,
     net::SocketAddr,
     path::PathBuf,
@@ -12,18 +12,27 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicU32, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use anyhow::Result;
+use prost::Message;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
 
 use super::{
-    Conditions, Gate, UdpWan, Volume,
+    Conditions, Gate, TcpWan, UdpWan, Volume,
     model::Directions,
     queue::{ReceiveBuffer, Socket},
     udp::{lock, spawn},
 };
 
-/// A UDP port of a node.
+/// A source port that was silent for this long may belong to another process now.
+const PORT_REUSE_DELAY: Duration = Duration::from_secs(1);
+
+/// A port of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Port {
     Hub,
@@ -43,21 +52,24 @@ struct State {
     /// Pairs of a sender and a receiver.
     cuts: HashSet<(usize, usize)>,
     paths: HashMap<Route, UdpWan>,
-    /// The owner of each source port. Any start of a process empties it.
-    senders: HashMap<u16, Option<usize>>,
+    tcp_paths: HashMap<Route, TcpWan>,
+    /// The owner of each source port, and its last use. Any start of a process empties it.
+    senders: HashMap<u16, (Option<usize>, Instant)>,
     pids: Vec<u32>,
 }
 
 #[derive(Debug)]
 struct HostState {
     region: String,
+    name: String,
+    is_exposed: bool,
     pid: Arc<AtomicU32>,
     uplink: Directions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Route {
-    /// `None` for a process that is not a host, such as a command.
+    /// `None` for a process that is not a host, such as a command, and for TCP that carries no link.
     from: Option<usize>,
     to: usize,
     port: Port,
@@ -72,10 +84,12 @@ impl Mesh {
     }
 
     /// Adds the process whose current id is in `pid`.
-    pub fn add(&self, region: &str, pid: Arc<AtomicU32>, uplink: Conditions) -> Host {
+    pub fn add(&self, region: &str, name: &str, pid: Arc<AtomicU32>, uplink: Conditions) -> Host {
         let hosts = &mut lock(&self.0).hosts;
         hosts.push(HostState {
             region: region.to_owned(),
+            name: name.to_owned(),
+            is_exposed: false,
             pid,
             uplink: [uplink; 2],
         });
@@ -83,6 +97,7 @@ impl Mesh {
             state: self.0.clone(),
             index: hosts.len() - 1,
             conditions: uplink,
+            listeners: JoinSet::new(),
         }
     }
 }
@@ -94,14 +109,28 @@ pub struct Host {
     index: usize,
     /// The uplink's conditions at the start.
     pub conditions: Conditions,
+    listeners: JoinSet<()>,
 }
 
 impl Host {
-    /// Forwards the datagrams for `public` to `private`, where the process listens.
-    pub fn expose(&self, port: Port, public: SocketAddr, private: SocketAddr) -> Result<()> {
-        let listener = Arc::new(Socket::bind_to(public)?);
+    /// Forwards the datagrams and connections for `public` to `private`, where the process listens.
+    pub async fn expose(
+        &mut self,
+        port: Port,
+        public: SocketAddr,
+        private: SocketAddr,
+    ) -> Result<()> {
         let state = Arc::downgrade(&self.state);
         let to = self.index;
+        lock(&self.state).hosts[to].is_exposed = true;
+        let listener = TcpListener::bind(public).await?;
+        let mesh = state.clone();
+        self.listeners.spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(dispatch_tcp(mesh.clone(), client, (to, port), private));
+            }
+        });
+        let listener = Arc::new(Socket::bind_to(public)?);
         spawn("wan-in", move || {
             dispatch(&state, &listener, (to, port), private)
         })
@@ -154,17 +183,26 @@ impl Host {
     /// Returns what the hubs have sent on its uplink so far.
     pub fn received(&self) -> Volume {
         let state = lock(&self.state);
-        let paths = state.paths.iter();
-        paths
+        let udp = state
+            .paths
+            .iter()
+            .map(|(route, path)| (route, path.reverse()));
+        let tcp = state
+            .tcp_paths
+            .iter()
+            .map(|(route, path)| (route, path.reverse()));
+        udp.chain(tcp)
             .filter(|(route, _)| route.from == Some(self.index) && route.port == Port::Hub)
-            .fold(Volume::default(), |sum, (_, path)| {
-                sum + path.reverse().sent
-            })
+            .fold(Volume::default(), |sum, (_, traffic)| sum + traffic.sent)
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = lock(&self.state);
         change(&mut state);
+        for (route, path) in &state.tcp_paths {
+            let [forward, reverse] = state.tcp_conditions(*route);
+            path.set_directions(forward, reverse);
+        }
         for (route, path) in &state.paths {
             let [forward, reverse] = state.conditions(*route);
             path.set_directions(forward, reverse);
@@ -195,6 +233,13 @@ impl State {
         }
     }
 
+    fn tcp_conditions(&self, route: Route) -> Directions {
+        match route.from {
+            Some(_) => self.conditions(route),
+            None => Directions::default(),
+        }
+    }
+
     /// Returns the value for [`Route::from`], or `None` if no process has this port any more.
     fn sender(&mut self, port: u16) -> Option<Option<usize>> {
         let pids = self
@@ -205,17 +250,77 @@ impl State {
             self.pids = pids.collect();
             self.senders.clear();
         }
-        if let Entry::Vacant(unknown) = self.senders.entry(port) {
-            // A listing can miss a socket while others are being closed.
-            let socket = (0..3).find_map(|_| socket_at(port))?;
-            unknown.insert(self.pids.iter().position(|pid| {
-                let open = fs::read_dir(format!("/proc/{pid}/fd"));
-                let mut files = open.into_iter().flatten().flatten();
-                files.any(|file| fs::read_link(file.path()).is_ok_and(|name| name == socket))
-            }));
-        }
-        self.senders.get(&port).copied()
+        let owner = match self.senders.get(&port) {
+            Some((owner, used)) if used.elapsed() < PORT_REUSE_DELAY => *owner,
+            // The last datagram of a process can arrive after its end.
+            former => self.owner_of(port).or(former.map(|(owner, _)| *owner))?,
+        };
+        self.senders.insert(port, (owner, Instant::now()));
+        Some(owner)
     }
+
+    fn owner_of(&self, port: u16) -> Option<Option<usize>> {
+        // A listing can miss a socket while others are being closed.
+        let socket = (0..3).find_map(|_| socket_at(port))?;
+        Some(self.pids.iter().position(|pid| {
+            let open = fs::read_dir(format!("/proc/{pid}/fd"));
+            let mut files = open.into_iter().flatten().flatten();
+            files.any(|file| fs::read_link(file.path()).is_ok_and(|name| name == socket))
+        }))
+    }
+}
+
+/// The fields that the emulator needs of the header with which a connection between machines starts.
+#[derive(Message)]
+struct Header {
+    #[prost(int32, tag = "1")]
+    service: i32,
+    #[prost(message, required, tag = "4")]
+    sender: Sender,
+}
+
+#[derive(Message)]
+struct Sender {
+    #[prost(string, tag = "1")]
+    region: String,
+    #[prost(string, tag = "2")]
+    name: String,
+}
+
+/// Returns who has opened the connection, if that is for a link.
+async fn link_sender(client: &TcpStream) -> Option<Sender> {
+    let mut start = [0; 1024];
+    let length = client.peek(&mut start).await.ok()?;
+    let header = Header::decode(start[..length].strip_prefix(b"\0MR\x01")?.get(2..)?).ok()?;
+    matches!(header.service, 1 | 2).then_some(header.sender)
+}
+
+async fn dispatch_tcp(
+    mesh: Weak<Mutex<State>>,
+    client: TcpStream,
+    (to, port): (usize, Port),
+    server: SocketAddr,
+) -> Option<()> {
+    let sender = link_sender(&client).await;
+    let shared = mesh.upgrade()?;
+    let mut state = lock(&shared);
+    let mut from = None;
+    if let Some(Sender { region, name }) = sender {
+        // No fault applies to the way to a witness, so a link through it would escape them all.
+        let is_sender =
+            |host: &HostState| host.is_exposed && host.region == region && host.name == name;
+        from = Some(state.hosts.iter().rposition(is_sender)?);
+    }
+    let route = Route { from, to, port };
+    let [forward, reverse] = state.tcp_conditions(route);
+    let seed = state
+        .seed
+        .wrapping_add(client.peer_addr().ok()?.port().into());
+    let public = client.local_addr().ok()?;
+    let path = (state.tcp_paths.entry(route)).or_insert_with(|| TcpWan::behind(public, server));
+    path.set_directions(forward, reverse);
+    path.accept(client, seed);
+    Some(())
 }
 
 fn dispatch(
@@ -248,7 +353,7 @@ fn dispatch(
 /// Returns the name that the UDP socket with this port has in `/proc/PID/fd`.
 fn socket_at(port: u16) -> Option<PathBuf> {
     let suffix = format!(":{port:04X}");
-    ["/proc/net/udp6", "/proc/net/udp"]
+    ["/proc/net/udp", "/proc/net/udp6"]
         .iter()
         .find_map(|table| {
             fs::read_to_string(table).ok()?.lines().find_map(|row| {

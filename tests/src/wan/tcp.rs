@@ -42,8 +42,8 @@ const MATHIS: f64 = 1.22;
 pub struct TcpWan {
     address: SocketAddr,
     directions: watch::Sender<Directions>,
-    counters: Arc<[Counters; 2]>,
-    accept_task: JoinHandle<()>,
+    proxy: Proxy,
+    accept_task: Option<JoinHandle<()>>,
 }
 
 impl TcpWan {
@@ -55,20 +55,38 @@ impl TcpWan {
     pub async fn start_at(listen: SocketAddr, server: SocketAddr, seed: u64) -> Result<Self> {
         let listener = TcpListener::bind(listen).await.context("bind the proxy")?;
         let address = listener.local_addr().context("read the bound port")?;
+        let mut wan = Self::behind(address, server);
+        wan.accept_task = Some(tokio::spawn(wan.proxy.clone().accept(listener, seed)));
+        Ok(wan)
+    }
+
+    /// Returns a proxy for which the caller listens at `address`, and calls [`Self::accept`].
+    pub(super) fn behind(address: SocketAddr, server: SocketAddr) -> Self {
         let (directions, receiver) = watch::channel([Conditions::default(); 2]);
-        let counters = Arc::new([Counters::tcp(), Counters::tcp()]);
         let proxy = Proxy {
             server,
             directions: receiver,
-            counters: counters.clone(),
+            counters: Arc::new([Counters::tcp(), Counters::tcp()]),
         };
-        let accept_task = tokio::spawn(proxy.accept(listener, seed));
-        Ok(Self {
+        Self {
             address,
             directions,
-            counters,
-            accept_task,
-        })
+            proxy,
+            accept_task: None,
+        }
+    }
+
+    /// Serves `client` after the time that TCP's handshake would have taken, unless that could not have passed.
+    pub(super) fn accept(&self, client: TcpStream, seed: u64) {
+        let directions = *self.directions.borrow();
+        if directions.iter().all(|it| it.gate == Gate::Open) {
+            let established = Instant::now() + round_trip(&directions);
+            let serving = self.proxy.clone().serve(client, [seed, !seed]);
+            tokio::spawn(async move {
+                sleep_until(established.into()).await;
+                serving.await;
+            });
+        }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -90,11 +108,11 @@ impl TcpWan {
     }
 
     pub fn forward(&self) -> Traffic {
-        self.counters[FORWARD].traffic()
+        self.proxy.counters[FORWARD].traffic()
     }
 
     pub fn reverse(&self) -> Traffic {
-        self.counters[REVERSE].traffic()
+        self.proxy.counters[REVERSE].traffic()
     }
 }
 
@@ -102,7 +120,7 @@ impl Drop for TcpWan {
     fn drop(&mut self) {
         let cut = Conditions::default().with_gate(Gate::Cut);
         self.directions.send_replace([cut, cut]);
-        self.accept_task.abort();
+        self.accept_task.iter().for_each(JoinHandle::abort);
     }
 }
 

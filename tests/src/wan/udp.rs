@@ -23,11 +23,11 @@ use super::{
     queue::{Batch, InFlight, Packet, Queue, ReceiveBuffer, Socket},
 };
 
-/// Each client costs a thread. Tests have a few dozen nodes at most.
+/// Each client costs a thread. Each attempt to open a link is a new one.
 const CLIENTS_MAX: usize = 256;
 
 /// Longer than any QUIC idle timeout.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A UDP proxy for one server. Dropping it stops its threads.
 #[derive(Debug)]

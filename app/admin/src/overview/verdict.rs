@@ -372,7 +372,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         let detail = format!(
             "{home} {sign}, but this node cannot use it. It may still accept writes from others, so repair it and do not fail over."
         );
-        let text = "Check the home's hubs, and the network path to their UDP ports.";
+        let text = "Check the home's hubs, and the network path to them.";
         return (
             down(&detail),
             advice(

@@ -78,6 +78,7 @@ impl Links {
         )?;
         self.dir.write(&key, private.to_pem())?;
         let link = LinkConfig {
+            router: Default::default(),
             members: None,
             ca: self.dir.path(Directory::ROOT),
             cert: self.dir.path(&cert),

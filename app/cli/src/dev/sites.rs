@@ -168,6 +168,7 @@ impl Demo {
         let hub = |one: &Site| (one.region.to_owned(), vec![one.public_address.to_string()]);
         Ok(Layout::Site(Box::new(SiteLayout {
             links: LinkLayout {
+                router: Default::default(),
                 ca,
                 identity: Identity { cert, key },
                 members: None,

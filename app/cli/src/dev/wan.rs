@@ -23,9 +23,10 @@ pub(super) const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOC
 const DATAGRAM_BYTES_MAX: usize = 1500 - 20 - 8;
 /// Enough to queue 250 ms of traffic at 1 Gbit/s.
 const QUEUE_DATAGRAMS_MAX: usize = 31_250_000 / DATAGRAM_BYTES_MAX;
-const CLIENTS_MAX: usize = 64;
+/// Each attempt to open a link is a new client.
+const CLIENTS_MAX: usize = 1024;
 /// Idle clients are dropped after this long. An open link is never idle, because it sends keepalives.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// When a datagram is due, and its payload.
 type Datagram = (Instant, Vec<u8>);

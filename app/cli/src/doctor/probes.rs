@@ -15,12 +15,34 @@ use meridian_admin::{
 use meridian_conf::Cluster;
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
+use meridian_installation::Layout;
 use meridian_node::NodeSpec;
 use meridian_runtime::{TaskGroup, connect, unix_ms};
 use tokio::net::lookup_host;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
+
+/// What to do about a result of [`Router::check_paths`](meridian_delegate::route::Router::check_paths).
+pub(crate) const PATH_FIX: &str = "Check that both nodes run, that firewalls and load balancers pass this port, and that --address and --site-address are right.";
+
+/// Tests the TCP port of each hub and witness, and whether they reach this machine's.
+pub(super) async fn probe_paths(spec: &NodeSpec, is_stopped: bool) -> Vec<Finding> {
+    let Some(router) = spec.layout.router() else {
+        return Vec::new();
+    };
+    // A gateway needs a witness only for detours.
+    let level = match spec.layout {
+        Layout::Gateway(_) => Level::Warning,
+        Layout::Standalone | Layout::Site(_) | Layout::Witness(_) => Level::Critical,
+    };
+    let finding = |result| match result {
+        Ok(text) => Check::Ports.ok(text),
+        Err(text) => Check::Ports.finding(level, text, PATH_FIX),
+    };
+    let results = router.check_paths(!is_stopped).await;
+    results.into_iter().map(finding).collect()
+}
 
 /// Probes every hub, and adds the nodes that it reports to `observation`.
 pub(super) async fn probe_hubs(
@@ -113,7 +135,7 @@ fn hub_error(message: String) -> Finding {
     } else {
         Check::Ports.error(
             message,
-            "Check that the hub runs and that firewalls allow UDP packets of 1280 bytes.",
+            "Check that the hub runs and that firewalls allow TCP to its port.",
         )
     }
 }
@@ -148,8 +170,7 @@ pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Fi
     ];
     let probes = clusters.map(async |(check, key, settings)| {
         let mut findings = Vec::new();
-        let quota = meridian_node::space_quota(spec).filter(|_| key == "[home]");
-        let id = probe_cluster(check, key, settings?, quota, &mut findings, tasks).await;
+        let id = probe_cluster(check, key, settings?, spec, &mut findings, tasks).await;
         Some((check, key, id, findings))
     });
     let mut findings = Vec::new();
@@ -193,22 +214,28 @@ async fn compare_limits(home: &Cluster, standby: &Cluster, tasks: &TaskGroup) ->
     ))
 }
 
-/// Returns the cluster's id, if it serves linearizable reads. `quota` replaces the one that its members report.
+/// Returns the cluster's id, if it serves linearizable reads.
 async fn probe_cluster(
     check: Check,
     key: &str,
     settings: &Cluster,
-    quota: Option<u64>,
+    spec: &NodeSpec,
     findings: &mut Vec<Finding>,
     tasks: &TaskGroup,
 ) -> Result<u64> {
-    let clients = meridian_node::connect_cluster(settings, tasks)?;
+    // It replaces the one that the members report.
+    let quota = meridian_node::space_quota(spec).filter(|_| key == "[home]");
+    let clients = meridian_node::connect_cluster_of(spec, settings, tasks)?;
+    let dial = async |address: String| match spec.connector(settings) {
+        Some(connector) => connector.connect(&address).await.map(drop),
+        None => connect::tcp(address).await.map(drop),
+    };
     let peer_ports = settings
         .peers
         .iter()
         .flat_map(|peers| &peers.endpoints)
         .map(
-            async |url| match with_timeout(connect::tcp(url.address().to_string())).await {
+            async |url| match with_timeout(dial(url.address().to_string())).await {
                 Ok(_) => {
                     Check::Ports.ok(format!("{url} (a peer port of {key}) accepts connections"))
                 }

@@ -436,6 +436,7 @@ mod tests {
             let listen = "127.0.0.1:1".parse().unwrap();
             let site = SiteLayout {
                 links: LinkLayout {
+                    router: Default::default(),
                     ca: "ca".into(),
                     identity: Identity {
                         cert: "cert".into(),

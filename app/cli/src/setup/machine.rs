@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, File},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
     path::{Path, PathBuf, absolute},
     time::Duration,
 };
@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
+use meridian_delegate::route;
 use meridian_installation::{
     ClientCa, Directory, HubRequest, Key, Machine, PublicKey, Record, Refusal, Restore, Role,
     Token, call_any, endorse, etcd,
@@ -23,6 +24,7 @@ use serde_json::{Value, json};
 
 use crate::{
     command::{Signals, block_on, report, show_warning},
+    doctor::probes::PATH_FIX,
     setup::{archive, become_owner, name},
 };
 
@@ -119,7 +121,7 @@ fn hub_address(text: &str) -> Result<String, String> {
     ];
     let address = forms.iter().find_map(|it| it.parse::<HostPort>().ok());
     address
-        .map(|address| address.to_string())
+        .map(|address| address.to_string().to_ascii_lowercase())
         .ok_or_else(|| "expected a DNS name or an IP address, with an optional port".to_owned())
 }
 
@@ -133,9 +135,10 @@ pub(crate) enum Prepared {
 
 impl Start {
     /// The ids of the options that have no effect without a token. `MERIDIAN_HUB` may stay set when the token is deleted.
-    pub(crate) const NEED_TOKEN: [&str; 10] = [
+    pub(crate) const NEED_TOKEN: [&str; 11] = [
         "name",
         "address",
+        "site_address",
         "port",
         "client_port",
         "admin_port",
@@ -206,7 +209,10 @@ struct Options {
     /// The IP address or DNS name at which other machines and clients reach this one [default: the address of the default route]
     #[arg(long, value_name = "HOST")]
     address: Option<String>,
-    /// The first of six ports for other machines
+    /// Where other regions reach this site or witness, such as a TCP load balancer [default: that of the site's other machines, or --address]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = hub_address)]
+    site_address: Option<String>,
+    /// The port for other regions. The next five are for this machine and its region
     #[arg(long, default_value_t = PORT)]
     port: u16,
     /// The port for etcd clients
@@ -369,12 +375,12 @@ pub(super) fn join(
     let plan = Plan::for_token(dir, &token, options)?;
     become_owner()?;
     block_on(async |_| plan.join(dir, &token, options, HUB_TIMEOUT).await)?;
-    let outcome = if options.dry_run {
-        "dry_run"
-    } else {
-        "created"
-    };
-    show_result(dir, &plan.machine, outcome)
+    if options.dry_run {
+        return show_result(dir, &plan.machine, "dry_run");
+    }
+    let (_, me) = dir.record()?;
+    block_on(async |tasks| check_paths(dir, &me, tasks).await)?;
+    show_result(dir, &me, "created")
 }
 
 /// Handles a command for a machine that is set up. Only its address, its token and what it knows of the hubs can change.
@@ -399,9 +405,11 @@ fn update(
         .address
         .as_ref()
         .map(|host| host.to_ascii_lowercase());
-    let Some(host) = host.filter(|host| *host != me.host) else {
+    let host = host.unwrap_or_else(|| me.host.clone());
+    let site_address = options.site_address.clone().or(me.site_address.clone());
+    if host == me.host && site_address == me.site_address {
         return Ok((me, outcome));
-    };
+    }
     ensure!(
         me.role == Role::Site,
         "a {} cannot change its address. Run `meridian remove {}` on a hub if you have not yet, and join with a new token and an empty directory",
@@ -410,6 +418,7 @@ fn update(
     );
     me.listen = listen_address(&host);
     me.host = host;
+    me.site_address = site_address;
     me.check()?;
     if options.dry_run {
         return Ok((me, "dry_run"));
@@ -434,8 +443,17 @@ fn listen_address(host: &str) -> IpAddr {
     match host.parse::<IpAddr>() {
         Ok(ip) if UdpSocket::bind((ip, 0)).is_ok() => ip,
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-        _ => Ipv4Addr::UNSPECIFIED.into(),
+        // That socket also accepts IPv4.
+        Err(_) if may_have_ipv6(host) => Ipv6Addr::UNSPECIFIED.into(),
+        Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
     }
+}
+
+/// A name that does not resolve yet may get any address.
+fn may_have_ipv6(name: &str) -> bool {
+    let found = (name, 0).to_socket_addrs();
+    let has_only_ipv4 = found.is_ok_and(|mut all| all.all(|address| address.is_ipv4()));
+    !has_only_ipv4 && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
 fn check_root(dir: &Directory, root: &PublicKey) -> Result<()> {
@@ -604,6 +622,7 @@ impl Plan {
                 .unwrap_or_else(meridian_runtime::os::host_name),
             role,
             host,
+            site_address: options.site_address.clone(),
             listen,
             port: options.port,
             client_port: options.client_port,
@@ -720,8 +739,8 @@ impl Plan {
         }
         let offsets: &[u16] = match role {
             Role::Site => &[0, 2, 3, 4, 5],
-            Role::Witness => &[4, 5],
-            Role::Gateway => &[],
+            Role::Witness => &[0, 4, 5],
+            Role::Gateway => &[1],
         };
         tcp.extend(offsets.iter().map(|offset| ("--port", at(port + offset))));
         // The listeners stay open, so that options which overlap fail too.
@@ -812,9 +831,46 @@ fn admin_address(machine: &Machine, options: &Options) -> SocketAddr {
 
 /// Returns the source address of the default route. Connecting a UDP socket sends nothing.
 fn default_address() -> std::io::Result<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
-    Ok(socket.local_addr()?.ip())
+    let source = |any, remote| {
+        let socket = UdpSocket::bind(any)?;
+        socket.connect(remote)?;
+        Ok(socket.local_addr()?.ip())
+    };
+    source("0.0.0.0:0", "192.0.2.1:9").or_else(|_| source("[::]:0", "[2001:db8::1]:9"))
+}
+
+fn open_ports(machine: &Machine) -> String {
+    let port = machine.port;
+    let outside = match &machine.site_address {
+        Some(shared) => format!("Other regions must reach its TCP port {port} through {shared}."),
+        None => format!("Other regions must reach its TCP port {port}."),
+    };
+    match machine.role {
+        Role::Site => format!(
+            "{outside} UDP on that port is optional. Its own region needs ports {port} to {}.",
+            port + 3
+        ),
+        Role::Witness => outside,
+        Role::Gateway => format!("Its own region must reach its port {}.", port + 1),
+    }
+}
+
+/// Warns of each hub or witness that the new machine does not reach, or that does not reach it.
+async fn check_paths(dir: &Directory, me: &Machine, tasks: &TaskGroup) -> Result<()> {
+    let router = dir.router()?;
+    let listen = SocketAddr::new(me.listen, me.port);
+    let is_listening = me.role != Role::Gateway && route::open_port(router, listen, tasks).is_ok();
+    for problem in router
+        .check_paths(is_listening)
+        .await
+        .into_iter()
+        .filter_map(Result::err)
+    {
+        show_warning(&format!(
+            "{problem}. {PATH_FIX} `meridian doctor` repeats this test."
+        ));
+    }
+    Ok(())
 }
 
 fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> {
@@ -847,13 +903,7 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
         text += &format!(" The installation was restored from revision {revision}.");
     }
     if !matches!(outcome, "dry_run" | "endorsed") {
-        let port = |offset| machine.port + offset;
-        let ports = match role {
-            Role::Site => format!("TCP and UDP ports {} to {}", port(0), port(5)),
-            Role::Witness => format!("TCP ports {} and {}", port(4), port(5)),
-            Role::Gateway => format!("UDP port {}", port(1)),
-        };
-        text += &format!("\nOther machines must reach its {ports}.\n\nStart the node:\n  {start}");
+        text += &format!("\n{}\n\nStart the node:\n  {start}", open_ports(machine));
         if role == Role::Site {
             text += &format!(
                 "\nThen add machines, or connect a client:\n  meridian token{option} --site REGION --witness REGION\n  meridian credentials{option} NAME"

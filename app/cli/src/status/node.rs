@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use indicatif::HumanBytes as Bytes;
 use meridian_admin::{Level, NodeStatus};
+use meridian_delegate::Transport;
 use meridian_delegate::{LinkRole, LinkStatus};
 use meridian_site::{LocalReadsStatus, SiteStatus};
 
@@ -273,10 +274,14 @@ fn add_link(rows: &mut Rows, link: &LinkStatus) {
             peer.rtt_ms, peer.rtt_min_ms, peer.jitter_ms
         );
         let kind = if peer.wan { "WAN" } else { "LAN" };
+        let transport = match peer.transport {
+            Transport::Udp => "UDP",
+            Transport::Tcp => "TCP",
+        };
         rows.add(
             "peer",
             format!(
-                "{}  {kind}  {rtt}  {} in, {} out",
+                "{}  {kind} over {transport}  {rtt}  {} in, {} out",
                 peer.peer,
                 Bytes(peer.bytes_received),
                 Bytes(peer.bytes_sent)

@@ -372,6 +372,7 @@ mod tests {
         let listen = "127.0.0.1:7379".parse().unwrap();
         let site = SiteLayout {
             links: LinkLayout {
+                router: Default::default(),
                 ca: "ca".into(),
                 identity: tls::Identity {
                     cert: "cert".into(),

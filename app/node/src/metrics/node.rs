@@ -44,7 +44,7 @@ meridian_runtime::declare_metrics! {
     Gauge LINKS = "meridian_links" { peer_region };
     /// Smoothed round-trip time to the nearest peer in a region; NaN without a link.
     Gauge ROUND_TRIP = "meridian_link_round_trip_seconds" { peer_region };
-    /// UDP payload on all links.
+    /// Bytes of QUIC packets on all links.
     Counter LINK_BYTES = "meridian_link_bytes_total" { distance: "wan" | "lan", direction: "in" | "out" };
     /// Revisions by which this node is behind its hub; NaN without a hub.
     Gauge LINK_LAG = "meridian_link_lag_revisions";

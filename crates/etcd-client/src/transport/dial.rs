@@ -5,14 +5,12 @@ use std::{io, path::PathBuf, sync::Arc};
 use futures_util::future::OptionFuture;
 use meridian_runtime::{
     address::{AddressError, Endpoint, HostPort, Scheme},
-    connect,
+    connect::{self, Connector, Stream},
+    dns,
     tls::{self, Identity, ReloadableClient, TlsError},
 };
 use rustls_pki_types::ServerName;
-use tokio::{
-    net::{TcpStream, UnixStream, lookup_host},
-    time::timeout,
-};
+use tokio::{net::UnixStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
@@ -95,6 +93,7 @@ pub(crate) struct Dialer {
     pub(crate) skipped_addresses: usize,
     /// Tried before the URL.
     pub(crate) socket: Option<PathBuf>,
+    pub(crate) connector: Option<Arc<dyn Connector>>,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
 }
 
@@ -105,7 +104,7 @@ pub(crate) struct Connection {
     pub(crate) pause_guard: Arc<PauseGuard>,
 }
 
-pub(crate) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
+pub(crate) type Socket = Either<Stream, TlsStream<Stream>>;
 
 /// Creates a dialer for each endpoint. Reads the TLS files only if an endpoint uses `https`.
 ///
@@ -148,6 +147,7 @@ pub(crate) fn dialers(
             is_shared: true,
             skipped_addresses: 0,
             socket: None,
+            connector: None,
             tls: config.clone().zip(name),
         })
     };
@@ -209,20 +209,26 @@ impl Dialer {
 
     /// Connects without the HTTP/2 handshake.
     pub(crate) async fn open(&self) -> Result<Socket, DialError> {
-        let addresses = lookup_host((self.url.host(), self.url.port())).await;
-        let mut addresses: Vec<_> = addresses.map_err(DialError::Connect)?.collect();
-        let skipped = self.skipped_addresses % addresses.len().max(1);
-        addresses.rotate_left(skipped);
-        let tcp = connect::tcp(&addresses[..])
-            .await
-            .map_err(DialError::Connect)?;
-        tcp.set_nodelay(true).map_err(DialError::Connect)?;
+        let tcp = self.open_tcp().await.map_err(DialError::Connect)?;
         let Some((config, name)) = &self.tls else {
             return Ok(Either::Left(tcp));
         };
         let connector = TlsConnector::from(config.current());
         let tls = connector.connect(name.clone(), tcp).await;
         tls.map(Either::Right).map_err(DialError::Tls)
+    }
+
+    async fn open_tcp(&self) -> io::Result<Stream> {
+        let address = self.url.address().to_string();
+        if let Some(connector) = &self.connector {
+            return connector.connect(&address).await;
+        }
+        let mut addresses = dns::resolve(&address).await?;
+        let skipped = self.skipped_addresses % addresses.len().max(1);
+        addresses.rotate_left(skipped);
+        let tcp = connect::tcp(&addresses[..]).await?;
+        tcp.set_nodelay(true)?;
+        Ok(Box::new(tcp))
     }
 }
 

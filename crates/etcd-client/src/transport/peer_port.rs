@@ -13,6 +13,7 @@ use meridian_home::{
     ResponseHeader,
     cluster::{PeerPortError, RaftPort},
 };
+use meridian_runtime::connect::Connector;
 use meridian_runtime::http_client::{HttpClient, read_body};
 use prost::Message as _;
 use tokio::{
@@ -50,8 +51,13 @@ struct IdleConnection {
 impl PeerPort {
     /// Creates a client, which connects on first use. If the member requires client certificates, the one in
     /// `tls` must be signed by the member's peer CA (`--peer-trusted-ca-file`).
-    pub fn new(url: &str, tls: Option<RemoteTls>) -> Result<Arc<Self>, RemoteConfigError> {
-        let dialer = dialers(&[url.to_owned()], tls, false)?.remove(0);
+    pub fn new(
+        url: &str,
+        tls: Option<RemoteTls>,
+        connector: Option<Arc<dyn Connector>>,
+    ) -> Result<Arc<Self>, RemoteConfigError> {
+        let mut dialer = dialers(&[url.to_owned()], tls, false)?.remove(0);
+        dialer.connector = connector;
         Ok(Arc::new(Self {
             dialer,
             idle: Mutex::new(None),

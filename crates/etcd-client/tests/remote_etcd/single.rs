@@ -256,7 +256,7 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let message = Bytes::from(put("by", "nobody").encode_to_vec());
     assert!(home.unary(Call::new(Method::KvPut, message)).await.is_err());
     // A raft proposal needs a user name.
-    let port = PeerPort::new("http://127.0.0.1:1", None).unwrap();
+    let port = PeerPort::new("http://127.0.0.1:1", None, None).unwrap();
     let without_user = Cluster::new(home.clone(), None).with_peer_port(port.clone());
     let refused = without_user.proposer(header).await.err();
     assert!(

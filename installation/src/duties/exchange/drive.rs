@@ -17,7 +17,7 @@ use crate::{
     disk::blocking,
     duties::rollout::turn::Reports,
     local::{AdoptError, Clock, LocalRecord, OUTLOOK_TIMEOUT, RETRY_DELAY_MAX},
-    protocol::{HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, SyncRequest, Tcp},
+    protocol::{HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, SyncRequest},
     record::{Machine, Record, Role, Rotations, removal::Departure},
     settings::{SharedSettings, progress::MachineReport},
 };
@@ -287,7 +287,9 @@ impl LocalRecord {
     /// Prepares the start of the node in `dir`. Load its configuration afterwards. The first start waits for the home;
     /// later ones need no other machine.
     pub async fn open(dir: &Path) -> Result<Arc<Self>, OpenError> {
-        Self::open_with(Directory::new(dir)?, Arc::new(Tcp), Box::new(unix_ms)).await
+        let dir = Directory::new(dir)?;
+        let router = dir.router()?.clone();
+        Self::open_with(dir, router, Box::new(unix_ms)).await
     }
 
     pub(crate) async fn open_with(
@@ -329,9 +331,10 @@ impl LocalRecord {
         Ok(())
     }
 
-    /// Adopts the record of `hub`, if that responds.
+    /// Adopts the record of `hub`, if that responds. The router need not know its address.
     pub(crate) async fn fetch_from(&self, hub: &Machine) {
-        if let Ok(Ok(reply)) = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::FETCH)).await {
+        let fetching = self.call_at(hub.entry_from(&self.me.region), hub, &HubRequest::FETCH);
+        if let Ok(Ok(reply)) = timeout(OUTLOOK_TIMEOUT, fetching).await {
             self.adopt_from(hub, reply.record);
         }
     }

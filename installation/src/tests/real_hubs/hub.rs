@@ -167,6 +167,7 @@ impl Env {
             window_bytes: WINDOW_BYTES,
             congestion: Congestion::default(),
             failure_grace: Duration::ZERO,
+            router: Default::default(),
         })
     }
 

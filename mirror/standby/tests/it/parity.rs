@@ -73,7 +73,7 @@ impl Pair {
         let cluster = Cluster::new(self.chaos.clone(), None);
         let member = if self.use_peer_port {
             let url = self.standby.etcd.as_ref().unwrap().peer_url(0);
-            let port = PeerPort::new(&url, None);
+            let port = PeerPort::new(&url, None, None);
             cluster.clone().with_peer_port(port.unwrap())
         } else {
             cluster.clone()

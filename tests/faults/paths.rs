@@ -1,4 +1,4 @@
-//! A region whose link to the home alone is broken reaches it through another site.
+//! Installations on networks in which the machines do not all reach each other.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_tests::{
     client::Client,
-    installation::{Group, Hosts, Installation, Network, Plan, REGIONS, Role},
+    installation::{Balancers, Group, Hosts, Installation, Network, Plan, REGIONS, Role},
     prerequisite::require,
     request,
     wait::poll,
@@ -23,34 +23,124 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The key of each acknowledged write, and the site that acknowledged it, by revision.
 type Acknowledged = Mutex<BTreeMap<i64, (String, usize)>>;
 
-#[tokio::test]
-async fn site_reaches_the_home_through_another_site() -> Result<()> {
-    const NAME: &str = "tunnel::site_reaches_the_home_through_another_site";
-    let _exclusive = crate::EXCLUSIVE.lock().await;
-    if require("network namespaces", Network::check_support())?.is_none() {
-        return Ok(());
+const HOSTS: Hosts = Hosts {
+    prepare: |_| Ok(()),
+    configure: |_| Ok(()),
+};
+
+/// Returns the network in the process that runs the test `name`.
+fn isolate(name: &str) -> Result<Option<Network>> {
+    match require("network namespaces", Network::check_support())? {
+        Some(()) => Network::isolate_test(&format!("paths::{name}"), Duration::from_millis(40), 1),
+        None => Ok(None),
     }
-    let Some(network) = Network::isolate_test(NAME, Duration::from_millis(40), 1)? else {
-        return Ok(());
-    };
-    let hosts = Hosts {
-        prepare: |_| Ok(()),
-        configure: |_| Ok(()),
-    };
-    let plan = Plan::new(&[Group::site(REGIONS[HOME], 1)]).with_hosts(hosts);
-    let mut installation = Installation::start(&plan).await?;
-    let result = run(&mut installation, &network).await;
-    if result.is_err() {
-        println!("the logs are in {}", installation.keep_logs()?.display());
-    }
-    result
 }
 
-async fn run(installation: &mut Installation, network: &Network) -> Result<()> {
-    for region in [CARRIER, CUT_OFF] {
+#[tokio::test]
+async fn site_reaches_the_home_through_another_site() -> Result<()> {
+    test_detour("site_reaches_the_home_through_another_site", Role::Site).await
+}
+
+#[tokio::test]
+async fn site_reaches_the_home_through_the_witness() -> Result<()> {
+    test_detour("site_reaches_the_home_through_the_witness", Role::Witness).await
+}
+
+#[tokio::test]
+async fn sites_behind_load_balancers_fail_over_without_dns() -> Result<()> {
+    let _exclusive = crate::EXCLUSIVE.lock().await;
+    if require("HAProxy", Balancers::check_support())?.is_none() {
+        return Ok(());
+    }
+    let Some(network) = isolate("sites_behind_load_balancers_fail_over_without_dns")? else {
+        return Ok(());
+    };
+    let groups = [
+        Group::site("us", 3),
+        Group::site("eu", 3),
+        Group::witness("ap"),
+        Group::gateways("sa", 1),
+    ];
+    // Eight nodes and their etcd members share the cores.
+    let mut plan = Plan::new(&groups)
+        .with_hosts(HOSTS)
+        .set("move.home_lease = '5s'");
+    plan.has_balancers = true;
+    let mut balancers = Balancers::start(&network, &plan).await?;
+    let mut installation = Installation::start(&plan).await?;
+    let result = lose_parts(&mut installation, &mut balancers).await;
+    installation.explain(result)
+}
+
+async fn lose_parts(installation: &mut Installation, balancers: &mut Balancers) -> Result<()> {
+    let gateways = [installation.client("sa/sa-1")?];
+    let acknowledged = Acknowledged::default();
+    let writes_at = async |installation: &Installation, home: &str| {
+        wait_for_write(&acknowledged, CUT_OFF).await?;
+        poll("the gateway has its hub", || async {
+            let link = &installation.machine("sa/sa-1").status().await?["link"];
+            let is_home = link["hub"]
+                .as_str()
+                .is_some_and(|hub| hub.starts_with(home));
+            ensure!(is_home && link["peers"][0]["transport"] == "tcp", "{link}");
+            Ok(())
+        })
+        .await
+    };
+    let script = async {
+        installation.fully_ready().await?;
+        installation.wait_for_protection("eu/eu-1").await?;
+        writes_at(installation, "us").await?;
+        for region in REGIONS {
+            balancers.restart(region).await?;
+            writes_at(installation, "us").await?;
+        }
+        installation.wait_for_protection("eu/eu-1").await?;
+        // The balancer keeps giving it connections.
+        installation.machine("us/us-1").freeze()?;
+        let gateway = installation.machine("sa/sa-1");
+        poll("the gateway uses another hub", || async {
+            ensure!(gateway.status().await?["link"]["hub"] != "us/us-1");
+            Ok(())
+        })
+        .await?;
+        writes_at(installation, "us").await?;
+        installation.machine("us/us-1").thaw()?;
+        balancers.set_dns(false)?;
+        installation.kill(&["sa/sa-1"]).await?;
+        installation.machine_mut("sa/sa-1").start()?;
+        writes_at(installation, "us").await?;
+        installation.wait_for_protection("eu/eu-1").await?;
         installation
-            .join("us/us-1", Role::Site, REGIONS[region])
+            .kill(&["us/us-1", "us/us-2", "us/us-3"])
             .await?;
+        writes_at(installation, "eu").await?;
+        check(&gateways, &acknowledged).await.map(drop)
+    };
+    tokio::select! {
+        result = script => result,
+        result = write(&gateways[0], CUT_OFF, &acknowledged) => result,
+    }
+}
+
+async fn test_detour(name: &str, carrier: Role) -> Result<()> {
+    let _exclusive = crate::EXCLUSIVE.lock().await;
+    let Some(network) = isolate(name)? else {
+        return Ok(());
+    };
+    let plan = Plan::new(&[Group::site(REGIONS[HOME], 1)]).with_hosts(HOSTS);
+    let mut installation = Installation::start(&plan).await?;
+    let result = cut_and_heal(&mut installation, &network, carrier).await;
+    installation.explain(result)
+}
+
+async fn cut_and_heal(
+    installation: &mut Installation,
+    network: &Network,
+    carrier: Role,
+) -> Result<()> {
+    for (role, region) in [(carrier, CARRIER), (Role::Site, CUT_OFF)] {
+        installation.join("us/us-1", role, REGIONS[region]).await?;
     }
     let gateways = [
         installation.client("us/us-1")?,

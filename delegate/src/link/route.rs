@@ -1,0 +1,24 @@
+//! Connects the machines of an installation through one TCP port each (decision 0044).
+//!
+//! The rest of the code knows a service by the address that it has in its own region. The [`Router`] turns that into a
+//! connection: to the machine's port, to its site's address, or through a third machine. A connection starts with a
+//! header that names the machine and the service. What follows is TLS or QUIC between the two ends.
+
+mod dial;
+mod header;
+mod pool;
+mod port;
+mod proxy;
+mod router;
+mod table;
+
+pub(crate) use dial::{ATTEMPT_DELAY, Connection, Target};
+pub use dial::{RouteError, RouteFailure};
+pub use header::Service;
+pub use port::open_port;
+pub use proxy::open_proxy;
+pub use router::{Incoming, Router};
+pub use table::{Peer, PeerKind, Routes, Signer};
+
+#[cfg(test)]
+mod tests;

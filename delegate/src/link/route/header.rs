@@ -1,0 +1,115 @@
+//! The start of a connection to a machine's port: a header, and one byte in reply.
+
+use std::io;
+
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use crate::name::NodeName;
+
+/// No proxy takes this for HTTP or TLS. The last byte is the version.
+const MAGIC: [u8; 4] = *b"\0MR\x01";
+
+/// Three names and a signature.
+const HEADER_BYTES_MAX: u16 = 1024;
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+pub enum Service {
+    /// Nothing follows. It tests the path.
+    Ping = 0,
+    /// The packets of a link to the hub.
+    Hub = 1,
+    /// The packets of a link to the node, from its region.
+    Relay = 2,
+    /// The record, the settings and the certificates.
+    Installation = 3,
+    /// etcd's client protocol, at the member of the arbiter.
+    ArbiterClient = 4,
+    /// etcd's peer protocol, at the same member.
+    ArbiterPeer = 5,
+}
+
+impl Service {
+    /// What to add to a machine's first port for the service's address.
+    pub const fn offset(self) -> u16 {
+        match self {
+            Self::Ping | Self::Hub | Self::Installation => 0,
+            Self::Relay => 1,
+            Self::ArbiterClient => 4,
+            Self::ArbiterPeer => 5,
+        }
+    }
+
+    pub(super) fn is_arbiter(self) -> bool {
+        matches!(self, Self::ArbiterClient | Self::ArbiterPeer)
+    }
+}
+
+/// Says where a connection is going.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Header {
+    /// A [`Service`].
+    #[prost(enumeration = "Service", tag = "1")]
+    pub(super) service: i32,
+    /// The machine that is meant.
+    #[prost(message, required, tag = "2")]
+    pub(super) target: NodeName,
+    /// How often the connection may still be passed on: once within the target's site, and once before that.
+    #[prost(uint32, tag = "3")]
+    pub(super) hops: u32,
+    /// The machine that has opened this TCP connection.
+    #[prost(message, required, tag = "4")]
+    pub(super) sender: NodeName,
+    /// Whom the sender passes it on for. The name is empty for a stranger.
+    #[prost(message, optional, tag = "5")]
+    pub(super) origin: Option<NodeName>,
+    /// The sender's signature. It earns a share of the port's connections, and no other right.
+    #[prost(string, tag = "6")]
+    pub(super) signature: String,
+}
+
+impl Header {
+    /// Reads a header, and nothing beyond it. Fails if it is malformed. The caller must set a deadline.
+    pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let magic = stream.read_u32().await?.to_be_bytes();
+        let length = stream.read_u16().await?;
+        if magic != MAGIC || length > HEADER_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut bytes = vec![0; length.into()];
+        stream.read_exact(&mut bytes).await?;
+        Ok(Self::decode(&*bytes)?)
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let body = self.encode_to_vec();
+        [&MAGIC[..], &(body.len() as u16).to_be_bytes(), &body].concat()
+    }
+
+    /// What the sender signs. It names the receiver, so that the receiver cannot use the header anywhere else.
+    pub(super) fn signed_part(&self, receiver: &str) -> Vec<u8> {
+        let unsigned = Self {
+            signature: String::new(),
+            ..self.clone()
+        };
+        [
+            b"meridian route 1\0",
+            &*unsigned.to_bytes(),
+            receiver.as_bytes(),
+        ]
+        .concat()
+    }
+}
+
+/// The reply to a [`Header`]. No other protocol's greeting starts with one of these bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(super) enum Reply {
+    Accepted = 0xE0,
+    /// The target has accepted, behind the machine that replies.
+    PassedOn = 0xE1,
+    /// The target's host is up, but the service does not run there.
+    NotRunning = 0xE2,
+    Unreachable = 0xE3,
+    Forbidden = 0xE4,
+}

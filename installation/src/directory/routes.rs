@@ -1,0 +1,133 @@
+//! How this machine reaches the others, derived from the record.
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use meridian_delegate::route::{Peer, PeerKind, Router, Routes, Signer};
+use meridian_runtime::dns;
+use tokio::time::timeout;
+
+use super::Directory;
+use crate::{
+    disk::blocking,
+    keys::{Key, PublicKey},
+    record::{Machine, Record, Role, removal::Removal},
+};
+
+/// The last addresses of the other machines' names, for a start while DNS is down.
+const RESOLVED: &str = "resolved.json";
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Resolved = BTreeMap<String, Vec<IpAddr>>;
+
+impl Directory {
+    /// Returns this machine's router. It follows the records that this value and its clones store.
+    pub fn router(&self) -> Result<&Arc<Router>> {
+        if self.router.routes().is_none() {
+            self.load_routes()?;
+        }
+        Ok(&self.router)
+    }
+
+    /// Reads the record again, which another process may have changed.
+    pub(super) fn load_routes(&self) -> Result<()> {
+        let (record, me) = self.record()?;
+        self.set_routes(&record, &me, &self.missed(&record).removals)
+    }
+
+    pub(super) fn set_routes(
+        &self,
+        record: &Record,
+        me: &Machine,
+        missed: &[Removal],
+    ) -> Result<()> {
+        if self.router.routes().is_none() {
+            for (name, addresses) in self.resolved() {
+                dns::remember(&name, addresses);
+            }
+        }
+        let listed = record.machines.iter().filter(|one| one.key != me.key);
+        let listed = listed.map(|one| {
+            if one.is_among(missed) {
+                former_peer(one)
+            } else {
+                peer(one)
+            }
+        });
+        // The arbiter may still have their members.
+        let removed = record.removed.iter().rev();
+        let removed = removed.filter(|old| old.state.in_arbiter || old.state.has_lost_seat);
+        self.router.set_routes(Routes {
+            me: peer(me),
+            listen: me.listen,
+            others: listed.chain(removed.map(former_peer)).collect(),
+            signer: Arc::new(self.key(Self::NODE_KEY)?),
+        });
+        Ok(())
+    }
+
+    /// Looks up every name that a failover may need, also those not in use now, and stores the addresses.
+    pub(crate) async fn store_resolved(&self) -> Result<()> {
+        let entries = self.router.entries();
+        let lookups = entries.iter().map(|entry| async move {
+            let (name, _) =
+                dns::split(entry).filter(|(host, _)| host.parse::<IpAddr>().is_err())?;
+            let found = timeout(LOOKUP_TIMEOUT, dns::resolve(entry))
+                .await
+                .ok()?
+                .ok()?;
+            let mut addresses: Vec<_> = found.iter().map(|address| address.ip()).collect();
+            addresses.sort();
+            Some((name.to_owned(), addresses))
+        });
+        let resolved: Resolved = join_all(lookups).await.into_iter().flatten().collect();
+        blocking(|| {
+            if resolved == self.resolved() {
+                return Ok(());
+            }
+            self.write(RESOLVED, serde_json::to_vec(&resolved)?)
+        })
+    }
+
+    fn resolved(&self) -> Resolved {
+        serde_json::from_str(&self.read(RESOLVED).unwrap_or_default()).unwrap_or_default()
+    }
+}
+
+fn peer(machine: &Machine) -> Peer {
+    Peer {
+        name: machine.id(),
+        kind: match machine.role {
+            Role::Site => PeerKind::Hub,
+            Role::Witness => PeerKind::Witness,
+            Role::Gateway => PeerKind::Gateway,
+        },
+        host: machine.host.clone(),
+        port: machine.port,
+        site_address: machine.site_address.clone(),
+        key: machine.key.0.clone(),
+        is_active: machine.state.has_started,
+    }
+}
+
+/// A removed machine can be dialled, but its own connections are a stranger's.
+fn former_peer(machine: &Machine) -> Peer {
+    Peer {
+        key: Vec::new(),
+        is_active: false,
+        ..peer(machine)
+    }
+}
+
+impl Signer for Key {
+    /// Without a signature, the connection is refused or counts as a stranger's.
+    fn sign(&self, message: &[u8]) -> String {
+        Key::sign(self, message).unwrap_or_default()
+    }
+
+    fn verify(&self, key: &[u8], message: &[u8], signature: &str) -> bool {
+        PublicKey(key.to_vec()).has_signed(message, signature)
+    }
+}
