@@ -79,7 +79,7 @@ spec:
   ports:
     - {name: hub, port: 7379, protocol: UDP}
     - {name: relay, port: 7380, protocol: UDP}
-    {{- range list 2379 7379 7381 7382 7383 7384 }}
+    {{- range list 2379 7379 7381 7382 }}
     - {name: tcp-{{ . }}, port: {{ . }}}
     {{- end }}
 {{- end }}
@@ -95,7 +95,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: {{ append $policy.regions (dict "podSelector" (dict "matchLabels" $selector)) | toJson }}
-      ports: [{port: 7379, endPort: 7380, protocol: UDP}, {port: 7379, endPort: 7384}]
+      ports: [{port: 7379, endPort: 7380, protocol: UDP}, {port: 7379, endPort: 7382}]
     {{- with $policy.clients }}
     - from: {{ toJson . }}
       ports: [{port: 2379}]

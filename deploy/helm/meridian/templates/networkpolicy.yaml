@@ -13,7 +13,7 @@ spec:
   policyTypes: [Ingress{{ if $policy.egress }}, Egress{{ end }}]
   ingress:
     - from: [{{ toJson $release }}]
-      ports: [{port: 7380, protocol: UDP}]
+      ports: [{port: 7380, protocol: UDP}, {port: 7380}]
     {{- with $policy.admin }}
     - from: {{ toJson . }}
       ports: [{port: 19379}]
