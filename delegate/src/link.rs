@@ -8,6 +8,7 @@ mod config;
 mod connection;
 mod dialler;
 mod endpoint;
+mod flows;
 mod frame;
 mod identity;
 mod net;

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     connection::{Link, WeakLink},
+    flows::LostFlows,
     identity::HUB_NAME,
     net,
     peers::Peers,
@@ -69,6 +70,7 @@ pub(super) struct Dialler {
     pub(super) router: Arc<Router>,
     /// The regions to which the last link has needed TCP.
     pub(super) without_udp: Mutex<BTreeSet<String>>,
+    pub(super) lost_flows: Mutex<LostFlows>,
     pub(super) tasks: TaskGroup,
 }
 
@@ -137,7 +139,12 @@ impl Dialler {
         let Some(target) = &self.router.target(address, service) else {
             return self.over_udp(address, service, deadline).await;
         };
+        let avoids_udp = self.lost_flows.lock().avoids(target.name(), Instant::now());
         let over_udp = async {
+            if avoids_udp {
+                // It is still better than no path.
+                sleep(HANDSHAKE_TIMEOUT / 2).await;
+            }
             let Some(shared) = target.site_address() else {
                 return self.over_udp(address, service, deadline).await;
             };
@@ -161,7 +168,9 @@ impl Dialler {
             self.over_tcp(connection, target).await
         };
         let mut attempts = FuturesUnordered::new();
-        attempts.push(over_udp.boxed());
+        if current.is_none() || !avoids_udp {
+            attempts.push(over_udp.boxed());
+        }
         if current != Some(&Path::Tcp) {
             attempts.push(over_tcp.boxed());
         }

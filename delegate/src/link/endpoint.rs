@@ -10,7 +10,7 @@ use meridian_runtime::{TaskGroup, tls::TlsError};
 use quinn::{Incoming, VarInt};
 use tokio::{
     sync::{Mutex, Semaphore, mpsc},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ use super::{
     net,
     peers::Peers,
     route::{Router, Service},
-    socket::Socket,
+    socket::{Path, Socket},
     stream::CloseReason,
     tls,
 };
@@ -85,6 +85,7 @@ impl Endpoint {
             peers: peers.clone(),
             router: config.router.clone(),
             without_udp: Default::default(),
+            lost_flows: Default::default(),
             tasks: tasks.clone(),
         });
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
@@ -158,6 +159,16 @@ impl Endpoint {
         self.dialler.connect(address, Service::Relay).await
     }
 
+    /// Notes that an outgoing link has stopped working. If that keeps happening over UDP, later ones prefer TCP.
+    pub(crate) fn report_silence(&self, link: &Link) {
+        let peer = link.peer();
+        if link.carrier().is_some_and(|one| one.path == Path::Udp)
+            && let Some(pause) = self.dialler.lost_flows.lock().add(peer, Instant::now())
+        {
+            tracing::warn!(node = %peer, ?pause, "links over UDP keep falling silent, preferring TCP");
+        }
+    }
+
     /// Accepts the next link, or returns `None` after shutdown. Cancel-safe.
     pub async fn accept(&self) -> Option<Link> {
         self.accepted.lock().await.recv().await
@@ -209,6 +220,10 @@ async fn accept_links(
             let remote = socket.carrier(remote).map_or(remote, |it| it.remote);
             match handshake(incoming, &peers, &socket).await {
                 Ok(link) => drop(accepted.send(link).await),
+                // The peer has tried several paths, and another one was faster.
+                Err(LinkError::Handshake(CloseReason::Remote(reason))) => {
+                    tracing::debug!(%remote, reason, "link handshake cancelled");
+                }
                 Err(error) => {
                     metrics::link_rejected("handshake");
                     tracing::info!(%remote, %error, "link handshake failed");

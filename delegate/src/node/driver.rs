@@ -490,6 +490,9 @@ impl Driver {
                 source::Command::DropHub => {
                     if let Some(index) = self.current_hub {
                         tracing::warn!(address = self.addresses[index.0], "hub unresponsive");
+                        if let Some(link) = self.link(index) {
+                            self.node.local.endpoint.report_silence(&link);
+                        }
                         self.abandon_hub(index);
                     }
                 }

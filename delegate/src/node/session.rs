@@ -68,7 +68,11 @@ pub(super) async fn connect_to_hub(
     }
     let _connected = ConnectedHub(connected, hub);
     report(HubEvent::Reached).await;
-    join_hub(node, id, &link, complaints).await
+    let Err(error) = join_hub(node, id, &link, complaints).await;
+    if let SessionError::Stream(StreamError::Timeout(_)) = error {
+        node.local.endpoint.report_silence(&link);
+    }
+    Err(error)
 }
 
 /// Starts a handshake every [`HANDSHAKE_INTERVAL`], and returns the result of the first that ends.
@@ -156,6 +160,7 @@ async fn run_hub_session(
                     }
                     if unacknowledged > UNACKNOWLEDGED_MAX {
                         unacknowledged = 0;
+                        node.local.endpoint.report_silence(control.link);
                         control.link.reroute();
                     }
                     report(HubEvent::Heartbeat { head: beat.revision(), lacks_lease: beat.lacks_lease }).await;

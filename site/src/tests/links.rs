@@ -1,6 +1,10 @@
 //! A region keeps working when its way to the log or to the home is slow or broken.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use meridian_delegate::{PeerStatus, Transport, link::simulation::is_tcp};
 use parking_lot::Mutex;
@@ -11,7 +15,7 @@ use super::{
     faults::Fault,
     ms,
     network::region_of,
-    node::Node,
+    node::{HUB_PORT, Node},
     routes::balancer,
     scenario,
     world::{AP, EU, Mode, SA, Setup, US, World},
@@ -228,6 +232,33 @@ fn uses(world: &World, transport: Transport) -> bool {
 /// The node that carries the link of `site` to the home.
 fn via(world: &World, site: usize) -> Option<String> {
     world.hub(site).site()?.node().status().via
+}
+
+/// Lets only the first packets of each UDP flow from `EU` to a hub pass, in both directions and then in one.
+pub(super) async fn drop_flows_after_their_start(world: &World) -> Checked {
+    for (passed, drops_replies) in [(30, true), (8, true), (30, false)] {
+        let counts = Mutex::new(BTreeMap::<_, u32>::new());
+        let firewall = world.network.cut(move |from, to| {
+            let client = match (from.port(), to.port()) {
+                (_, HUB_PORT) => from,
+                (HUB_PORT, _) if drops_replies => to,
+                _ => return false,
+            };
+            let mut counts = counts.lock();
+            let count = counts.entry(client).or_default();
+            *count += 1;
+            region_of(client) == EU && !is_tcp(from, to) && *count > passed
+        });
+        let uses_tcp = || uses(world, Transport::Tcp);
+        world.until("eu uses TCP", uses_tcp).await?;
+        world.settle().await?;
+        drop(firewall);
+        // The pause, and the time in which the losses are forgotten.
+        sleep(ms(125_000)).await;
+        let uses_udp = || uses(world, Transport::Udp);
+        world.until("eu uses UDP", uses_udp).await?;
+    }
+    Ok(())
 }
 
 /// Fails if the site that hands the home back receives what was written while it was the home.

@@ -91,6 +91,7 @@ bugs! {
     GivesUpBeforeTheHub in subscriber_waits_for_a_hub_with_slow_history,
     RetriesWithSameTimeout in subscriber_waits_longer_after_each_stall,
     NoDetours in region_reaches_the_home_through_another_site,
+    TrustsUdpHandshakes in link_avoids_udp_that_passes_only_the_start_of_each_flow,
 }
 
 const SYNCHRONOUS: Setup = Setup {
@@ -226,6 +227,7 @@ impl Bug {
                 STALE_READ,
             ),
             Self::NoDetours => (SYNCHRONOUS, "during Partition"),
+            Self::TrustsUdpHandshakes => (SMALL, "timed out: eu uses TCP"),
             Self::TrustsReplicaUntilServing => (SMALL, "sa drops the lost write"),
             Self::FetchesOwnWritesAgain => (SMALL, "fetched its own writes"),
             Self::GivesUpBeforeTheHub | Self::RetriesWithSameTimeout => {
@@ -416,6 +418,7 @@ impl Bug {
             Self::TrustsReplicaUntilServing => {
                 super::moves::restore_home_past_its_copies(world).await
             }
+            Self::TrustsUdpHandshakes => links::drop_flows_after_their_start(world).await,
             Self::FetchesOwnWritesAgain => links::switch_over_and_back(world).await,
             Self::GivesUpBeforeTheHub => links::catch_up_from_slow_history(world, ms(1_500)).await,
             Self::RetriesWithSameTimeout => {
