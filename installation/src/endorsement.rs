@@ -24,6 +24,7 @@ use x509_parser::{
 };
 
 use crate::{
+    invitation::placeholder,
     keys::{HUB_NAME, Key, PublicKey},
     record::DEPTH_MAX,
 };
@@ -116,12 +117,10 @@ fn verify(ca: &Key, host: &str, chain: &[CertificateDer<'static>]) -> Result<()>
     let (anchor, intermediates) = chain.split_last().context("the chain is empty")?;
     let mut roots = RootCertStore::empty();
     roots.add(anchor.clone())?;
-    let leaf = ca.certify_node(
-        &Key::generate()?.public(),
-        "region/name",
-        &[host, HUB_NAME],
-        unix_ms(),
-    )?;
+    let placeholder = placeholder(host).map(|ip| ip.to_string());
+    let mut names = vec![host, HUB_NAME];
+    names.extend(placeholder.as_deref());
+    let leaf = ca.certify_node(&Key::generate()?.public(), "region/name", &names, unix_ms())?;
     let leaf = CertificateDer::from_pem_slice(leaf.as_bytes())?;
     verify_server_cert_signed_by_trust_anchor(
         &ParsedCertificate::try_from(&leaf)?,
@@ -131,7 +130,7 @@ fn verify(ca: &Key, host: &str, chain: &[CertificateDer<'static>]) -> Result<()>
         provider().signature_verification_algorithms.all,
     )
     .with_context(|| format!(
-        "clients would reject its certificates. Check the order of the chain, and that it permits {host} and meridian.internal"
+        "clients would reject its certificates. Check the order of the chain, and that it permits {host} and meridian.internal, and for a DNS name also 100::/64"
     ))
 }
 

@@ -1,8 +1,12 @@
 //! What the record stores of a token.
 
-use std::{fmt, net::IpAddr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use anyhow::{Result, bail, ensure};
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_conf::{HostPort, check_name};
 use serde::{Deserialize, Serialize};
 
@@ -89,6 +93,17 @@ pub(crate) fn is_private(host: &str) -> bool {
         Ok(IpAddr::V6(ip)) => ip.is_unique_local(),
         Err(_) => false,
     }
+}
+
+/// Returns the address that stands for a DNS name in the arbiter's peer URLs. A joining member would look the name up for
+/// 30 s, and it may resolve only in its region. No network routes this prefix (RFC 6666).
+pub(crate) fn placeholder(host: &str) -> Option<IpAddr> {
+    const DISCARD_PREFIX: u128 = 0x100 << 112;
+    if host.parse::<IpAddr>().is_ok() || is_localhost(host) {
+        return None;
+    }
+    let hash = u64::from_be_bytes(*digest(&SHA256, host.as_bytes()).as_ref().first_chunk()?);
+    Some(Ipv6Addr::from(DISCARD_PREFIX | u128::from(hash)).into())
 }
 
 impl Grant {

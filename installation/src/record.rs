@@ -6,7 +6,7 @@ mod replacement;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,7 +23,9 @@ use crate::{
     authorities::Authorities,
     clients::Clients,
     etcd::Kind,
-    invitation::{Grant, Invitation, canonical_host, is_localhost, is_private, is_valid_host},
+    invitation::{
+        Grant, Invitation, canonical_host, is_localhost, is_private, is_valid_host, placeholder,
+    },
     keys::{Key, PublicKey, is_client_ca},
 };
 
@@ -165,7 +167,13 @@ impl Machine {
     pub(crate) fn peer_address(&self, kind: Kind) -> String {
         match kind {
             Kind::Site => self.address(self.port + 3),
-            Kind::Arbiter => self.address(self.port + Service::ArbiterPeer.offset()),
+            Kind::Arbiter => {
+                let port = self.port + Service::ArbiterPeer.offset();
+                match placeholder(&self.host) {
+                    Some(ip) => SocketAddr::new(ip, port).to_string(),
+                    None => self.address(port),
+                }
+            }
         }
     }
 
@@ -687,10 +695,15 @@ impl Record {
                 id != new.id(),
                 "{id} exists already. Choose another --name, or run `meridian remove {id}` on a hub if this machine replaces it"
             );
-            ensure!(
-                !old.shares_ports_with(&new),
-                "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub"
-            );
+            if old.shares_ports_with(&new) {
+                ensure!(
+                    old.region == new.region,
+                    "{id} has this address and these ports, which must also differ between regions. Choose another --port, or a DNS name as --address"
+                );
+                bail!(
+                    "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub if this machine replaces it"
+                );
+            }
             new.check_names_against(old)?;
             new.check_site_address_against(old)?;
             let is_sibling =
@@ -1027,6 +1040,15 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn arbiter_looks_up_no_name() {
+        let [us, eu] = ["us", "eu"].map(|region| {
+            let address = machine(region, "a", Role::Site).peer_address(Kind::Arbiter);
+            address.parse::<SocketAddr>().unwrap()
+        });
+        assert_ne!(us, eu);
+    }
+
+    #[test]
     fn witness_gets_no_certificate_for_a_name_that_clients_use() {
         for (name, claimed) in [
             ("10.0.0.1", "10.0.0.1"),
@@ -1160,7 +1182,7 @@ pub(crate) mod tests {
         record.move_seat(&us_a.key, &us_b.key);
         assert_eq!(
             record.former_peers(Kind::Arbiter, "eu"),
-            ["https://a.us:7384"]
+            [format!("https://{}", us_a.peer_address(Kind::Arbiter))]
         );
 
         let mut recovered = record.next_version(5);

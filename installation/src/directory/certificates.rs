@@ -12,6 +12,7 @@ use crate::{
     authorities::SharedCa,
     clients::{ClientCertificate, Clients, DAY_MS},
     etcd::ARBITER_NAME,
+    invitation::placeholder,
     keys::{HUB_NAME, Key, PublicKey, split_certificates},
     protocol::hash,
     record::{DEPTH_MAX, Machine, Record, Role},
@@ -118,6 +119,12 @@ impl Directory {
         now_ms: i64,
     ) -> Result<String> {
         let mut names: Vec<_> = machine.certified_hosts().map(String::as_str).collect();
+        let placeholder = placeholder(&machine.host).map(|ip| ip.to_string());
+        names.extend(
+            placeholder
+                .as_deref()
+                .filter(|_| machine.role != Role::Gateway),
+        );
         names.push("node.meridian.internal");
         names.extend((machine.role == Role::Site).then_some(HUB_NAME));
         names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));

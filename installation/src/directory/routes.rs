@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::Directory;
 use crate::{
     disk::blocking,
+    invitation::placeholder,
     keys::{Key, PublicKey},
     record::{Machine, Record, Role, removal::Removal},
 };
@@ -105,6 +106,7 @@ fn peer(machine: &Machine) -> Peer {
             Role::Gateway => PeerKind::Gateway,
         },
         host: machine.host.clone(),
+        placeholder: placeholder(&machine.host),
         port: machine.port,
         site_address: machine.site_address.clone(),
         key: machine.key.0.clone(),

@@ -198,13 +198,17 @@ impl Launch {
         // Behind NAT a peer's source address is not in its certificate.
         let prefix = if minor < 6 { "experimental-" } else { "" };
         let socket_url = |name| Some(format!("unix://{}", socket_dir?.join(name).display()));
-        let mut client_urls = vec![listen_url(&self.client)];
+        let mut client_urls = vec![listen_url(&self.client, self.client.port())];
         client_urls.extend(socket_url(GRPC_SOCKET));
         let mut flags = vec![
             format!("--name={}", self.member_name()),
             format!("--listen-client-urls={}", client_urls.join(",")),
             format!("--advertise-client-urls=https://{}", self.client),
-            format!("--listen-peer-urls={}", listen_url(&self.peer)),
+            // The host in the peer URL may be a placeholder.
+            format!(
+                "--listen-peer-urls={}",
+                listen_url(&self.client, self.peer.port())
+            ),
             format!("--initial-advertise-peer-urls={}", self.peer_url()),
             format!("--client-cert-allowed-hostname={allowed}"),
             format!("--peer-cert-allowed-hostname={allowed}"),
@@ -239,14 +243,14 @@ impl Launch {
 }
 
 /// Listens on the advertised address if this machine has it, and otherwise on all addresses.
-fn listen_url(address: &HostPort) -> String {
+fn listen_url(address: &HostPort, port: u16) -> String {
     let local = address.ip().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let any = match address.ip() {
         Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
         Some(IpAddr::V4(_)) | None => Ipv4Addr::UNSPECIFIED.into(),
     };
     let ip = local.unwrap_or(any);
-    format!("https://{}", SocketAddr::new(ip, address.port()))
+    format!("https://{}", SocketAddr::new(ip, port))
 }
 
 #[cfg(test)]

@@ -92,6 +92,7 @@ impl World {
             name,
             kind,
             host: ip.to_string(),
+            placeholder: None,
             port: HUB_PORT,
             site_address: (has_balancers && kind != PeerKind::Gateway)
                 .then(|| balancer(region).to_string()),

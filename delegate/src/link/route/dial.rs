@@ -1,6 +1,7 @@
 //! Opens a connection along one path.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
@@ -9,6 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_runtime::{connect::Stream, dns};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::{Instant, sleep_until, timeout, timeout_at},
@@ -37,6 +39,12 @@ const SIBLING_DELAY: Duration = Duration::from_millis(20);
 
 /// How often the attempts through a load balancer are made, in case it keeps picking a dead machine.
 const ROUNDS: u32 = 4;
+
+/// A machine that has not replied for this long gets one attempt per dial. More would keep an overloaded site from recovering.
+const SILENCE: Duration = Duration::from_secs(1);
+
+/// When the first dial of each machine since its last reply has begun.
+pub(super) type Unanswered = Arc<Mutex<BTreeMap<NodeName, Instant>>>;
 
 /// Why there is no connection to a machine.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +89,7 @@ pub(crate) struct Target {
     pub(crate) service: Service,
     /// See [`Header::origin`].
     pub(super) origin: Option<NodeName>,
+    pub(super) unanswered: Unanswered,
 }
 
 impl Target {
@@ -143,9 +152,28 @@ impl Target {
         })
     }
 
+    async fn through_balancer(&self) -> Result<Connection, RouteFailure> {
+        let since = *self
+            .unanswered
+            .lock()
+            .entry(self.name().clone())
+            .or_insert_with(Instant::now);
+        if since.elapsed() < SILENCE {
+            return self.race().await;
+        }
+        let first = self.attempt(&self.peer, 1).await?;
+        if first.path == Path::Sibling
+            && self.service.is_arbiter()
+            && let Ok(Ok(other)) = timeout(2 * ATTEMPT_DELAY, self.race()).await
+        {
+            return Ok(other);
+        }
+        Ok(first)
+    }
+
     /// Opens several connections at once, and prefers one that the balancer has given to the target itself. That one
     /// survives the loss of any other machine.
-    async fn through_balancer(&self) -> Result<Connection, RouteFailure> {
+    async fn race(&self) -> Result<Connection, RouteFailure> {
         let backends = self.routes.backends(&self.peer);
         let width = match self.service {
             _ if backends == 1 => 1,
@@ -205,7 +233,16 @@ impl Target {
         }
         stream.write_all(&header.to_bytes()).await?;
         let byte = stream.read_u8().await.unwrap_or_default();
-        let path = match Reply::try_from(i32::from(byte)) {
+        let reply = Reply::try_from(i32::from(byte));
+        if hops < DETOUR_HOPS
+            && matches!(
+                reply,
+                Ok(Reply::Accepted | Reply::PassedOn | Reply::NotRunning)
+            )
+        {
+            self.unanswered.lock().remove(self.name());
+        }
+        let path = match reply {
             Ok(Reply::Accepted) => Path::Tcp,
             Ok(Reply::PassedOn) => Path::Sibling,
             Ok(Reply::NotRunning) => return Err(RouteFailure::NotRunning),

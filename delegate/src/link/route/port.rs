@@ -1,11 +1,17 @@
 //! A machine's TCP port. It hands each connection to a service, or passes it on.
 
-use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
-use futures_util::{StreamExt, future::select};
+use futures_util::{FutureExt, StreamExt, future::select};
 use meridian_runtime::{TaskGroup, accept::BindError, connect::Stream};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf},
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf},
     time::timeout,
 };
 
@@ -33,6 +39,12 @@ const MEMBERS_MAX: usize = 4096;
 /// The first byte of a TLS handshake. A machine that joins knows no other by name, so it sends no header.
 const TLS_HANDSHAKE: u8 = 0x16;
 
+/// How versions 1 and 2 of HAProxy's PROXY protocol start.
+const PROXY_PROTOCOLS: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
+
+/// Connections that are accepted before any is served. Far fewer than [`STRANGERS_MAX`].
+const ACCEPTS_PER_TURN: usize = 16;
+
 /// Serves the port at `address` until `tasks` stop. Give it threads on which no client's work runs, because the
 /// arbiter depends on it.
 pub fn open_port(
@@ -41,7 +53,7 @@ pub fn open_port(
     tasks: &TaskGroup,
 ) -> Result<(), BindError> {
     let _threads = tasks.enter();
-    let mut connections = net::listen_tcp(address)?;
+    let mut connections = net::listen_tcp(address)?.enumerate();
     // A connection that is passed on takes two descriptors, and half of them are left for everything else.
     let files = meridian_runtime::os::raise_open_files_limit().unwrap_or(u64::MAX);
     let members_max = (files / 4).min(MEMBERS_MAX as u64) as usize;
@@ -52,7 +64,7 @@ pub fn open_port(
     });
     let group = tasks.clone();
     task::spawn_permanent(tasks, "port", async move {
-        while let Some((stream, source)) = connections.next().await {
+        while let Some((count, (stream, source))) = connections.next().await {
             let slot = port.strangers.take(source.ip().to_string());
             let port = port.clone();
             task::spawn(&group, "connection", async move {
@@ -61,7 +73,9 @@ pub fn open_port(
                 }
             });
             // In a flood, a machine's header is read before later connections can evict it.
-            tokio::task::yield_now().await;
+            if count % ACCEPTS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
         }
     });
     Ok(())
@@ -84,9 +98,15 @@ impl Port {
         let Some(header) = while_held(&slot, reading).await??? else {
             return (self.deliver(Service::Installation, stream, (Path::Tcp, source), slot)).await;
         };
+        // After a stall, most callers in the backlog have given up. To serve them would keep it full. Tokio sees the
+        // end of a new connection only after it has polled its sockets.
+        tokio::task::yield_now().await;
+        if let Some(error) = hang_up(&mut stream).now_or_never() {
+            return Err(error);
+        }
         let routes = self.router.routes().ok_or(io::ErrorKind::NotConnected)?;
         let sender = routes.sender_of(&header);
-        let Some(target) = permitted_target(&routes, sender, &header) else {
+        let Some(target) = permitted_target(&self.router, &routes, sender, &header) else {
             return reply(&mut stream, Reply::Forbidden).await;
         };
         if let Some(origin) = sender.and(target.origin.as_ref()) {
@@ -134,6 +154,7 @@ impl Port {
 }
 
 fn permitted_target(
+    router: &Router,
     routes: &Arc<Routes>,
     sender: Option<&Peer>,
     header: &Header,
@@ -151,6 +172,7 @@ fn permitted_target(
         peer: peer.clone(),
         service,
         origin: Some(origin.unwrap_or_default()),
+        unanswered: router.unanswered(),
     })
 }
 
@@ -160,9 +182,27 @@ async fn while_held<T>(slot: &Slot, work: impl Future<Output = T>) -> io::Result
 }
 
 async fn read_header(stream: &mut BufReader<Stream>) -> io::Result<Option<Header>> {
-    match stream.fill_buf().await?.first() {
+    static WARNED: Once = Once::new();
+    let start = stream.fill_buf().await?;
+    if PROXY_PROTOCOLS.iter().any(|one| start.starts_with(one)) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "a connection has used the PROXY protocol. Turn that off at the load balancer"
+            )
+        });
+    }
+    match start.first() {
         Some(&TLS_HANDSHAKE) => Ok(None),
         Some(_) | None => Header::read(stream).await.map(Some),
+    }
+}
+
+/// Returns when a caller that waits for a reply has closed its connection. Cancel-safe.
+pub(super) async fn hang_up(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Error {
+    match stream.fill_buf().await {
+        Ok([]) => io::ErrorKind::UnexpectedEof.into(),
+        Ok(_) => std::future::pending().await,
+        Err(error) => error,
     }
 }
 
@@ -180,7 +220,11 @@ async fn accept(stream: &mut BufReader<Stream>) -> io::Result<()> {
 }
 
 async fn pass_on(mut stream: BufReader<Stream>, target: &Target) -> io::Result<()> {
-    match target.connect().await {
+    let connected = tokio::select! {
+        connected = target.connect() => connected,
+        error = hang_up(&mut stream) => return Err(error),
+    };
+    match connected {
         Ok(next) => {
             reply(&mut stream, Reply::PassedOn).await?;
             splice(Box::new(stream), next.stream).await

@@ -21,7 +21,7 @@ use super::{
     dial::Target,
     header::Service,
     pool::{Eviction, Pool},
-    port::{HEADER_TIMEOUT, STRANGERS_MAX, splice},
+    port::{HEADER_TIMEOUT, STRANGERS_MAX, hang_up, splice},
     router::Router,
 };
 use crate::{link::socket::Path, task};
@@ -80,7 +80,11 @@ impl Proxy {
                 .await;
         };
         drop(slot);
-        let connection = match self.router.connect_any(&target).await {
+        let connected = tokio::select! {
+            connected = self.router.connect_any(&target) => connected,
+            error = hang_up(&mut stream) => return Err(error),
+        };
+        let connection = match connected {
             Ok(connection) => connection,
             // etcd logs the text.
             Err(error) => {

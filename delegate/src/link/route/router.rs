@@ -25,7 +25,9 @@ use tokio::{
 };
 
 use super::{
-    dial::{ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, connect_plain},
+    dial::{
+        ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, Unanswered, connect_plain,
+    },
     header::Service,
     pool::Slot,
     table::{Peer, PeerKind, Routes},
@@ -57,6 +59,7 @@ struct State {
     services: BTreeMap<Service, mpsc::Sender<Incoming>>,
     /// The machines to which the last connection has needed a detour.
     distant: BTreeSet<NodeName>,
+    unanswered: Unanswered,
     /// A node of the region that reaches the home without a detour.
     neighbour: Option<NodeName>,
     /// The node's link to its hub, and where its tunnels run.
@@ -96,6 +99,10 @@ impl Router {
     pub fn set_routes(&self, routes: Routes) {
         let mut state = self.0.lock();
         state.distant.retain(|name| routes.named(name).is_some());
+        state
+            .unanswered
+            .lock()
+            .retain(|name, _| routes.named(name).is_some());
         state.routes = Some(Arc::new(routes));
     }
 
@@ -155,7 +162,12 @@ impl Router {
             routes,
             service,
             origin: None,
+            unanswered: self.unanswered(),
         })
+    }
+
+    pub(super) fn unanswered(&self) -> Unanswered {
+        self.0.lock().unanswered.clone()
     }
 
     /// Returns attempts through other machines. Each waits for its turn after the direct paths.
@@ -334,6 +346,7 @@ async fn check_path(
         peer: peer.clone(),
         service: Service::Ping,
         origin: None,
+        unanswered: Unanswered::default(),
     };
     let name = &peer.name;
     if let Err(error) = ping(peer).connect().await {

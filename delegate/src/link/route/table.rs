@@ -33,6 +33,8 @@ pub struct Peer {
     pub kind: PeerKind,
     /// Its DNS name or IP address in its region.
     pub host: String,
+    /// An address that stands for `host` in the peer URLs of the arbiter. Nobody dials it.
+    pub placeholder: Option<IpAddr>,
     /// Its first port. See [`Service::offset`].
     pub port: u16,
     /// The `HOST:PORT` for other regions, unless they use `host`.
@@ -121,7 +123,11 @@ impl Routes {
         let offers = |peer: &Peer| {
             peer.kind != PeerKind::Gateway || service == Service::Relay && peer.is_near(&self.me)
         };
-        (self.all()).find(|peer| peer.port == first_port && peer.has_host(host) && offers(peer))
+        let has_host = |peer: &Peer| match peer.placeholder {
+            Some(ip) if service == Service::ArbiterPeer => host.parse() == Ok(ip),
+            Some(_) | None => peer.has_host(host),
+        };
+        (self.all()).find(|peer| peer.port == first_port && has_host(peer) && offers(peer))
     }
 
     /// The address that this machine has to use instead of `peer`'s own.

@@ -66,6 +66,7 @@ impl Machines {
                 kind,
                 host: "127.0.0.1".to_owned(),
                 port: socket.local_addr().unwrap().port() - u16::from(kind == PeerKind::Gateway),
+                placeholder: None,
                 site_address: None,
                 key: vec![peers.len() as u8],
                 is_active: true,
@@ -215,6 +216,40 @@ async fn strangers_displace_only_each_other() {
     has_source(&mut machines.open(STANDBY, HOME).await).await;
 }
 
+#[tokio::test]
+async fn connection_whose_caller_has_left_is_not_served() {
+    let machines = Machines::start(&[]);
+    for target in [HOME, SIBLING, STANDBY] {
+        // The port runs on this thread, so the end arrives before it accepts.
+        let mut stream = std::net::TcpStream::connect(machines.address(HOME)).unwrap();
+        let header = machines.header(FAR, HOME, target, Service::Installation);
+        std::io::Write::write_all(&mut stream, &header.to_bytes()).unwrap();
+        stream.shutdown(std::net::Shutdown::Write).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        let reply = TcpStream::from_std(stream).unwrap().read_u8().await;
+        assert!(reply.is_err(), "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn silent_machine_gets_one_attempt_per_dial() {
+    let mut machines = Machines::start(&[]);
+    let stalled = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    stalled.set_nonblocking(true).unwrap();
+    for index in [HOME, SIBLING] {
+        machines.peers[index].site_address = Some(stalled.local_addr().unwrap().to_string());
+    }
+    machines.publish();
+    let address = machines.peers[HOME].address_of(Service::ArbiterPeer);
+    let attempts = async || {
+        let target = machines.routers[STANDBY].target(&address, Service::ArbiterPeer);
+        assert!(target.unwrap().connect().await.is_err());
+        stalled.incoming().map_while(Result::ok).count()
+    };
+    assert!(attempts().await > 1);
+    assert_eq!(attempts().await, 1);
+}
+
 #[test]
 fn machine_with_the_most_connections_loses_its_newest() {
     let pool = Pool::new(3, Eviction::Newest);
@@ -265,12 +300,16 @@ async fn check_names_the_direction_and_the_address_that_fail() {
 #[tokio::test]
 async fn proxy_needs_its_password_and_leads_only_to_the_arbiter() {
     use base64::{Engine, engine::general_purpose::STANDARD};
-    let machines = Machines::start(&[]);
+    let mut machines = Machines::start(&[]);
+    machines.peers[STANDBY].placeholder = "100::1".parse().ok();
+    machines.publish();
+    let port = machines.peers[STANDBY].port + Service::ArbiterPeer.offset();
     let url = open_proxy(&machines.routers[HOME], &machines.tasks).unwrap();
     let (login, proxy) = url["http://".len()..].split_once('@').unwrap();
     let member = machines.peers[WITNESS].address_of(Service::ArbiterPeer);
     for (login, target, status) in [
         (login, &*member, "200"),
+        (login, &format!("[100::1]:{port}"), "200"),
         ("etcd:guess", &member, "403"),
         (login, "127.0.0.1:22", "403"),
     ] {
