@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
 
 /// What to do about a result of [`Router::check_paths`](meridian_delegate::route::Router::check_paths).
-pub(crate) const PATH_FIX: &str = "Check that both nodes run, that firewalls and load balancers pass this port, and that --address and --site-address are right.";
+pub(crate) const PATH_FIX: &str = "Check that both nodes run, that firewalls and load balancers pass this port without TLS termination or the PROXY protocol, and that --address and --site-address are right.";
 
 /// Tests the TCP port of each hub and witness, and whether they reach this machine's.
 pub(super) async fn probe_paths(spec: &NodeSpec, is_stopped: bool) -> Vec<Finding> {

@@ -374,7 +374,14 @@ pub(super) fn join(
     }
     let plan = Plan::for_token(dir, &token, options)?;
     become_owner()?;
-    block_on(async |_| plan.join(dir, &token, options, HUB_TIMEOUT).await)?;
+    if let Err(error) = block_on(async |_| plan.join(dir, &token, options, HUB_TIMEOUT).await) {
+        if let Some(Refusal::Unavailable(_)) = error.downcast_ref() {
+            show_warning(
+                "if the hubs are behind a load balancer or NAT, their site needs --site-address (docs/install.md). Then use a new token, or --hub",
+            );
+        }
+        return Err(error);
+    }
     if options.dry_run {
         return show_result(dir, &plan.machine, "dry_run");
     }
@@ -887,7 +894,9 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: &str) -> Result<()> 
     };
     let what = format!("{role} {id} at {} in {}", machine.host, path.display());
     let mut text = match outcome {
-        "dry_run" => format!("All checks passed. Without --dry-run, this sets up {what}."),
+        "dry_run" => format!(
+            "All checks passed. They do not test whether other machines reach this one. Without --dry-run, this sets up {what}."
+        ),
         "unchanged" => format!("Nothing changed: {what} is set up."),
         "moved" => format!(
             "Changed the address: {what}. Restart the node if it runs, and point its clients there."
