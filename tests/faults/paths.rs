@@ -23,11 +23,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The key of each acknowledged write, and the site that acknowledged it, by revision.
 type Acknowledged = Mutex<BTreeMap<i64, (String, usize)>>;
 
-const HOSTS: Hosts = Hosts {
-    prepare: |_| Ok(()),
-    configure: |_| Ok(()),
-};
-
 /// Returns the network in the process that runs the test `name`.
 fn isolate(name: &str) -> Result<Option<Network>> {
     match require("network namespaces", Network::check_support())? {
@@ -55,18 +50,12 @@ async fn sites_behind_load_balancers_fail_over_without_dns() -> Result<()> {
     let Some(network) = isolate("sites_behind_load_balancers_fail_over_without_dns")? else {
         return Ok(());
     };
-    let groups = [
-        Group::site("us", 3),
-        Group::site("eu", 3),
-        Group::witness("ap"),
-        Group::gateways("sa", 1),
-    ];
     // Eight nodes and their etcd members share the cores.
-    let mut plan = Plan::new(&groups)
-        .with_hosts(HOSTS)
+    let mut plan = Plan::new(&Group::STANDARD)
+        .with_hosts(Hosts::PLAIN)
         .set("move.home_lease = '5s'");
     plan.has_balancers = true;
-    let mut balancers = Balancers::start(&network, &plan).await?;
+    let mut balancers = Balancers::start(&network, &plan.groups).await?;
     let mut installation = Installation::start(&plan).await?;
     let result = lose_parts(&mut installation, &mut balancers).await;
     installation.explain(result)
@@ -128,7 +117,7 @@ async fn test_detour(name: &str, carrier: Role) -> Result<()> {
     let Some(network) = isolate(name)? else {
         return Ok(());
     };
-    let plan = Plan::new(&[Group::site(REGIONS[HOME], 1)]).with_hosts(HOSTS);
+    let plan = Plan::new(&[Group::site(REGIONS[HOME], 1)]).with_hosts(Hosts::PLAIN);
     let mut installation = Installation::start(&plan).await?;
     let result = cut_and_heal(&mut installation, &network, carrier).await;
     installation.explain(result)

@@ -226,6 +226,14 @@ impl<'a> Run<'a> {
         for kind in [Kind::Isolate, Kind::FullDisk] {
             self.round(&[self.at_home(kind)], Schedule::Lasting).await?;
         }
+        if self.world.balancers.is_some() {
+            let stall = self.at_home(Kind::FreezeBalancer);
+            self.round(&[stall], Schedule::Staggered).await?;
+            for kind in [Kind::RestartBalancer, Kind::Kill] {
+                let faults = [Kind::FailDns, kind].map(|kind| self.at_home(kind));
+                self.round(&faults, Schedule::Lasting).await?;
+            }
+        }
         self.random_rounds(started, 0.6).await?;
         self.lose_a_seat().await?;
         self.random_rounds(started, 0.75).await?;
@@ -273,6 +281,7 @@ impl<'a> Run<'a> {
         {
             if self.deck.is_empty() {
                 self.deck = [&Kind::COMPLETE.repeat(2)[..], &Kind::PARTIAL].concat();
+                self.deck.extend(Kind::of_network(self.world));
             }
             let kind = self.deck.swap_remove(self.rng.usize(..self.deck.len()));
             let candidates = match kind {
@@ -283,7 +292,7 @@ impl<'a> Run<'a> {
             let mut faults = vec![Fault::random(kind, &candidates, self.world, &mut self.rng)];
             let schedule = match self.rng.u8(..6) {
                 0 => Schedule::DuringSwitchover,
-                2.. if faults[0].is_predictable(self.world) => Schedule::Lasting,
+                2.. if faults[0].is_predictable() => Schedule::Lasting,
                 _ => Schedule::Staggered,
             };
             if Kind::COMPLETE.contains(&kind) || schedule == Schedule::Staggered {
@@ -370,7 +379,7 @@ impl<'a> Run<'a> {
             };
             count(&mut self.summary.faults, format!("{kind:?}, {scope}"), 1);
             fault.inject(self.world, &self.roles, &mut self.rng).await?;
-            available.retain(|n| !fault.unavailable(self.world).contains(n));
+            available.retain(|n| !fault.unavailable().contains(n));
             if schedule == Schedule::ForGood {
                 self.world.lost.extend(machines);
             }

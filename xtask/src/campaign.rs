@@ -35,6 +35,9 @@ pub(crate) enum Campaign {
         /// Use three sites of one machine, instead of two sites of three and a witness.
         #[arg(long)]
         three_sites: bool,
+        /// Put each site behind one HAProxy, and close all other ways between the regions.
+        #[arg(long)]
+        balancers: bool,
         #[command(flatten)]
         workload: Workload,
     },
@@ -193,10 +196,11 @@ impl Campaign {
                 options: Options { minutes, seed },
                 durability,
                 three_sites,
+                balancers,
                 workload,
             } => {
                 let settings = format!(
-                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} THREE_SITES={three_sites}"
+                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers}"
                 );
                 workload.run(workspace, FAULTS, &settings)
             }

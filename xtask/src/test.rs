@@ -63,6 +63,7 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
             },
             durability: "standby".to_owned(),
             three_sites: false,
+            balancers: false,
             workload: Workload {
                 keys: 20_000,
                 sessions: 50,

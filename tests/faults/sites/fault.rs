@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
-use meridian_tests::{installation::Role, plain_http, wait::poll};
+use anyhow::{Context, Result};
+use meridian_tests::{installation::Balancers, plain_http, wait::poll};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -28,7 +28,13 @@ pub(super) enum Kind {
     /// Only the path to the home's region, from another one.
     CutFromHome,
     /// Other regions cannot reach the hub's UDP port.
-    BlockHubPort,
+    BlockUdp,
+    /// The region's load balancer loses all its connections.
+    RestartBalancer,
+    /// The region still reaches the others, but they do not reach it.
+    FreezeBalancer,
+    /// The names of all load balancers stop resolving.
+    FailDns,
     PacketLoss,
     FullDisk,
     RollingRestart,
@@ -38,18 +44,25 @@ impl Kind {
     /// These take a machine away at once and completely, so the result of several at a time is predictable.
     pub(super) const COMPLETE: [Self; 3] = [Self::Kill, Self::Freeze, Self::Isolate];
 
-    pub(super) const PARTIAL: [Self; 10] = [
+    pub(super) const PARTIAL: [Self; 9] = [
         Self::KillEtcd,
         Self::FreezeNode,
         Self::FreezeEtcd,
         Self::CutOutgoing,
         Self::CutIncoming,
         Self::CutFromHome,
-        Self::BlockHubPort,
         Self::PacketLoss,
         Self::FullDisk,
         Self::RollingRestart,
     ];
+
+    /// The further faults that the ways between the regions can have.
+    pub(super) fn of_network(world: &World) -> &'static [Self] {
+        match world.balancers {
+            Some(_) => &[Self::RestartBalancer, Self::FreezeBalancer, Self::FailDns],
+            None => &[Self::BlockUdp],
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -75,7 +88,12 @@ impl Fault {
         rng: &mut fastrand::Rng,
     ) -> Self {
         let machine = candidates[rng.usize(..candidates.len())];
-        if rng.bool() || kind == Kind::CutFromHome {
+        if rng.bool()
+            || matches!(
+                kind,
+                Kind::CutFromHome | Kind::RestartBalancer | Kind::FreezeBalancer | Kind::FailDns
+            )
+        {
             Self::new(kind, world.region(&world.machine(machine).region))
         } else {
             Self::new(kind, [machine])
@@ -83,22 +101,17 @@ impl Fault {
     }
 
     /// Whether the fault leaves it clear which machines reach each other.
-    pub(super) fn is_predictable(&self, world: &World) -> bool {
-        let region = world.region(&world.machine(self.machines[0]).region);
-        match self.kind {
-            Kind::PacketLoss => false,
-            // With all its hubs blocked, a home keeps its lease at the arbiter and serves only its own region.
-            Kind::BlockHubPort => self.machines != region,
-            _ => true,
-        }
+    pub(super) fn is_predictable(&self) -> bool {
+        // A home that reaches the arbiter keeps its lease, even if it serves only its own region.
+        !matches!(self.kind, Kind::PacketLoss | Kind::FreezeBalancer)
     }
 
     /// Returns the machines that the installation cannot count on during the fault.
-    pub(super) fn unavailable(&self, world: &World) -> &[usize] {
+    pub(super) fn unavailable(&self) -> &[usize] {
         match self.kind {
             Kind::RollingRestart => &self.machines[..1],
-            // It reaches the home through the standby.
-            Kind::CutFromHome if world.machine(self.machines[0]).role == Role::Gateway => &[],
+            // Another path remains.
+            Kind::CutFromHome | Kind::BlockUdp | Kind::RestartBalancer | Kind::FailDns => &[],
             _ => &self.machines,
         }
     }
@@ -110,19 +123,26 @@ impl Fault {
         rng: &mut fastrand::Rng,
     ) -> Result<()> {
         let inside = &self.machines[..];
-        let mut outside = world.alive(|_| true);
-        outside.retain(|n| !inside.contains(n));
-        let host = |n: &usize| world.machine(*n).host.expect("the machines have hosts");
+        let region = &world.machine(inside[0]).region.clone();
+        // A balancer that is not cut off with its region keeps accepting connections.
+        let has_balancer =
+            self.kind == Kind::CutFromHome || inside == world.region(region) && rng.bool();
+        let struck = &hosts(world, inside, |other| has_balancer && other == region);
+        let home = hosts(world, &world.region(&roles.home), |other| {
+            other == roles.home
+        });
+        let mut outside = hosts(world, &world.alive(|_| true), |_| true);
+        outside.retain(|host| !struck.contains(host));
         let lose = |from: &[usize], to: &[usize], percent| {
-            for from in from.iter().map(host) {
-                for to in to.iter().map(host) {
-                    world.network.set_loss(from, to, percent);
+            for from in from {
+                for to in to {
+                    world.network.set_loss(*from, *to, percent);
                 }
             }
         };
         let lose_both_ways = |others: &[usize], percent| {
-            lose(inside, others, percent);
-            lose(others, inside, percent);
+            lose(struck, others, percent);
+            lose(others, struck, percent);
         };
         let mut machines = inside.iter().map(|n| world.machine(*n));
         match self.kind {
@@ -135,10 +155,15 @@ impl Fault {
             Kind::FreezeNode => machines.try_for_each(|one| one.signal_node(Signal::STOP))?,
             Kind::FreezeEtcd => machines.for_each(|one| one.signal_members(Signal::STOP)),
             Kind::Isolate => lose_both_ways(&outside, 100),
-            Kind::CutOutgoing => lose(inside, &outside, 100),
-            Kind::CutIncoming => lose(&outside, inside, 100),
-            Kind::CutFromHome => lose_both_ways(&world.region(&roles.home), 100),
-            Kind::BlockHubPort => inside.iter().for_each(|n| world.network.block_hub(host(n))),
+            Kind::CutOutgoing => lose(struck, &outside, 100),
+            Kind::CutIncoming => lose(&outside, struck, 100),
+            Kind::CutFromHome => lose_both_ways(&home, 100),
+            Kind::BlockUdp => struck
+                .iter()
+                .for_each(|host| world.network.block_hub(*host)),
+            Kind::RestartBalancer => balancers(world)?.restart(region).await?,
+            Kind::FreezeBalancer => balancers(world)?.freeze(region)?,
+            Kind::FailDns => balancers(world)?.set_dns(false)?,
             Kind::PacketLoss => lose_both_ways(&outside, rng.u8(5..=40)),
             Kind::FullDisk => {
                 machines.try_for_each(disk::fill)?;
@@ -164,4 +189,15 @@ impl Fault {
         }
         Ok(())
     }
+}
+
+/// Returns the hosts of `machines`, and of the load balancers whose region meets `condition`.
+fn hosts(world: &World, machines: &[usize], condition: impl Fn(&str) -> bool) -> Vec<usize> {
+    let balancers = world.balancers.iter().flat_map(|all| all.hosts(&condition));
+    let host = |n: &usize| world.machine(*n).host.expect("the machines have hosts");
+    machines.iter().map(host).chain(balancers).collect()
+}
+
+fn balancers(world: &mut World) -> Result<&mut Balancers> {
+    world.balancers.as_mut().context("there are no balancers")
 }

@@ -7,6 +7,7 @@ use std::{
     env,
     fs::{self, File},
     io::Write,
+    iter::repeat_n,
     net::SocketAddr,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -27,7 +28,8 @@ use meridian_tests::{
     consul::Consul,
     hostile::Target,
     installation::{
-        CLIENT_PORT, Group, Hosts, Installation, Machine, Network, Plan, Role, SITE_ETCD_PORT,
+        Balancers, CLIENT_PORT, Group, Hosts, Installation, Machine, Network, Plan, Role,
+        SITE_ETCD_PORT,
     },
     request,
     tls_proxy::TlsProxies,
@@ -60,6 +62,7 @@ const ZOOKEEPER_PORT: u16 = 2181;
 pub(super) struct World {
     pub(super) installation: Installation,
     pub(super) network: Network,
+    pub(super) balancers: Option<Balancers>,
     pub(super) size: Size,
     pub(super) ports: Vec<Ports>,
     /// Dead machines that [`Self::heal`] does not start.
@@ -114,8 +117,14 @@ impl World {
             options,
         ]
         .concat();
+        let mut balancers = None;
+        if has_balancers() {
+            Balancers::check_support().context("install HAProxy")?;
+            balancers = Some(Balancers::start(&network, &groups()).await?);
+        }
         Ok(Self {
             installation: first_machine(&options).await?,
+            balancers,
             network,
             size,
             ports: Vec::new(),
@@ -153,16 +162,10 @@ impl World {
 
     /// The last one is the gateway.
     pub(super) async fn join_others(&mut self) -> Result<()> {
-        let has_three_sites = env_number("MERIDIAN_THREE_SITES").unwrap_or(false);
-        let sites: &[&str] = if has_three_sites {
-            &["eu", "ap"]
-        } else {
-            &["us", "us", "eu", "eu", "eu"]
-        };
-        let mut others: Vec<_> = sites.iter().map(|region| (Role::Site, *region)).collect();
-        others.extend((!has_three_sites).then_some((Role::Witness, "ap")));
-        others.push((Role::Gateway, "sa"));
-        for (role, region) in others {
+        let machines = groups()
+            .into_iter()
+            .flat_map(|group| repeat_n(group, group.machines));
+        for Group { role, region, .. } in machines.skip(1) {
             self.installation.join(FIRST, role, region).await?;
         }
         self.ports.clear();
@@ -231,6 +234,9 @@ impl World {
     /// Ends all faults, except that lost machines stay dead. Fails if a node has exited by itself.
     pub(super) fn heal(&mut self) -> Result<()> {
         self.network.heal();
+        if let Some(balancers) = &self.balancers {
+            balancers.heal()?;
+        }
         for n in self.alive(|_| true) {
             let machine = self.machine_mut(n);
             machine.check_running()?;
@@ -407,7 +413,7 @@ impl World {
             etcd: open(CLIENT_PORT, user("hostile")).await?,
             logs_in: false,
             consul: Some(consul),
-            dns: Some((machine.address, DNS_PORT).into()),
+            dns: Some(dns_address(machine)),
             zookeeper: Some(zookeeper),
             join: None,
         };
@@ -427,8 +433,27 @@ async fn first_machine(options: &[&str]) -> Result<Installation> {
         prepare: disk::mount,
         configure,
     };
-    let plan = Plan::new(&[Group::site("us", 1)]).with_hosts(hosts);
+    let mut plan = Plan::new(&[Group::site("us", 1)]).with_hosts(hosts);
+    plan.has_balancers = has_balancers();
     Installation::init(&plan, Vec::new(), options).await
+}
+
+fn groups() -> [Group; 4] {
+    if env_number("MERIDIAN_THREE_SITES").unwrap_or(false) {
+        let [us, eu, ap] = ["us", "eu", "ap"].map(|region| Group::site(region, 1));
+        [us, eu, ap, Group::gateways("sa", 1)]
+    } else {
+        Group::STANDARD
+    }
+}
+
+fn has_balancers() -> bool {
+    env_number("MERIDIAN_BALANCERS").unwrap_or(false)
+}
+
+/// DNS has no TLS, so it uses the host's loopback address.
+fn dns_address(machine: &Machine) -> SocketAddr {
+    SocketAddr::new(machine.admin().ip(), DNS_PORT)
 }
 
 fn durability() -> String {
@@ -453,6 +478,7 @@ fn configure(machine: &Machine) -> Result<()> {
         dir.join("node.crt"),
         dir.join("node.key")
     );
+    let dns = dns_address(machine);
     let frontend = format!("user = 'frontends'\npassword_file = '{PASSWORD_FILE}'\n{tls}");
     writeln!(
         file,
@@ -462,7 +488,7 @@ fn configure(machine: &Machine) -> Result<()> {
          client_cert_auth = true
          [gateway.consul]
          http = '{address}:{CONSUL_PORT}'
-         dns = '{address}:{DNS_PORT}'
+         dns = '{dns}'
          global_prefixes = ['']
          allow_open = true
          {frontend}

@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, fs, process::Command, sync::atomic::Ordering};
 
 use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{net::TcpStream, process::Child};
 
 use super::{
     HUB_PORT,
     network::{self, Network, REGIONS},
-    plan::{Group, Plan},
+    plan::Group,
 };
 use crate::{installation::Role, process::stdout_of, wait::poll};
 
@@ -25,7 +26,7 @@ pub(super) fn name(region: &str) -> String {
 
 /// The load balancers. They pick any backend, and check the health of none.
 #[derive(Debug)]
-pub struct Balancers(BTreeMap<&'static str, Child>);
+pub struct Balancers(BTreeMap<String, Child>);
 
 impl Balancers {
     /// Fails if HAProxy is not installed.
@@ -33,13 +34,13 @@ impl Balancers {
         stdout_of(Command::new(HAPROXY).arg("-v")).map(drop)
     }
 
-    /// Starts one for each site and witness of `plan`, and closes all other ways.
-    pub async fn start(network: &Network, plan: &Plan) -> Result<Self> {
+    /// Starts one for each site and witness in `groups`, and closes all other ways.
+    pub async fn start(network: &Network, groups: &[Group]) -> Result<Self> {
         let mut balancers = Self(BTreeMap::new());
         network.has_firewall.store(true, Ordering::Relaxed);
         balancers.set_dns(true)?;
         stdout_of(Command::new("mount").args(["--bind", HOSTS_FILE, "/etc/hosts"]))?;
-        for group in plan.groups.iter().filter(|it| it.role != Role::Gateway) {
+        for group in groups.iter().filter(|it| it.role != Role::Gateway) {
             fs::write(config_file(group.region), config(group)?)?;
             balancers.restart(group.region).await?;
         }
@@ -47,7 +48,7 @@ impl Balancers {
     }
 
     /// Kills the region's balancer with all its connections, and starts it again.
-    pub async fn restart(&mut self, region: &'static str) -> Result<()> {
+    pub async fn restart(&mut self, region: &str) -> Result<()> {
         if let Some(mut running) = self.0.remove(region) {
             running.kill().await?;
         }
@@ -57,10 +58,34 @@ impl Balancers {
         let mut command = tokio::process::Command::from(network::in_namespace(host, &haproxy));
         let child = command.kill_on_drop(true).spawn();
         self.0
-            .insert(region, child.context("cannot start HAProxy")?);
+            .insert(region.to_owned(), child.context("cannot start HAProxy")?);
         let address = (network::private_address(host), HUB_PORT);
         let accepts = async || anyhow::Ok(TcpStream::connect(address).await?);
         poll("HAProxy listens", accepts).await.map(drop)
+    }
+
+    /// Stops the region's balancer, while its kernel keeps accepting connections.
+    pub fn freeze(&self, region: &str) -> Result<()> {
+        signal(
+            self.0.get(region).context("no such balancer")?,
+            Signal::STOP,
+        )
+    }
+
+    /// Lets all balancers continue, and their names resolve.
+    pub fn heal(&self) -> Result<()> {
+        self.set_dns(true)?;
+        self.0
+            .values()
+            .try_for_each(|one| signal(one, Signal::CONT))
+    }
+
+    /// Returns the hosts of the balancers whose region meets `condition`.
+    pub fn hosts(&self, condition: impl Fn(&str) -> bool) -> Vec<usize> {
+        let regions = self.0.keys().filter(|region| condition(region));
+        regions
+            .flat_map(|region| network::balancer(region))
+            .collect()
     }
 
     /// Sets whether the balancers' names resolve.
@@ -72,6 +97,11 @@ impl Balancers {
         }
         Ok(fs::write(HOSTS_FILE, text)?)
     }
+}
+
+fn signal(balancer: &Child, signal: Signal) -> Result<()> {
+    let pid = balancer.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+    Ok(kill_process(pid.context("HAProxy has ended")?, signal)?)
 }
 
 fn config_file(region: &str) -> String {

@@ -88,7 +88,7 @@ impl Machine {
         let mut all = fs::read_to_string(self.process.file())?.parse()?;
         merge(&mut all, new);
         // A node that runs may read the file at any time.
-        let next = self.dir.with_extension("next");
+        let next = self.dir.join("next.toml");
         fs::write(&next, toml::to_string(&all)?)?;
         Ok(fs::rename(next, self.process.file())?)
     }

@@ -6,6 +6,7 @@
 use std::{
     env, fs,
     net::Ipv4Addr,
+    path::Path,
     process::Command,
     sync::{
         Arc,
@@ -22,7 +23,7 @@ use tun_tap::{Iface, Mode};
 use super::HUB_PORT;
 use crate::process::stdout_of;
 
-/// Set in the process that [`Network::isolate_test`] starts.
+/// Set in the process that [`Network::isolate`] starts.
 const ISOLATED: &str = "MERIDIAN_ISOLATED";
 
 /// Host `n` is in region `n % 4`.
@@ -87,18 +88,21 @@ impl Network {
     /// the test is killed. Returns the network in that child process, and `None` in the parent after it passed.
     pub fn isolate_test(name: &str, round_trip: Duration, seed: u64) -> Result<Option<Self>> {
         if env::var_os(ISOLATED).is_some() {
-            return Self::start(round_trip / 2, seed).map(Some);
+            return Self::start(round_trip, seed).map(Some);
         }
         let args = [name, "--exact", "--include-ignored", "--nocapture"];
         let selected = stdout_of(Command::new(env::current_exe()?).args(args).arg("--list"))?;
         ensure!(selected.contains(name), "no test is named {name}");
-        let status = unshare()
-            .arg(env::current_exe()?)
-            .args(args)
-            .env(ISOLATED, "1")
-            .status()?;
+        let status = Self::isolate(&env::current_exe()?).args(args).status()?;
         ensure!(status.success(), "{name} failed: see its output above");
         Ok(None)
+    }
+
+    /// Returns a command that runs `program` in private namespaces, where it can call [`Self::start`].
+    pub fn isolate(program: &Path) -> Command {
+        let mut command = unshare();
+        command.arg(program).env(ISOLATED, "1");
+        command
     }
 
     /// The address at which hosts reach the test.
@@ -109,6 +113,14 @@ impl Network {
     /// Drops this share of the packets from one host to another.
     pub fn set_loss(&self, from: usize, to: usize, percent: u8) {
         self.loss_percent[from][to].store(percent, Ordering::Relaxed);
+    }
+
+    /// Drops all packets between this host and the others.
+    pub fn disconnect(&self, host: usize) {
+        for other in 0..TEST {
+            self.set_loss(host, other, 100);
+            self.set_loss(other, host, 100);
+        }
     }
 
     /// Drops the UDP packets that other regions send to this host's hub.
@@ -127,7 +139,13 @@ impl Network {
             .for_each(|loss| loss.store(0, Ordering::Relaxed));
     }
 
-    fn start(delay: Duration, seed: u64) -> Result<Self> {
+    /// Creates the hosts and starts the router. Fails unless [`Self::isolate`] has started this process.
+    pub fn start(round_trip: Duration, seed: u64) -> Result<Self> {
+        ensure!(
+            env::var_os(ISOLATED).is_some(),
+            "this would change the machine's own network"
+        );
+        let delay = round_trip / 2;
         stdout_of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
         fs::create_dir_all("/run/netns")?;
         let ports = Arc::new((0..=TEST).map(create_port).collect::<Result<Vec<_>>>()?);

@@ -181,6 +181,14 @@ pub struct Group {
 }
 
 impl Group {
+    /// Two sites of three machines, a witness and a gateway, each in its own region.
+    pub const STANDARD: [Self; 4] = [
+        Self::site("us", 3),
+        Self::site("eu", 3),
+        Self::witness("ap"),
+        Self::gateways("sa", 1),
+    ];
+
     pub const fn site(region: &'static str, machines: usize) -> Self {
         Self {
             role: Role::Site,
@@ -213,4 +221,12 @@ pub struct Hosts {
     pub prepare: fn(&Machine) -> Result<()>,
     /// Runs before the first start.
     pub configure: fn(&Machine) -> Result<()>,
+}
+
+impl Hosts {
+    /// Hosts that need no further steps.
+    pub const PLAIN: Self = Self {
+        prepare: |_| Ok(()),
+        configure: |_| Ok(()),
+    };
 }
