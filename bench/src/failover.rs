@@ -1,5 +1,6 @@
 //! Compares synchronous mode and automatic failover with one etcd cluster that is stretched over three regions.
 
+mod balancers;
 mod deployment;
 mod machine;
 mod round_trips;
@@ -20,6 +21,7 @@ use meridian_tests::{
 };
 use serde_json::Value;
 
+pub(crate) use self::balancers::Isolated;
 use self::deployment::Deployment;
 use crate::{
     delay::DelayProxy,
@@ -120,6 +122,9 @@ pub(crate) async fn run(
     report.section("kill", benchmark.kill(kills)).await;
     report
         .section("kill-machine", benchmark.kill_machine(kills))
+        .await;
+    report
+        .section("balancers", benchmark.balancers(kills))
         .await;
     Ok(())
 }

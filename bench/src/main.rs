@@ -90,6 +90,9 @@ enum Command {
     Instructions(instructions::Options),
     /// Measure start-up, lists, watches and moves with millions of keys.
     Scale(scale::Options),
+    /// A part of `failover` that needs its own network.
+    #[command(hide = true)]
+    Isolated(failover::Isolated),
     /// Answer every gRPC call with a fixed response.
     #[command(hide = true)]
     Echo {
@@ -115,6 +118,7 @@ fn main() -> Result<()> {
         | Command::Archive(_)
         | Command::Scale(_)
         | Command::Storm
+        | Command::Isolated(_)
         | Command::Echo { .. } => Builder::new_multi_thread(),
     };
     let runtime = runtime.enable_all().build()?;
@@ -158,6 +162,7 @@ async fn run(cli: &Cli) -> Result<()> {
         Command::Archive(options) => archive::run(options, cli.quick, &launcher()?, report).await?,
         Command::Instructions(options) => instructions::run(options, &launcher()?, report).await?,
         Command::Scale(options) => scale::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Isolated(measurement) => return measurement.run().await,
         Command::Echo {
             listen,
             response_bytes,

@@ -34,12 +34,7 @@ impl Benchmark<'_> {
             theirs.push(first_write(&client, killed).await?);
         }
         let theirs = median(theirs);
-        let plan = Plan::new(&[
-            Group::site("us", 3),
-            Group::site("eu", 3),
-            Group::witness("ap"),
-            Group::gateways("sa", 1),
-        ]);
+        let plan = Plan::new(&Group::STANDARD);
         let mut sites = Installation::launch(&plan, Vec::new()).await?;
         for (name, region, with_leader) in CASES {
             let mut ours = Vec::new();

@@ -20,13 +20,15 @@ const KEY: &str = "flags/beta";
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 
-async fn time<T, E: Into<anyhow::Error>>(call: impl Future<Output = Result<T, E>>) -> Result<f64> {
+pub(super) async fn time<T, E: Into<anyhow::Error>>(
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<f64> {
     let started = Instant::now();
     call.await.map_err(Into::into)?;
     Ok(milliseconds(started.elapsed()))
 }
 
-async fn median_of(mut sample: impl AsyncFnMut() -> Result<f64>) -> Result<f64> {
+pub(super) async fn median_of(mut sample: impl AsyncFnMut() -> Result<f64>) -> Result<f64> {
     let mut samples = Vec::new();
     for _ in 0..SAMPLES {
         samples.push(sample().await?);
