@@ -50,6 +50,9 @@ const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long history is read from a member without a leader before another member is tried.
 const LEADERLESS_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The empty keyspace, which has no events.
+const EMPTY_REVISION: Revision = Revision::new(1);
+
 #[derive(Clone)]
 pub(super) enum WatchKind {
     /// All keys, without previous values. A response above the size limit fails; see [`is_too_large`].
@@ -118,12 +121,11 @@ impl HomeWatch {
             WatchKind::Log { response_bytes_max } => {
                 (&all, *response_bytes_max, Consumer::Node, from)
             }
-            // Revision 1 is the empty keyspace and has no events.
             WatchKind::AllKeys => (
                 &all,
                 usize::MAX,
                 Consumer::Client,
-                from.max(Revision::new(2)),
+                from.max(EMPTY_REVISION.next()),
             ),
             WatchKind::Range(range) => (range, usize::MAX, Consumer::Client, from),
         };
@@ -326,8 +328,13 @@ async fn open_range(
         WatchKind::AllKeys
     };
     let watch = HomeWatch::open(client, kind, from).await?;
-    let changes = stream::try_unfold((watch, range), |(mut watch, range)| async {
-        Ok(Some((watch.next_progress(&range).await?, (watch, range))))
+    let changes = stream::try_unfold((watch, range), move |(mut watch, range)| async move {
+        let mut progress = watch.next_progress(&range).await?;
+        // etcd confirms a watch before it checks whether the start is compacted.
+        if from == EMPTY_REVISION && progress.complete_to == from && watch.head > from {
+            progress.complete_to = Revision::ZERO;
+        }
+        Ok(Some((progress, (watch, range))))
     });
     Ok(changes.boxed())
 }

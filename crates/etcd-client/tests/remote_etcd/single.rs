@@ -190,6 +190,31 @@ async fn watch_range_reports_previous_values_and_progress() {
     }
 }
 
+/// The version is also unknown if authentication was enabled before the first connection.
+#[tokio::test]
+async fn compacted_revision_is_found_while_a_version_is_unknown() {
+    for release in Release::tested().unwrap() {
+        let etcd = start(release, 1).await;
+        let writer = TestHome::of(&etcd).await;
+        for _ in 0..5 {
+            writer.put("a", "").await.unwrap();
+        }
+        let at = Revision::new(5);
+        let cluster = Cluster::new(writer.home.clone(), None);
+        cluster.compact(at, true).await.unwrap();
+        let mut endpoints = etcd.endpoints();
+        endpoints.push("http://127.0.0.1:1".to_owned());
+        let tasks = TaskGroup::root("test");
+        let home = RemoteHome::connect(RemoteConfig::of(endpoints), &tasks).unwrap();
+        let cluster = Cluster::new(home, None);
+        let read = || cluster.compacted_revision();
+        assert_eq!(
+            eventually(TIMEOUT, "etcd responds", read).await.unwrap(),
+            at
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_compacted_revision_cannot_be_followed() {
     for release in Release::tested().unwrap() {
