@@ -242,6 +242,7 @@ fn etcd_alone(cluster: &Cluster) -> Target {
 async fn prepare_cluster(target: &Target, protocol: Protocol, keys: usize) -> Result<()> {
     target.fill(protocol, keys).await?;
     if protocol == Protocol::EtcdLogin {
+        hostile::add_user(&target.connect()?).await?;
         users::enable_through(&target.connect()?).await?;
     }
     Ok(())

@@ -36,8 +36,14 @@ impl ClusterLoad {
         }
     }
 
-    pub(crate) async fn admit(&self, call: &Call) -> Result<Admitted<'_>, CallError> {
-        self.load.admit(call, self.host.replica()).await
+    pub(crate) async fn admit(
+        &self,
+        call: &Call,
+        is_restricted: impl FnOnce() -> bool,
+    ) -> Result<Admitted<'_>, CallError> {
+        self.load
+            .admit(call, self.host.replica(), is_restricted)
+            .await
     }
 
     /// Runs for as long as the hub waits for etcd to commit a probe. If that takes long, it holds back calls, and

@@ -18,7 +18,7 @@ use hickory_proto::{
     op::{Message as DnsMessage, Query},
     rr::RecordType,
 };
-use meridian_etcd_api::{Method, etcdserverpb as pb, v3lockpb};
+use meridian_etcd_api::{Method, authpb, etcdserverpb as pb, v3lockpb};
 use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
     proto::{Acl, ClientRequest, ConnectRequest, NewNode, Operations},
@@ -38,12 +38,14 @@ use crate::{
     consul::Consul,
     plain_http, request,
     tls_proxy::TlsProxies,
+    users,
 };
 
 const SMALL: Bytes = Bytes::from_static(b"hostile/small/");
 const LARGE: &str = "hostile/large";
 const LEASE: i64 = 0x4057;
 const BATCH: usize = 64;
+const USER: &str = "hostile";
 
 pub const MANAGEMENT_TOKEN: &str = "management-token";
 
@@ -69,7 +71,7 @@ pub struct Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Etcd,
-    /// etcd with authentication enabled. The attacker has no valid credentials.
+    /// etcd with authentication enabled. The attacker has at most the login from [`add_user`].
     EtcdLogin,
     Consul,
     /// Consul with ACLs, where [`MANAGEMENT_TOKEN`] is configured. The attacker does not have it.
@@ -102,6 +104,8 @@ enum Action {
     /// The first connection rewrites keys, and the others open watches of them.
     Watches,
     Renewals,
+    /// Logs in without the role `root`, and attaches more and more keys to one lease.
+    LeasedPuts,
     Consul(http::Method, String, String),
     Dns,
     ZooKeeper(ClientRequest),
@@ -284,6 +288,7 @@ pub fn attacks() -> Vec<Attack> {
             1,
             Action::Json("/v3/auth/authenticate", guess.to_string()),
         ),
+        ("leased-puts", EtcdLogin, 4, 1, Action::LeasedPuts),
         (
             "forged-tokens",
             EtcdLogin,
@@ -614,6 +619,15 @@ impl Attack {
                         .is_success()
                 );
             }
+            Action::LeasedPuts => {
+                let client = users::login(client, USER).await?;
+                let lease = client.grant(60).await?;
+                let write = async |n| {
+                    let puts = small_puts(n * BATCH..(n + 1) * BATCH, lease);
+                    served.fetch_add(client.txn(puts).await.is_ok().into(), Relaxed);
+                };
+                join_all((number * 100..).take(100).map(write)).await;
+            }
             Action::Watches if number == 0 => {
                 let nested =
                     (0..20).map(|n| request::op_txn(small_puts(n * BATCH..(n + 1) * BATCH, 0)));
@@ -746,6 +760,21 @@ fn small_puts(numbers: std::ops::Range<usize>, lease: i64) -> pb::TxnRequest {
         )
     };
     request::txn(numbers.map(put).map(request::op_put_request).collect())
+}
+
+/// Adds the attacker's etcd user, who may write only the attacker's keys.
+pub async fn add_user(admin: &Client) -> Result<()> {
+    users::add_reader(admin, USER, &[]).await?;
+    let grant = pb::AuthRoleGrantPermissionRequest {
+        name: USER.to_owned(),
+        perm: Some(authpb::Permission {
+            perm_type: authpb::permission::Type::Readwrite.into(),
+            key: SMALL,
+            range_end: request::list(&SMALL).range_end,
+        }),
+    };
+    admin.role_grant_permission(grant).await?;
+    Ok(())
 }
 
 /// Opens a ZooKeeper session.

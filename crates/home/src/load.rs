@@ -3,6 +3,8 @@
 //! etcd starts every request at once, so its memory and its latency grow with what it is sent. Here calls wait
 //! instead, in one of four [`FairQueue`]s, so that a cheap call never waits for an expensive one to end.
 
+mod lease_checks;
+
 use std::{
     collections::HashSet,
     hash::{BuildHasher, Hash, RandomState},
@@ -22,6 +24,7 @@ use meridian_runtime::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::lease_checks::{LeasedPuts, PendingPuts, SentPuts};
 use crate::{
     Call, CallClass, CallError, Home, Method, Outcome, ReadIndex, Reply,
     operations::{self, bytes, number},
@@ -161,6 +164,7 @@ pub struct Load {
     fingerprints: Box<[AtomicU64]>,
     unsuccessful_logins: Box<[AtomicU64]>,
     lease_costs: Box<[AtomicU64]>,
+    pending_puts: Arc<Mutex<PendingPuts>>,
     tasks: TaskGroup,
 }
 
@@ -173,6 +177,7 @@ pub struct Admitted<'a> {
     /// Set while etcd may be working on the call.
     sent: Option<Instant>,
     may_write: bool,
+    puts: Option<SentPuts>,
 }
 
 /// While this exists, only a few light calls and one login at a time reach etcd.
@@ -226,11 +231,13 @@ impl Load {
             fingerprints: table(),
             unsuccessful_logins: table(),
             lease_costs: table(),
+            pending_puts: Arc::default(),
             tasks,
         }
     }
 
-    /// Waits until `call` may be sent. `replica` shows how much it will read.
+    /// Waits until `call` may be sent. `replica` shows how much it will read. `is_restricted` says whether it has the
+    /// token of a user who may lack the role `root`.
     ///
     /// # Errors
     /// The call is too expensive, its deadline has passed, or etcd responds to nobody. It must not be sent.
@@ -238,14 +245,30 @@ impl Load {
         &self,
         call: &Call,
         replica: Option<Arc<SharedKeyspace>>,
+        is_restricted: impl FnOnce() -> bool,
     ) -> Result<Admitted<'_>, CallError> {
-        let assumed = self.lease_cost(call);
-        let mut admitted = self.wait_for_turn(call, replica.clone()).await?;
-        // A response may meanwhile have shown that the lease has many more keys.
-        if self.lease_cost(call) > 2 * assumed + LIGHT_COST_MAX {
-            drop(admitted);
-            admitted = self.wait_for_turn(call, replica.clone()).await?;
-        }
+        // Checks take etcd's time but nothing of a link, so they are left to the hub.
+        let checked = (self.barrier.as_ref().and(replica.as_deref()))
+            .map(|replica| (LeasedPuts::of(call), replica))
+            .filter(|(puts, _)| !puts.is_empty() && is_restricted());
+        let lease_cost = || {
+            let checks = match &checked {
+                Some((puts, replica)) => self.pending_puts.lock().cost(puts, replica)?,
+                None => 0,
+            };
+            Ok::<_, CallError>(self.lease_cost(call) + checks)
+        };
+        let mut assumed = lease_cost()?;
+        let mut admitted = loop {
+            let admitted = self.wait_for_turn(call, replica.clone(), assumed).await?;
+            // The lease may meanwhile have many more keys. Each round at least doubles the cost, so there are few.
+            let current = lease_cost()?;
+            if current <= 2 * assumed + LIGHT_COST_MAX {
+                break admitted;
+            }
+            assumed = current;
+        };
+        admitted.puts = checked.map(|(puts, _)| SentPuts::new(self.pending_puts.clone(), puts));
         if let Some(replica) = replica
             && admitted.lane != Lane::Passwords
             && CallClass::of(call) == CallClass::Writes
@@ -281,6 +304,7 @@ impl Load {
         &self,
         call: &Call,
         replica: Option<Arc<SharedKeyspace>>,
+        lease_cost: u64,
     ) -> Result<Admitted<'_>, CallError> {
         let (lane, cost) = match call.method {
             Method::AuthAuthenticate | Method::AuthUserAdd | Method::AuthUserChangePassword => {
@@ -292,7 +316,7 @@ impl Load {
             | Method::MaintenanceHashKv => (Lane::Maintenance, MAINTENANCE_COST),
             _ => {
                 let loaded = operations::cost(operations::list(call)?, replica).await?;
-                let cost = CALL_COST + call.message.len() as u64 + loaded + self.lease_cost(call);
+                let cost = CALL_COST + call.message.len() as u64 + loaded + lease_cost;
                 (
                     if cost <= LIGHT_COST_MAX {
                         Lane::Light
@@ -325,6 +349,7 @@ impl Load {
             cost,
             sent: None,
             may_write: call.method.is_write(),
+            puts: None,
         })
     }
 
@@ -535,6 +560,9 @@ impl Admitted<'_> {
     fn finish(mut self) {
         self.record_latency();
         self.stop_explaining();
+        if let Some(puts) = &mut self.puts {
+            puts.written = self.load.backlog.lock().written;
+        }
         self.sent = None;
     }
 }
@@ -544,12 +572,16 @@ impl Drop for Admitted<'_> {
         self.record_latency();
         let Some(sent) = self.sent else { return };
         let turn = self.turn.take();
+        let puts = self.puts.take();
         let end = sent + linger(self.cost);
         let barrier = self.load.barrier.clone().filter(|_| self.may_write);
         let keep_turn = async move {
             sleep_until(end).await;
             if let Some(barrier) = barrier {
                 let _ = timeout(BARRIER_TIMEOUT, barrier.wait(sent)).await;
+                if let Some(mut puts) = puts {
+                    puts.written = barrier.backlog.lock().written;
+                }
             }
             drop(turn);
         };
@@ -576,7 +608,7 @@ impl Drop for Shedding<'_> {
 mod tests {
     use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
     use meridian_etcd_api::{etcdserverpb as pb, v3lockpb};
-    use meridian_keyspace::{HistoryLimits, Keyspace};
+    use meridian_keyspace::{HistoryLimits, Keyspace, LeaseId, Record, record::Fields};
 
     use super::*;
     use crate::{EtcdError, HomeStatus, Replies, ResponseHeader, StreamCall};
@@ -659,7 +691,10 @@ mod tests {
                 .then_some(reply)
                 .ok_or(EtcdError::AUTH_FAILED.into())
         };
-        load.admit(&call, None).await?.send(&call, etcd).await
+        load.admit(&call, None, || false)
+            .await?
+            .send(&call, etcd)
+            .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -751,7 +786,10 @@ mod tests {
                 message: Default::default(),
             })
         };
-        load.admit(&call, None).await?.send(&call, etcd).await
+        load.admit(&call, None, || false)
+            .await?
+            .send(&call, etcd)
+            .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -822,7 +860,12 @@ mod tests {
                     message: Default::default(),
                 })
             };
-            let log_in = async |_| load.admit(call, None).await?.send(call, etcd()).await;
+            let log_in = async |_| {
+                load.admit(call, None, || false)
+                    .await?
+                    .send(call, etcd())
+                    .await
+            };
             let results = futures_util::future::join_all((0..20).map(log_in)).await;
             let last = results.last().unwrap().as_ref().err();
             assert_eq!(last.map(|error| error.code), expected, "{last:?}");
@@ -842,18 +885,21 @@ mod tests {
         );
         let small = Call::new(Method::KvPut, Default::default());
         let sent = load
-            .admit(&large, None)
+            .admit(&large, None, || false)
             .await
             .unwrap()
             .send(&large, std::future::pending());
         assert!(sent.now_or_never().is_none() && load.explains_slowness());
-        assert!(load.admit(&large, None).now_or_never().is_none());
-        assert!(load.admit(&small, None).now_or_never().is_some());
+        assert!(load.admit(&large, None, || false).now_or_never().is_none());
+        assert!(load.admit(&small, None, || false).now_or_never().is_some());
         let shedding = load.shed();
         sleep(EXPLAINED_MAX).await;
-        assert!(!load.explains_slowness() && load.admit(&large, None).now_or_never().is_none());
+        assert!(
+            !load.explains_slowness()
+                && load.admit(&large, None, || false).now_or_never().is_none()
+        );
         drop(shedding);
-        assert!(load.admit(&large, None).now_or_never().is_some());
+        assert!(load.admit(&large, None, || false).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -876,7 +922,10 @@ mod tests {
             let etcd = SlowEtcd::new();
             let load = Load::new(Destination::Etcd, etcd.clone(), TaskGroup::root("test"));
             let write = async |_| {
-                let admitted = load.admit(&call, Some(replica.clone())).await.unwrap();
+                let admitted = load
+                    .admit(&call, Some(replica.clone()), || false)
+                    .await
+                    .unwrap();
                 let response = admitted.send(&call, etcd.unary(call.clone()));
                 timeout(cancelled_after, response).await.unwrap_err();
             };
@@ -900,11 +949,81 @@ mod tests {
             let started = Instant::now();
             let call = Call::new(method, Default::default());
             for _ in 0..1000 {
-                let admitted = load.admit(&call, Some(replica.clone())).await.unwrap();
+                let admitted = load
+                    .admit(&call, Some(replica.clone()), || false)
+                    .await
+                    .unwrap();
                 admitted.send(&call, std::future::pending()).now_or_never();
-                assert!(load.admit(&put, None).now_or_never().is_some());
+                assert!(load.admit(&put, None, || false).now_or_never().is_some());
             }
             assert_eq!(started.elapsed().as_secs(), 7);
+        }
+    }
+
+    /// Returns a replica in which lease 7 has `keys` keys.
+    fn replica_with_lease(keys: u32) -> Arc<SharedKeyspace> {
+        let revision = Revision::new(9);
+        let record = |n: u32| {
+            Record::new(Fields {
+                key: &n.to_be_bytes(),
+                create_revision: revision,
+                lease: LeaseId::new(7),
+                ..Default::default()
+            })
+        };
+        let keyspace = Keyspace::restore(HistoryLimits::UNLIMITED, revision, (0..keys).map(record));
+        Arc::new(SharedKeyspace::new(keyspace))
+    }
+
+    /// Returns a transaction whose puts with lease 7 are in a nested branch that never runs.
+    fn leased_puts(count: usize) -> Call {
+        use pb::request_op::Request;
+        let put = Request::RequestPut(pb::PutRequest {
+            lease: 7,
+            ..Default::default()
+        });
+        let nested = Request::RequestTxn(pb::TxnRequest {
+            failure: vec![put.into(); count],
+            ..Default::default()
+        });
+        let transaction = pb::TxnRequest {
+            success: vec![nested.into()],
+            ..Default::default()
+        };
+        Call::encode(Method::KvTxn, &transaction)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn puts_of_a_restricted_user_cost_as_much_as_their_lease_has_keys() {
+        // The lease's keys, the puts, whether the user is restricted, and whether the call is large unless it is refused.
+        for case @ (keys, puts, is_restricted, expected) in [
+            (10, 125, true, Some(false)),
+            (2_000, 125, true, Some(true)),
+            (20_000, 1, true, Some(true)),
+            (20_000, 125, true, None),
+            (20_000, 125, false, Some(false)),
+        ] {
+            let load = load();
+            let call = leased_puts(puts);
+            let admitted = load.admit(&call, Some(replica_with_lease(keys)), || is_restricted);
+            let is_large = admitted.await.ok().map(|admitted| {
+                admitted.send(&call, std::future::pending()).now_or_never();
+                load.explains_slowness()
+            });
+            assert_eq!(is_large, expected, "{case:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_of_puts_counts_the_keys_that_it_adds_to_its_lease() {
+        let load = load();
+        let replica = replica_with_lease(0);
+        let call = leased_puts(125);
+        // The replica shows that the first burst added nothing, so the second starts from zero.
+        for _ in 0..2 {
+            let admit = |_| (load.admit(&call, Some(replica.clone()), || true)).now_or_never();
+            let admitted: Vec<_> = (0..300).filter_map(admit).collect();
+            assert_eq!(admitted.len(), 2);
         }
     }
 
@@ -931,7 +1050,7 @@ mod tests {
                     message: vec![0; 1 << 20].into(),
                 })
             };
-            let admitted = load.admit(call, None).await.unwrap();
+            let admitted = load.admit(call, None, || false).await.unwrap();
             admitted.send(call, response).await.unwrap();
             others
         };

@@ -20,7 +20,7 @@ use self::{
     scan::{Budget, RangeScan},
 };
 use crate::{
-    Change, Commit, Event, KeySpan, RangeQuery, RangeSummary, ReadError, Record, Revision,
+    Change, Commit, Event, KeySpan, LeaseId, RangeQuery, RangeSummary, ReadError, Record, Revision,
 };
 
 pub use history::HistoryLimits;
@@ -115,6 +115,11 @@ impl Keyspace {
     /// Returns the number of live keys.
     pub fn len(&self) -> usize {
         self.index.live()
+    }
+
+    /// Returns the number of live keys that are attached to `lease`, or zero for [`LeaseId::NONE`].
+    pub fn lease_len(&self, lease: LeaseId) -> usize {
+        self.index.leased(lease)
     }
 
     /// Returns whether there are no live keys.

@@ -107,7 +107,14 @@ impl Forwarder {
                 Ok(_) | Err(_) => {}
             }
         }
-        let admitted = load.admit(call, self.replica.keyspace()).await?;
+        let is_restricted = || {
+            token_of(call).is_some_and(|token| {
+                let permissions = self.auth.permissions(Credential::Token(token));
+                !permissions.is_some_and(|permissions| permissions.is_root)
+            })
+        };
+        let replica = self.replica.keyspace();
+        let admitted = load.admit(call, replica, is_restricted).await?;
         admitted.send(call, self.home.unary(call.clone())).await
     }
 }

@@ -227,6 +227,17 @@ impl Logins {
         Some(Presented { id, token, epoch })
     }
 
+    /// Whether a call has a token, and its user is not known to have the role `root`.
+    pub(crate) fn is_restricted(&self, metadata: &MetadataMap) -> bool {
+        let is_root = || {
+            let id = self.find(metadata)?.id;
+            let users = self.users.known().users?;
+            let table = self.table.lock();
+            Some(users.is_root(&table.entries.get(&id)?.login.user))
+        };
+        TOKEN_KEYS.iter().any(|key| metadata.contains_key(*key)) && is_root() != Some(true)
+    }
+
     /// Notes that etcd has accepted the token or its replacement, which restarts its idle time.
     pub(crate) fn note_use(&self, presented: &Presented) {
         let table = &mut *self.table.lock();

@@ -238,11 +238,16 @@ impl Users {
 
     /// Whether these credentials are those of a user with the role `root`.
     pub async fn has_root_login(&self, credentials: &Credentials) -> bool {
-        let roles = self.inventory.users.get(&credentials.user);
-        roles.is_some_and(|roles| roles.contains(ROOT_ROLE))
+        self.is_root(&credentials.user)
             && self
                 .has_password(&credentials.user, credentials.password())
                 .await
+    }
+
+    /// Whether `user` exists and has the role `root`.
+    pub fn is_root(&self, user: &str) -> bool {
+        let roles = self.inventory.users.get(user);
+        roles.is_some_and(|roles| roles.contains(ROOT_ROLE))
     }
 
     pub(super) async fn has_password(&self, user: &str, password: Arc<String>) -> bool {

@@ -2,11 +2,13 @@
 //!
 //! Each node counts its live keys, so a range can be counted without visiting every key.
 
+use std::collections::{HashMap, hash_map};
+
 use super::{
     block::{Block, Keyed},
     entry::{Entry, UndoResult},
 };
-use crate::{KeySpan, Record, Revision, SpanEnd};
+use crate::{KeySpan, LeaseId, Record, Revision, SpanEnd};
 
 /// Memory overhead of a version: its reference count and the allocator's rounding.
 const VERSION_BYTES: usize = 32;
@@ -32,6 +34,28 @@ pub(super) struct Index {
     branches: Block<Branch>,
     live: usize,
     bytes: usize,
+    leased: LeasedKeys,
+}
+
+/// The number of live keys of each lease that has any.
+#[derive(Debug, Default)]
+struct LeasedKeys(HashMap<LeaseId, usize>);
+
+impl LeasedKeys {
+    fn move_key(&mut self, from: LeaseId, to: LeaseId) {
+        if from == to {
+            return;
+        }
+        if let hash_map::Entry::Occupied(mut keys) = self.0.entry(from) {
+            *keys.get_mut() -= 1;
+            if *keys.get() == 0 {
+                keys.remove();
+            }
+        }
+        if !to.is_none() {
+            *self.0.entry(to).or_default() += 1;
+        }
+    }
 }
 
 /// A position between two entries. Any change to the index invalidates it.
@@ -49,6 +73,7 @@ impl Index {
         let mut unsorted = Vec::new();
         let mut last = None::<Record>;
         let mut bytes = 0;
+        let mut leased = LeasedKeys::default();
         let entries = records.filter_map(|record| {
             if last.as_ref().is_some_and(|last| last.key() >= record.key()) {
                 unsorted.push(record);
@@ -56,6 +81,7 @@ impl Index {
             }
             last = Some(record.clone());
             bytes += record.encoded().len() + VERSION_BYTES + ENTRY_BYTES;
+            leased.move_key(LeaseId::NONE, record.fields().lease);
             Some(Entry::new(record))
         });
         let branches: Vec<Branch> = into_nodes(into_nodes(entries)).collect();
@@ -63,6 +89,7 @@ impl Index {
             live: branches.iter().map(|branch| branch.live).sum(),
             branches: Block::from_sorted(branches),
             bytes,
+            leased,
         };
         for record in unsorted {
             let revision = record.mod_revision();
@@ -73,6 +100,10 @@ impl Index {
 
     pub(super) fn live(&self) -> usize {
         self.live
+    }
+
+    pub(super) fn leased(&self, lease: LeaseId) -> usize {
+        self.leased.0.get(&lease).copied().unwrap_or(0)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -158,7 +189,9 @@ impl Index {
         let at = self.branches.covering(record.key());
         let branch = self.branches.item_mut(at);
         let before = branch.live;
+        let lease = record.fields().lease;
         let put = branch.put(record, revision);
+        self.leased.move_key(put.former_lease, lease);
         self.live = self.live + branch.live - before;
         if let Some(right) = branch.split_if_full(put.leaf) {
             self.branches.insert(at + 1, right);
@@ -181,6 +214,11 @@ impl Index {
             UndoResult::LastVersion => (entry.latest().clone(), true),
         };
         let is_live = usize::from(!is_last && entry.live().is_some());
+        let restored = match is_live {
+            0 => LeaseId::NONE,
+            _ => entry.latest().fields().lease,
+        };
+        self.leased.move_key(removed.fields().lease, restored);
         leaf.live = leaf.live + is_live - was_live;
         branch.live = branch.live + is_live - was_live;
         self.live = self.live + is_live - was_live;
@@ -357,6 +395,7 @@ fn into_nodes<T: Summarize>(mut items: impl Iterator<Item = T>) -> impl Iterator
 #[derive(Default)]
 struct PutResult {
     previous: Option<Record>,
+    former_lease: LeaseId,
     leaf: usize,
     created: bool,
     /// The size of a replaced version of the same revision.
@@ -403,6 +442,7 @@ impl Leaf {
                 if entry.latest().mod_revision() >= revision {
                     put.overwritten = entry.latest().encoded().len() + VERSION_BYTES;
                 }
+                put.former_lease = entry.latest().fields().lease;
                 put.previous = entry.put(record, revision);
                 self.live += is_live;
                 (put, at)

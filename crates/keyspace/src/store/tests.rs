@@ -521,7 +521,12 @@ pub(super) fn check_history(
             },
         );
     }
-    assert_eq!(keyspace.len(), model.state(model.revision()).len());
+    let live = model.state(model.revision());
+    assert_eq!(keyspace.len(), live.len());
+    for lease in (1..8).map(LeaseId::new) {
+        let leased = live.values().filter(|it| it.fields().lease == lease);
+        assert_eq!(keyspace.lease_len(lease), leased.count());
+    }
 }
 
 proptest! {

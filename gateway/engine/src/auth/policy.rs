@@ -48,7 +48,7 @@ pub(super) struct Policy {
 /// What one user may read.
 #[derive(Default)]
 pub struct Permissions {
-    pub(super) is_root: bool,
+    pub(crate) is_root: bool,
     is_operator: bool,
     /// Sorted, neither overlapping nor adjacent. No `range_end` is empty.
     pub(super) ranges: Vec<ReadRange>,

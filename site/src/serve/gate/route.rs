@@ -133,8 +133,9 @@ impl Gate {
                 .filter(|call| turn.is_none() && !call.is_ungated)
             {
                 drop(write);
+                let is_restricted = || self.users.logins.is_restricted(&call.metadata);
                 next_turn = permit
-                    .unless_revoked(pin!(self.load.admit(call)))
+                    .unless_revoked(pin!(self.load.admit(call, is_restricted)))
                     .await
                     .transpose()?;
                 continue;
