@@ -525,6 +525,8 @@ impl<'a> Run<'a> {
             !["large-writes", "zookeeper-writes", "watches"].contains(&attack.name)
         });
         attacks.retain(|attack| attack.protocol != Protocol::Join);
+        // The workload's `delete_many` does that in every round.
+        attacks.retain(|attack| attack.name != "leased-puts");
         let mut attack = self.rng.choice(attacks).context("no attack")?;
         let n = self
             .rng
@@ -555,6 +557,11 @@ impl<'a> Run<'a> {
         .await?;
         count(&mut self.summary.results, "switchovers between faults", 1);
         self.roles = self.world.settle().await.context("after a switchover")?;
+        if self.roles.home != to {
+            self.summary
+                .report(self.world, "the home moved again after a switchover")
+                .await?;
+        }
         Ok(())
     }
 
