@@ -27,8 +27,8 @@ eventually() {
 }
 
 # Runs the script again in new namespaces, so that no process, mount or port outlives it. Continues in an
-# empty directory, with the released binary on PATH.
-isolate() {
+# empty directory.
+enter_namespaces() {
     [ $$ = 1 ] || exec unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0"
     ip link set lo up
     mount -t tmpfs -o mode=755 tmpfs /run
@@ -37,6 +37,11 @@ isolate() {
     trap 'echo "FAILED: line $LINENO: $BASH_COMMAND" >&2' ERR
     trap '[ $? = 0 ] || find /run/test -maxdepth 3 -name "*.log" ! -name "*etcd*" -exec tail -vn 12 {} +; clean_up' EXIT
     trap 'exit 130' INT TERM
+}
+
+# Like `enter_namespaces`, with the released binary on PATH.
+isolate() {
+    enter_namespaces
     (cd "$ARTIFACTS" && sha256sum --check --quiet SHA256SUMS)
     tar -xf "$ARTIFACTS/meridian-$VERSION-linux-$arch.tar.gz"
     PATH=$PWD/bin:$PATH

@@ -272,10 +272,7 @@ impl Campaign {
                 kills,
                 binary,
             } => {
-                let prefix = workspace.tools().join("kubernetes");
-                if !prefix.join("bin/kube-apiserver").is_file() {
-                    setup::conda_install(&prefix, "kubernetes-server=1.34")?;
-                }
+                setup::kubernetes(workspace)?;
                 let settings = format!("EVENTS={events} KILLS={kills}");
                 run_ignored(command(workspace, KUBERNETES, &settings)?, binary)
             }

@@ -9,6 +9,7 @@ mod bench;
 mod browser;
 mod build;
 mod campaign;
+mod chart;
 mod check;
 mod deny;
 mod dist;
@@ -49,6 +50,8 @@ enum Command {
     TestAll(test::AllOptions),
     /// Run `test-all`, and test the fault campaigns, the alerts and Kubernetes.
     TestRelease,
+    /// Operate the Helm chart in three Kubernetes clusters, as root. Installs Kubernetes and Helm with micromamba.
+    Chart(chart::Options),
     /// Build the binaries, packages, image and Helm chart of a release.
     Dist(dist::Options),
     /// Install and run what `dist` has built. Needs root.
@@ -90,6 +93,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Test => test::run(&workspace),
         Command::TestAll(options) => test::run_all(&workspace, &options),
         Command::TestRelease => test::run_release(&workspace),
+        Command::Chart(options) => chart::run(&workspace, &options),
         Command::Dist(options) => dist::run(&workspace, &options),
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
         Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),

@@ -339,6 +339,15 @@ pub(crate) fn prometheus() -> Result<()> {
     debian::install(&["prometheus"]).context("put prometheus and promtool in PATH")
 }
 
+/// Installs Kubernetes' API server, controller manager and scheduler.
+pub(crate) fn kubernetes(workspace: &Workspace) -> Result<()> {
+    let prefix = workspace.tools().join("kubernetes");
+    if prefix.join("bin/kube-apiserver").is_file() {
+        return Ok(());
+    }
+    conda_install(&prefix, "kubernetes-server=1.34")
+}
+
 /// Installs a package from conda-forge into `prefix`.
 pub(crate) fn conda_install(prefix: &Path, package: &str) -> Result<()> {
     let program = process::on_path("micromamba").context("micromamba is not installed")?;

@@ -5,7 +5,7 @@ use std::path::{PathBuf, absolute};
 use anyhow::{Result, ensure};
 
 use super::release::{VERSION, output_dir};
-use crate::{build, process, workspace::Workspace};
+use crate::{build, chart, process, workspace::Workspace};
 
 /// The scripts in `tests/deploy`.
 const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
@@ -52,6 +52,9 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
         script.env("ARTIFACTS", &artifacts).env("VERSION", VERSION);
         if ["deb", "rpm"].contains(&suite.as_str()) {
             script.env("PREVIOUS", options.previous.binary(workspace)?);
+        }
+        if suite == "chart" {
+            chart::install_tools(workspace)?;
         }
         process::run(&mut script)?;
         println!("test-dist: {suite} passed");

@@ -1,0 +1,50 @@
+//! `cargo xtask chart`: runs `tests/deploy/chart.sh` without building a release.
+
+use std::path::{PathBuf, absolute};
+
+use anyhow::{Result, ensure};
+
+use crate::{build, process, setup, workspace::Workspace};
+
+/// The directory, a program and the conda-forge package of each tool besides Kubernetes' servers.
+const TOOLS: [(&str, &str, &str); 3] = [
+    ("kubectl", "kubectl", "kubernetes-client=1.34"),
+    ("helm", "helm", "kubernetes-helm=3"),
+    ("aiohttp", "python3", "aiohttp=3"),
+];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The `meridian` to test, such as a release build. Defaults to the debug build.
+    #[arg(long)]
+    binary: Option<PathBuf>,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "this test creates namespaces. Run it as root"
+    );
+    install_tools(workspace)?;
+    let binary = match &options.binary {
+        Some(binary) => absolute(binary)?,
+        None => {
+            build::run(workspace)?;
+            workspace.binary("debug", "meridian")
+        }
+    };
+    let mut script = workspace.program("bash");
+    script.arg("tests/deploy/chart.sh").env_remove("ARTIFACTS");
+    process::run(script.env(build::BINARY_VARIABLE, binary))
+}
+
+pub(crate) fn install_tools(workspace: &Workspace) -> Result<()> {
+    setup::kubernetes(workspace)?;
+    for (directory, program, package) in TOOLS {
+        let prefix = workspace.tools().join(directory);
+        if !prefix.join("bin").join(program).is_file() {
+            setup::conda_install(&prefix, package)?;
+        }
+    }
+    Ok(())
+}
