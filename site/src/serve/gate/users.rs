@@ -18,6 +18,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use crate::{
     role::authority::Publisher,
     users::{
+        change,
         logins::{Presented, Replacement, TOKEN_KEYS},
         state::{UserState, changes_users},
     },
@@ -44,7 +45,7 @@ impl UserLayer {
             own, store, cache, ..
         } = &*self.users;
         own.admit(&call, &*self.etcd, store).await?;
-        cache.forward(&*self.etcd, call).await
+        change::forward(cache.clone(), self.etcd.clone(), call, &self.tasks).await
     }
 
     async fn log_in(&self, call: Call) -> Result<Reply, CallError> {
