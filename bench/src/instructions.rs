@@ -124,11 +124,12 @@ async fn count_hubs(counted: &Launcher, dir: &Path) -> Result<BTreeMap<&'static 
         wan: None,
         ..Plan::two_sites()?.without_gateways()
     };
-    let plan = plan
-        .without_tls()
-        .set("move = { durability = 'standby', on_standby_loss = 'wait' }");
-    let mut sites = Installation::start(&plan).await?;
+    let mut sites = Installation::start(&plan.without_tls()).await?;
     sites.kill_all().await?;
+    // With these settings, the first site could not have admitted the second.
+    for hub in &sites.hubs {
+        hub.set("move = { durability = 'standby', on_standby_loss = 'wait' }")?;
+    }
     let start = async |hub: &Machine| {
         let file = NodeFile {
             path: hub.process.file().to_owned(),
