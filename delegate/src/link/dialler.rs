@@ -51,6 +51,8 @@ pub enum LinkError {
     Socket(io::Error),
     #[error("no response within {HANDSHAKE_TIMEOUT:?}")]
     Timeout,
+    #[error("the TCP connection has ended during the handshake")]
+    Interrupted,
     #[error(transparent)]
     Route(#[from] RouteError),
     #[error(transparent)]
@@ -165,7 +167,16 @@ impl Dialler {
             if current == Some(&connection.path) {
                 return Err(LinkError::Timeout);
             }
-            self.over_tcp(connection, target).await
+            match self.over_tcp(connection, target).await {
+                // The machine in the middle may have crashed, and the next connection takes another one.
+                Err(LinkError::Interrupted)
+                    if current.is_none() && target.site_address().is_some() =>
+                {
+                    tracing::debug!(node = %target.name(), "repeating an interrupted handshake");
+                    self.over_tcp(target.connect().await?, target).await
+                }
+                result => result,
+            }
         };
         let mut attempts = FuturesUnordered::new();
         if current.is_none() || !avoids_udp {
@@ -276,7 +287,14 @@ impl Dialler {
         } = connection;
         let (alias, carrying) = (self.socket).add_tcp(stream, path, remote, self.tasks.token());
         self.tasks.spawn("carrier", carrying);
-        expect(self.handshake(alias, target.service).await?, target.name())
+        // QUIC would repeat its packets until the deadline.
+        let failed = self.socket.carrier(alias).map(|it| it.failed.clone());
+        let failed = failed.ok_or(LinkError::Interrupted)?;
+        tokio::select! {
+            biased;
+            link = self.handshake(alias, target.service) => expect(link?, target.name()),
+            () = failed.cancelled() => Err(LinkError::Interrupted),
+        }
     }
 
     async fn handshake(&self, alias: SocketAddr, service: Service) -> Result<Link, LinkError> {
