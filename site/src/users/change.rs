@@ -37,7 +37,7 @@ pub(crate) async fn forward(
     let deadline = call.deadline;
     let (mut sender, response) = oneshot::channel();
     let change = async move {
-        let etcd = Patient {
+        let etcd = UninterruptedWrites {
             etcd,
             has_begun: AtomicBool::new(false),
         };
@@ -64,13 +64,13 @@ pub(crate) async fn forward(
 }
 
 /// Gives each write its own deadline, and notes the first.
-struct Patient {
+struct UninterruptedWrites {
     etcd: Arc<dyn Home>,
     has_begun: AtomicBool,
 }
 
 #[async_trait]
-impl Home for Patient {
+impl Home for UninterruptedWrites {
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
         if call.method.is_write() {
             self.has_begun.store(true, Relaxed);
@@ -130,14 +130,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_copy_follows_etcd_whenever_the_client_gives_up() {
         // The first call only checks the client's rights.
-        for (patience, is_applied) in [(LATENCY / 2, false), (LATENCY * 3 / 2, true)] {
+        for (client_timeout, is_applied) in [(LATENCY / 2, false), (LATENCY * 3 / 2, true)] {
             for has_deadline in [false, true] {
                 let cache = Arc::<UserCache>::default();
                 cache.insert(1, Users::default()).await;
                 let etcd = Arc::<SlowEtcd>::default();
                 let role = AuthRoleAddRequest { name: "new".into() };
                 let call = Call {
-                    deadline: has_deadline.then(|| Instant::now() + patience),
+                    deadline: has_deadline.then(|| Instant::now() + client_timeout),
                     ..Call::encode(Method::AuthRoleAdd, &role)
                 };
                 let tasks = TaskGroup::root("test");
@@ -145,7 +145,7 @@ mod tests {
                 if has_deadline {
                     assert!(change.await.is_err());
                 } else {
-                    assert!(timeout(patience, change).await.is_err());
+                    assert!(timeout(client_timeout, change).await.is_err());
                 }
                 sleep(WRITE_TIMEOUT).await;
                 assert_eq!(etcd.has_changed.load(Relaxed), is_applied);
