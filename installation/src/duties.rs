@@ -181,6 +181,8 @@ pub struct Driver {
     repair_needs_operator: AtomicBool,
     /// Whether the machine has started during an outage that it cannot end alone.
     is_outage: AtomicBool,
+    /// Whether [`Self::not_available`] has found the machine ready since its start.
+    was_ready: AtomicBool,
     is_stopping: AtomicBool,
     /// Held while an operator's order is being decided.
     ordering: tokio::sync::Mutex<()>,
@@ -257,6 +259,7 @@ impl Driver {
             replacement: watch::Sender::new(None),
             repair_needs_operator: AtomicBool::new(false),
             is_outage: AtomicBool::new(false),
+            was_ready: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             ordering: tokio::sync::Mutex::default(),
             problems: Mutex::default(),

@@ -76,6 +76,15 @@ impl Components {
         }
     }
 
+    fn not_available(&self) -> Option<String> {
+        match &self.driver {
+            Some(driver) if !self.is_stopping.load(Ordering::Relaxed) => {
+                driver.not_available(self.health())
+            }
+            Some(_) | None => self.not_ready(),
+        }
+    }
+
     /// How the node is doing, apart from its etcd members.
     pub(crate) fn health(&self) -> Health {
         // Later, a node goes on with the last password that etcd has accepted.
@@ -274,7 +283,8 @@ impl Components {
         actions: Vec<(&'static str, Action)>,
         keys: KeysAction,
     ) -> Routes {
-        let [ready, serving, scraped, own, observer] = std::array::from_fn(|_| self.clone());
+        let [ready, serving, available, scraped, own, observer] =
+            std::array::from_fn(|_| self.clone());
         let publisher = Publisher::default();
         let runtime = Handle::current();
         let last = Arc::new(tokio::sync::Mutex::new((
@@ -311,6 +321,7 @@ impl Components {
         Routes {
             not_ready: Box::new(move || ready.not_ready()),
             not_serving: Box::new(move || serving.not_serving()),
+            not_available: Box::new(move || available.not_available()),
             metrics: Box::new(metrics.with_collector(move || {
                 publisher.publish(&scraped.status());
                 scraped.limiter.publish_metrics();

@@ -134,10 +134,11 @@ impl State {
     }
 
     fn routes(self: &Arc<Self>, metrics: Metrics) -> Routes {
-        let [probed, scraped, own, observer] = std::array::from_fn(|_| self.clone());
+        let [probed, available, scraped, own, observer] = std::array::from_fn(|_| self.clone());
         Routes {
             not_ready: Box::new(move || probed.not_ready()),
             not_serving: Box::new(|| Some("a witness serves no clients".to_owned())),
+            not_available: Box::new(move || available.not_ready()),
             metrics: Box::new(metrics.with_collector(move || publish_health(&scraped.status()))),
             status: Box::new(move || own.status()),
             collect: Box::new(move || ready(observer.documents()).boxed()),

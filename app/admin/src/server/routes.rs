@@ -26,7 +26,7 @@ use crate::NodeStatus;
 /// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(4500);
 
-pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
+pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /available /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
 
 /// Each request for keys can hold a large prefix in memory.
 const KEY_REQUESTS_MAX: usize = 4;
@@ -41,6 +41,8 @@ pub struct Routes {
     pub not_ready: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns why the node should get no traffic.
     pub not_serving: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Returns why a probe that has to decide both should fail.
+    pub not_available: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns Prometheus text.
     pub metrics: Box<dyn Fn() -> String + Send + Sync>,
     /// Returns the node's status.
@@ -96,6 +98,10 @@ impl Routes {
             .route(
                 "/serving",
                 get(async |node: Node| probe((node.not_serving)(), "serving")),
+            )
+            .route(
+                "/available",
+                get(async |node: Node| probe((node.not_available)(), "available")),
             )
             .route(
                 "/metrics",

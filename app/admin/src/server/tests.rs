@@ -39,6 +39,7 @@ fn start_with_metrics_port(
             (!ready.load(Ordering::Relaxed)).then(|| "replica is loading".into())
         }),
         not_serving: Box::new(|| None),
+        not_available: Box::new(|| None),
         metrics: Box::new(|| "reads_total 1\n".into()),
         status: Box::new(move || status.clone()),
         collect: Box::new(|| Box::pin(std::future::pending())),
@@ -97,6 +98,7 @@ fn metrics_port_has_only_the_probes_and_metrics_even_for_an_operator() {
         ("GET /healthz", 200),
         ("GET /readyz", 503),
         ("GET /serving", 200),
+        ("GET /available", 200),
         ("GET /metrics", 200),
         ("GET /", 404),
         ("GET /session.json", 404),
@@ -337,6 +339,7 @@ fn other_machines_read_only_probes_and_metrics_without_a_credential() {
         ("/healthz", true),
         ("/readyz", true),
         ("/serving", true),
+        ("/available", true),
         ("/metrics", true),
         ("/page/page.js", true),
         ("/overview.json", false),

@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep};
 
-use super::plan::{Facts, MemberHealth, OUTAGE_DELAY};
+use super::plan::{Facts, MemberHealth, OUTAGE_DELAY, Unready};
 use crate::{
     duties::{
         Driver, MemberState,
@@ -38,6 +38,22 @@ impl Driver {
                 Some(reason)
             }
         }
+    }
+
+    /// Like [`Self::not_ready`], for a probe that also decides whether the machine gets clients (decision 0045).
+    pub fn not_available(&self, node: Health) -> Option<String> {
+        let Some(reason) = self.not_ready(node.clone()) else {
+            self.was_ready.store(true, Relaxed);
+            return None;
+        };
+        let me = &self.local.me;
+        let machine = Unready {
+            node,
+            site: self.member_health(Kind::Site),
+            was_ready: self.was_ready.load(Relaxed),
+            is_whole_site: me.role == Role::Site && self.record().site(&me.region).count() == 1,
+        };
+        (self.is_stopping.load(Relaxed) || !machine.gets_clients()).then_some(reason)
     }
 
     /// Combines the health of the `node` with that of its members.

@@ -1,4 +1,4 @@
-//! Decides whether the machine has started during an outage.
+//! Decides whether the machine has started during an outage, and whether it gets clients while it is not ready.
 
 use std::{sync::Arc, time::Duration};
 
@@ -83,6 +83,28 @@ impl Facts {
     }
 }
 
+/// A machine that is not ready.
+pub(crate) struct Unready {
+    pub(crate) node: Health,
+    pub(crate) site: MemberHealth,
+    pub(crate) was_ready: bool,
+    pub(crate) is_whole_site: bool,
+}
+
+impl Unready {
+    /// Whether it should get clients, although that also allows the next machine of its site to be stopped.
+    pub(crate) fn gets_clients(&self) -> bool {
+        match self.site {
+            _ if matches!(self.node, Health::Broken(_)) => false,
+            _ if self.is_whole_site && self.node.is_serving() => true,
+            // Without a home it still serves stale reads, and its region's catalog.
+            MemberHealth::Good => self.was_ready,
+            MemberHealth::LacksPeers => self.was_ready && self.node.is_serving(),
+            MemberHealth::Behind => false,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{MemberHealth::*, *};
@@ -153,6 +175,32 @@ mod tests {
         let mut loading = facts(3, &[0, 1, 2]);
         loading.has_working_home = true;
         assert!(!loading.is_outage());
+    }
+
+    #[test]
+    fn only_a_start_or_a_fault_of_its_own_takes_the_clients_from_a_machine() {
+        let unprotected = &Health::Degraded(String::new());
+        let cut_off = &Health::Down(String::new());
+        for (node, site, was_ready, is_whole_site, expected) in [
+            (unprotected, Good, true, false, true),
+            (unprotected, Good, false, false, false),
+            (unprotected, LacksPeers, true, false, true),
+            (unprotected, Behind, true, false, false),
+            (unprotected, Behind, false, true, true),
+            (cut_off, Good, true, false, true),
+            (cut_off, Good, false, true, false),
+            (cut_off, LacksPeers, true, false, false),
+            (&Health::Broken(String::new()), Good, true, true, false),
+        ] {
+            let machine = Unready {
+                node: node.clone(),
+                site,
+                was_ready,
+                is_whole_site,
+            };
+            let case = (node, site, was_ready, is_whole_site);
+            assert_eq!(machine.gets_clients(), expected, "{case:?}");
+        }
     }
 
     #[test]
