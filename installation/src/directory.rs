@@ -26,7 +26,7 @@ use crate::{
         files::{MemberFiles, OFFERED, Origin},
     },
     keys::Key,
-    protocol::{Caller, HubAddress, HubRequest, Network, Refusal, Reply, Token, call_any, hash},
+    protocol::{Caller, HubAddress, HubRequest, Network, Refusal, Reply, Token, call_any},
     record::{
         Address, Machine, Record, Role,
         removal::{Departure, Removal},
@@ -211,6 +211,17 @@ impl Directory {
         self.write(REMOVED, serde_json::to_vec(departure)?)
     }
 
+    /// Deletes the identity of a transient gateway whose address is not `host`, so that it can join again.
+    pub fn clear_if_moved(&self, host: &str) -> Result<()> {
+        let has_moved = self
+            .record()
+            .is_ok_and(|(_, me)| me.state.is_transient && !me.host.eq_ignore_ascii_case(host));
+        if has_moved && self.departure().is_none() && self.try_lock()?.is_some() {
+            self.set_departure(&Departure::Surplus)?;
+        }
+        self.clear_if_surplus()
+    }
+
     /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join
     /// again. Its site had the data without it. An interrupted call can be repeated.
     pub fn clear_if_surplus(&self) -> Result<()> {
@@ -268,13 +279,9 @@ impl Directory {
             .with_context(|| format!("cannot parse {}", self.path(RECORD).display()))
     }
 
-    /// Gives this machine the address of `me`, from the node's next start on.
+    /// Gives this machine the addresses and hosts of `me`, from the node's next start on.
     pub fn set_address(&self, me: &Machine) -> Result<()> {
-        let address = Address {
-            host: me.host.clone(),
-            listen: me.listen,
-            site_address: me.site_address.clone(),
-        };
+        let address = Address::of(me);
         self.stored_record()?.set_address(&me.key, &address)?;
         self.write(ADDRESS, serde_json::to_vec(&address)?)?;
         self.store(&self.stored_record()?)
@@ -290,9 +297,7 @@ impl Directory {
         let key = self.key(Self::NODE_KEY)?.public();
         let me = record.machines.iter_mut().find(|one| one.key == key);
         if let Some((me, address)) = me.zip(self.address()) {
-            me.host = address.host;
-            me.listen = address.listen;
-            me.site_address = address.site_address;
+            *me = address.assign_to(me);
         }
         Ok(record)
     }
@@ -385,8 +390,7 @@ impl Directory {
         let (stored, me) = self.record()?;
         let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
-        let hash = hash(&token.secret);
-        let invitation = record.invitations.iter().find(|it| it.hash == hash);
+        let invitation = token.invitation(&record);
         ensure!(
             invitation.is_none_or(|it| it.grant == me.grant),
             "this machine has joined with another --prefix or --host than the token has. Run `meridian leave`, and join with an empty directory"

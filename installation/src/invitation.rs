@@ -110,6 +110,20 @@ impl Grant {
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        for host in &self.hosts {
+            ensure!(
+                is_valid_host(host),
+                "--host {host:?} is not valid. Use an IP address or a lowercase DNS name, without a port"
+            );
+        }
+        ensure!(
+            serde_json::to_vec(self)?.len() <= GRANT_BYTES_MAX,
+            "--prefix and --host take more than {GRANT_BYTES_MAX} bytes. Use fewer or shorter ones"
+        );
+        Ok(())
+    }
 }
 
 impl Invitation {
@@ -126,22 +140,11 @@ impl Invitation {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        let Grant { prefixes, hosts } = &self.grant;
         check_name(&self.region).or_else(|problem| bail!("the region {problem}"))?;
         ensure!(
-            prefixes.is_empty() || self.role == Role::Gateway,
+            self.grant.prefixes.is_empty() || self.role == Role::Gateway,
             "only a gateway can be restricted with --prefix"
         );
-        for host in hosts {
-            ensure!(
-                is_valid_host(host),
-                "--host {host:?} is not valid. Use an IP address or a lowercase DNS name, without a port"
-            );
-        }
-        ensure!(
-            serde_json::to_vec(&self.grant)?.len() <= GRANT_BYTES_MAX,
-            "--prefix and --host take more than {GRANT_BYTES_MAX} bytes. Use fewer or shorter ones"
-        );
-        Ok(())
+        self.grant.check()
     }
 }

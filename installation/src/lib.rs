@@ -20,6 +20,7 @@ macro_rules! planted {
 
 mod authorities;
 mod clients;
+mod default_route;
 mod directory;
 mod disk;
 mod duties;
@@ -40,6 +41,7 @@ mod tests;
 
 pub use authorities::Authorities;
 pub use clients::{ClientCertificate, Clients, Revocation};
+pub use default_route::default_address;
 pub use directory::{
     Directory,
     layout::{Layout, LinkLayout, SiteLayout, SiteMember, WitnessLayout},

@@ -449,10 +449,10 @@ impl LocalRecord {
     fn check_chain(&self, chain: &str) -> Result<()> {
         let record = self.get();
         let listed = record.machine(&self.me.key).unwrap_or(&self.me);
-        // The record gets this machine's new address later.
-        let me = Machine {
-            host: self.me.host.clone(),
-            ..listed.clone()
+        let me = match self.me.role {
+            // The record gets this machine's new address later.
+            Role::Site => &self.me,
+            Role::Witness | Role::Gateway => listed,
         };
         for host in me.certified_hosts() {
             check_fresh(chain, host, self.now())?;

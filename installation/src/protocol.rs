@@ -106,6 +106,12 @@ impl Token {
             invitation,
         ))
     }
+
+    /// Returns what `record` stores of this token, unless it has been used or revoked.
+    pub fn invitation<'a>(&self, record: &'a Record) -> Option<&'a Invitation> {
+        let hash = hash(&self.secret);
+        record.invitations.iter().find(|it| it.hash == hash)
+    }
 }
 
 impl fmt::Display for Token {

@@ -121,6 +121,33 @@ pub struct Address {
     pub(crate) host: String,
     pub(crate) listen: IpAddr,
     pub(crate) site_address: Option<String>,
+    /// Replaces the hosts of its token. A hub signs its own certificate, so this gives it no new right.
+    pub(crate) hosts: Vec<String>,
+}
+
+impl Address {
+    pub(crate) fn of(machine: &Machine) -> Self {
+        Self {
+            host: machine.host.clone(),
+            listen: machine.listen,
+            site_address: machine.site_address.clone(),
+            hosts: machine.grant.hosts.clone(),
+        }
+    }
+
+    /// Returns `machine` with this address.
+    pub(crate) fn assign_to(&self, machine: &Machine) -> Machine {
+        Machine {
+            host: self.host.clone(),
+            listen: self.listen,
+            site_address: self.site_address.clone(),
+            grant: Grant {
+                hosts: self.hosts.clone(),
+                ..machine.grant.clone()
+            },
+            ..machine.clone()
+        }
+    }
 }
 
 impl Machine {
@@ -490,13 +517,9 @@ impl Record {
     pub(crate) fn set_address(&mut self, key: &PublicKey, address: &Address) -> Result<()> {
         let index = self.machines.iter().position(|one| one.key == *key);
         let index = index.context("this machine was removed")?;
-        let moved = Machine {
-            host: address.host.clone(),
-            listen: address.listen,
-            site_address: address.site_address.clone(),
-            ..self.machines[index].clone()
-        };
+        let moved = address.assign_to(&self.machines[index]);
         moved.check()?;
+        moved.grant.check()?;
         // The machine would get a certificate for the other one's address.
         let is_taken = |other: &&Machine| {
             other.key != *key && other.host == moved.host && self.machines[index].host != moved.host

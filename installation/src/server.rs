@@ -374,18 +374,14 @@ impl Server {
         commit: Commit,
     ) -> Result<Record, Refusal> {
         let HubMachine { local, hub, .. } = &self.machine;
-        let moved = Machine {
-            host: address.host.clone(),
-            site_address: address.site_address.clone(),
-            ..caller.clone()
-        };
+        let moved = address.assign_to(caller);
         moved.check().map_err(Refusal::rejected)?;
         // If that hub is the home, no other way leads to it.
         local.fetch_from(&moved).await;
         let known = local.get();
         if known
             .machine(&caller.key)
-            .is_some_and(|one| one.host == address.host && one.site_address == address.site_address)
+            .is_some_and(|one| Address::of(one) == *address)
         {
             return Ok((*known).clone());
         }

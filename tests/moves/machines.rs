@@ -1,6 +1,6 @@
 //! Single machines are stopped, upgraded and replaced, with nothing but the start command and `/readyz`.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::MemberListRequest;
@@ -175,6 +175,28 @@ async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result
         set_size(sites, "3").await?;
         start(sites, &HOME[1..]).await?;
         wait_for_members(sites.machine(HOME[0]), 3).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_with_another_address_joins_again() -> Result<()> {
+    let groups = [Group::site("us", 1), Group::gateways("sa", 1)];
+    with_machines(&groups, async |sites| {
+        stop(sites, &[GATEWAY]).await?;
+        let gateway = sites.machine_mut(GATEWAY);
+        let [first, second, third, last] = gateway.address.octets();
+        let address = Ipv4Addr::new(first, second, third, last ^ 0x80).to_string();
+        let options = &mut gateway.process.options;
+        options.retain(|option| !option.starts_with("--address="));
+        options.push(format!("--address={address}"));
+        start(sites, &[GATEWAY]).await?;
+        let listed = sites.machine(GATEWAY).listed_machines().await?;
+        ensure!(
+            listed.len() == 2 && listed[1]["host"] == address,
+            "{listed:?}"
+        );
+        Ok(())
     })
     .await
 }

@@ -174,16 +174,32 @@ fn read_file(file: &Path, target: &Target) -> Result<Edit> {
     let mut edit = Edit::default();
     edit.unset.push(name_of(target.region.as_deref(), ""));
     for (region, settings) in tables {
-        for (key, value) in flatten(settings) {
-            ensure!(
-                !value.is_table(),
-                "[{key}] is empty. Set one of its keys, or remove it"
-            );
-            let complete = with_contents(&key, value, &file.with_file_name(""))?;
-            edit.set.insert(name_of(region.as_deref(), &key), complete);
-        }
+        add_table(
+            &mut edit,
+            region.as_deref(),
+            settings,
+            &file.with_file_name(""),
+        )?;
     }
     Ok(edit)
+}
+
+/// Lets `edit` set the values in `settings`. The relative name of a file starts at `base`.
+pub(crate) fn add_table(
+    edit: &mut Edit,
+    region: Option<&str>,
+    settings: Table,
+    base: &Path,
+) -> Result<()> {
+    for (key, value) in flatten(settings) {
+        ensure!(
+            !value.is_table(),
+            "[{key}] is empty. Set one of its keys, or remove it"
+        );
+        let complete = with_contents(&key, value, base)?;
+        edit.set.insert(name_of(region, &key), complete);
+    }
+    Ok(())
 }
 
 /// Replaces the name of a file with its contents. A relative name starts at `base`.
@@ -215,8 +231,8 @@ fn request(edit: &Edit, is_dry_run: bool) -> HubRequest {
     }
 }
 
-/// Sends `edit` to a hub. If none runs, makes it in `dir`: the result then lists no machine.
-async fn submit(dir: &Directory, edit: &Edit, is_dry_run: bool) -> Result<Summary> {
+/// Fails if a hub would not read the request.
+pub(crate) fn check_size(edit: &Edit) -> Result<()> {
     // Leaves room for the signature.
     let limit = REQUEST_BYTES_MAX - 1_024;
     ensure!(
@@ -224,6 +240,12 @@ async fn submit(dir: &Directory, edit: &Edit, is_dry_run: bool) -> Result<Summar
         "the change takes more than {} KiB with its files. Make it in several parts",
         limit >> 10
     );
+    Ok(())
+}
+
+/// Sends `edit` to a hub. If none runs, makes it in `dir`: the result then lists no machine.
+async fn submit(dir: &Directory, edit: &Edit, is_dry_run: bool) -> Result<Summary> {
+    check_size(edit)?;
     let reply = match dir.call(&request(edit, is_dry_run), Duration::ZERO).await {
         Err(Refusal::Unavailable(_)) => match dir.try_lock()? {
             Some(_lock) => {

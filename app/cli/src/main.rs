@@ -12,6 +12,7 @@ mod logging;
 mod lost_writes;
 mod mirror;
 mod moving;
+mod pod;
 mod recover;
 mod restore;
 mod run;
@@ -70,6 +71,8 @@ enum Command {
     Setup(setup::Command),
     /// Run a node
     Run(run::Options),
+    /// Run a site's node in a pod of the Helm chart
+    Pod(pod::Options),
     /// Run three sites with automatic failover in one process, to try things out
     Dev(dev::Options),
     /// Show or change the settings of all machines
@@ -122,6 +125,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Setup(command) => setup::execute(command),
         Command::Run(options) => run::execute(&options),
+        Command::Pod(options) => pod::execute(options),
         Command::Dev(options) => dev::execute(options),
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
         Command::Config(command) => config::execute(command),

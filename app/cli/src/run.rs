@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Arg, Args};
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, ready};
 use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord, OpenError};
 use meridian_node::{
     ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
@@ -82,31 +82,41 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
                 show_startup_plan(spec, tasks).await
             } else {
                 reload_on_hangup(&file, tasks)?;
-                run(&file, spec, None).await?.finish()
+                run(&file, spec, None, ready(None).boxed()).await?.finish()
             }
         });
     };
-    block_on(async |tasks| {
-        reload_on_hangup(&file, tasks)?;
-        let dir = Directory::new(&path)?;
-        let _lock = lock(&dir).await?;
-        let editor = Editor::new(dir, ConfiguredNode::stopped(&file));
-        editor.prepare_start().await?;
-        let result = start_installed(&file, &path).await;
-        let failure = match &result {
-            Ok(End::Exit(Exit::InvalidConfig)) => {
-                "the configuration is invalid. See the node's log".to_owned()
-            }
-            Ok(_) => return result,
-            Err(error) => format!("{error:#}"),
-        };
-        if !editor.find_other_settings(failure.clone()).await? {
-            return result;
+    block_on(async |tasks| run_machine(&file, &path, ready(None).boxed(), tasks).await)?.finish()
+}
+
+/// Awaited when a signal stops the node. Its result, if there is one, replaces `site.size`.
+pub(crate) type SiteSize<'a> = BoxFuture<'a, Option<u64>>;
+
+/// Runs the node that has its configuration in `file`, and its part of an installation in the directory `path`.
+pub(crate) async fn run_machine(
+    file: &Path,
+    path: &Path,
+    size: SiteSize<'_>,
+    tasks: &TaskGroup,
+) -> Result<End> {
+    reload_on_hangup(file, tasks)?;
+    let dir = Directory::new(path)?;
+    let _lock = lock(&dir).await?;
+    let editor = Editor::new(dir, ConfiguredNode::stopped(file));
+    editor.prepare_start().await?;
+    let result = start_installed(file, path, size).await;
+    let failure = match &result {
+        Ok(End::Exit(Exit::InvalidConfig)) => {
+            "the configuration is invalid. See the node's log".to_owned()
         }
-        tracing::error!(failure, "cannot start; trying other settings");
-        Ok(End::Restart)
-    })?
-    .finish()
+        Ok(_) => return result,
+        Err(error) => format!("{error:#}"),
+    };
+    if !editor.find_other_settings(failure.clone()).await? {
+        return result;
+    }
+    tracing::error!(failure, "cannot start; trying other settings");
+    Ok(End::Restart)
 }
 
 /// Makes SIGHUP reload the files that the configuration in `file` names.
@@ -127,14 +137,14 @@ fn reload_on_hangup(file: &Path, tasks: &TaskGroup) -> Result<()> {
 }
 
 /// What follows when a node has stopped.
-enum End {
+pub(crate) enum End {
     Exit(Exit),
     /// The program starts again in the same process, so that no service manager is needed.
     Restart,
 }
 
 impl End {
-    fn finish(self) -> Result<Exit> {
+    pub(crate) fn finish(self) -> Result<Exit> {
         if let Self::Exit(exit) = self {
             return Ok(exit);
         }
@@ -164,7 +174,7 @@ async fn lock(dir: &Directory) -> Result<File> {
     }
 }
 
-async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
+async fn start_installed(file: &Path, dir: &Path, size: SiteSize<'_>) -> Result<End> {
     let invalid = Ok(End::Exit(Exit::InvalidConfig));
     let Some(log) = read_config(file).map(|spec| spec.conf.log) else {
         return invalid;
@@ -174,7 +184,7 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
         Ok(local) => match read_config(file) {
             Some(NodeSpec { conf, .. }) => {
                 let layout = local.layout()?;
-                run(file, &NodeSpec { conf, layout }, Some(local)).await
+                run(file, &NodeSpec { conf, layout }, Some(local), size).await
             }
             None => invalid,
         },
@@ -187,7 +197,12 @@ async fn start_installed(file: &Path, dir: &Path) -> Result<End> {
     }
 }
 
-async fn run(file: &Path, spec: &NodeSpec, local: Option<Arc<LocalRecord>>) -> Result<End> {
+async fn run(
+    file: &Path,
+    spec: &NodeSpec,
+    local: Option<Arc<LocalRecord>>,
+    size: SiteSize<'_>,
+) -> Result<End> {
     let conf = &spec.conf;
     let mut signals = Signals::listen()?;
     let is_witness = matches!(spec.layout, Layout::Witness(_));
@@ -224,6 +239,12 @@ async fn run(file: &Path, spec: &NodeSpec, local: Option<Arc<LocalRecord>>) -> R
         reason = StopReason::Restart;
     }
     let stop = async {
+        if reason == StopReason::Signal
+            && let Some(node) = &node
+            && let Some(size) = size.await
+        {
+            node.set_site_size(size);
+        }
         let is_clean = OptionFuture::from(node.map(|node| node.stop(reason))).await;
         OptionFuture::from(driver.map(|driver| driver.stop())).await;
         OptionFuture::from(witness.map(Witness::stop)).await;

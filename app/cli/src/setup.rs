@@ -21,7 +21,10 @@ use meridian_installation::{Departure, Directory, HubRequest, Record, Refusal, R
 use meridian_runtime::os;
 use serde_json::json;
 
-pub(crate) use self::machine::{Prepared, Start};
+pub(crate) use self::{
+    machine::{PORT, Prepared, Start, found},
+    token::record_at_home,
+};
 use crate::command::{Exit, block_on, report, show_note, show_warning};
 
 /// How long a command waits for a hub. That includes the start of the first one.

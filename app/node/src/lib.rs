@@ -365,6 +365,11 @@ impl Node {
         self.admin.address()
     }
 
+    /// Overrides `site.size` for a [stop](Self::stop) that follows at once.
+    pub fn set_site_size(&self, size: u64) {
+        *self.components.site_size.lock() = Some(size);
+    }
+
     /// Reports not ready, hands the node's roles over, drains the frontends, and stops the other components in order.
     /// Returns whether all tasks ended.
     pub async fn stop(self, reason: StopReason) -> bool {

@@ -18,6 +18,7 @@ use toml::{Table, Value};
 
 use super::{CERTIFICATE, Directory, ETCD_ROOT};
 use crate::{
+    default_route::default_address,
     etcd,
     protocol::{HubRequest, hash},
     record::{Machine, Record, Role},
@@ -387,7 +388,8 @@ impl Directory {
         }
         if let Some(("" | "0.0.0.0" | "[::]", port)) =
             text("gateway.consul.http").and_then(|it| it.rsplit_once(':'))
-            && let (Ok(ip), Ok(number)) = (me.host.parse::<IpAddr>(), port.parse())
+            && let Ok(ip) = me.host.parse::<IpAddr>().or_else(|_| default_address())
+            && let Ok(number) = port.parse()
         {
             set(
                 "gateway.consul.advertise",

@@ -43,7 +43,7 @@ pub enum Departure {
         .0.display()
     )]
     LeftOut(PathBuf),
-    /// It has left because of `site.size`.
+    /// It has left because of `site.size`, or is a transient gateway that is about to join at a new address.
     #[error(
         "this machine has left the installation, because its site had more machines than site.size. To let it join again, \
          start it with a token"

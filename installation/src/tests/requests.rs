@@ -50,11 +50,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
         HubRequest::Leave,
         HubRequest::Renew,
         HubRequest::Outlook,
-        HubRequest::Move(Address {
-            site_address: None,
-            host: caller.host.clone(),
-            listen: caller.listen,
-        }),
+        HubRequest::Move(Address::of(caller)),
         HubRequest::CatchUp,
         HubRequest::Resume,
         HubRequest::Invite(vec![token]),

@@ -16,7 +16,7 @@ use meridian_admin::Level;
 use meridian_delegate::route;
 use meridian_installation::{
     ClientCa, Directory, HubRequest, Key, Machine, PublicKey, Record, Refusal, Restore, Role,
-    Token, call_any, endorse, etcd,
+    Token, call_any, default_address, endorse, etcd,
 };
 use meridian_node::host;
 use meridian_runtime::{TaskGroup, address::HostPort, unix_ms};
@@ -165,6 +165,10 @@ impl Start {
         let token = self.hubs.add_to(token.parse()?);
         check_root(dir, &token.root)?;
         dir.clear_if_surplus()?;
+        // A pod can get another address and keep its directory.
+        if let Some(host) = &options.address {
+            dir.clear_if_moved(host)?;
+        }
         // The node reports a removal, with the exit code at which a service manager gives up.
         if dir.departure().is_some() {
             return Ok(Prepared::Resumes);
@@ -194,9 +198,37 @@ impl Start {
             }
         })
     }
+
+    /// Returns whether `dir` is set up. If so, its machine gets the addresses in these options, and a certificate that is
+    /// also valid for `hosts`.
+    pub(crate) fn resume_site(
+        &self,
+        dir: &Directory,
+        region: &str,
+        hosts: &[String],
+    ) -> Result<bool> {
+        dir.clear_if_surplus()?;
+        let Some(done) = finished(dir, (Role::Site, region), &self.machine)? else {
+            return Ok(false);
+        };
+        let (mut me, _) = update(dir, done, None, &self.machine, "unchanged")?;
+        if me.grant.hosts != hosts {
+            me.grant.hosts = hosts.to_vec();
+            dir.set_address(&me)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes one attempt to join with `token`.
+    pub(crate) fn try_join(&self, dir: &Directory, token: Token) -> Result<()> {
+        let token = self.hubs.add_to(token);
+        check_root(dir, &token.root)?;
+        let plan = Plan::for_token(dir, &token, &self.machine)?;
+        block_on(async |_| plan.join(dir, &token, &self.machine, Duration::ZERO).await)
+    }
 }
 
-const PORT: u16 = 7379;
+pub(crate) const PORT: u16 = 7379;
 
 const OWN_CA: &str = "Your own CA";
 const EXTERNAL: &str = "Existing etcd cluster";
@@ -269,6 +301,22 @@ pub(super) fn init(
         let (me, outcome) = update(dir, done, None, options, outcome)?;
         return show_result(dir, &me, outcome);
     }
+    let me = found(dir, init, become_owner)?;
+    let outcome = if options.dry_run {
+        "dry_run"
+    } else {
+        "created"
+    };
+    show_result(dir, &me, outcome)
+}
+
+/// Founds an installation in a directory that is not set up. See [`init`].
+pub(crate) fn found(
+    dir: &Directory,
+    init: &Init,
+    become_owner: impl Fn() -> Result<()>,
+) -> Result<Machine> {
+    let options = &init.machine;
     let mut plan = Plan::new(dir, (Role::Site, &init.region), options)?;
     let endorsement = init.endorsement(&plan.ca_key.public(), &plan.machine)?;
     let mut client_cas = Vec::new();
@@ -318,7 +366,7 @@ pub(super) fn init(
         None => check_root(dir, &plan.ca_key.public())?,
     }
     if options.dry_run {
-        return show_result(dir, &plan.machine, "dry_run");
+        return Ok(plan.machine);
     }
     (
         plan.machine.state.has_started,
@@ -350,7 +398,7 @@ pub(super) fn init(
         dir.set_archive_ca(pem)?;
     }
     plan.finish(dir)?;
-    show_result(dir, &plan.machine, "created")
+    Ok(plan.machine)
 }
 
 /// Runs `meridian join`. `become_owner` is called when the operator's files have been read.
@@ -834,16 +882,6 @@ fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
 fn admin_address(machine: &Machine, options: &Options) -> SocketAddr {
     let ip = Some(machine.listen).filter(IpAddr::is_loopback);
     SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), options.admin_port)
-}
-
-/// Returns the source address of the default route. Connecting a UDP socket sends nothing.
-fn default_address() -> std::io::Result<IpAddr> {
-    let source = |any, remote| {
-        let socket = UdpSocket::bind(any)?;
-        socket.connect(remote)?;
-        Ok(socket.local_addr()?.ip())
-    };
-    source("0.0.0.0:0", "192.0.2.1:9").or_else(|_| source("[::]:0", "[2001:db8::1]:9"))
 }
 
 fn open_ports(machine: &Machine) -> String {

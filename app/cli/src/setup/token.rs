@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
 use meridian_admin::printable::printable_line;
-use meridian_installation::{Directory, Grant, HubRequest, Invitation, Role, Token};
+use meridian_installation::{Directory, Grant, HubRequest, Invitation, Record, Role, Token};
 use serde_json::{Value, json};
 
 use super::{HUB_TIMEOUT, name};
@@ -178,11 +178,15 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// Asks the home, because a hub's copy of the record may lack the newest token. An invitation also drops expired ones.
-async fn valid_tokens(dir: &Directory) -> Result<Vec<Invitation>> {
+/// Asks the home, because a hub's copy of the record may lack the newest change. An invitation also drops expired tokens.
+pub(crate) async fn record_at_home(dir: &Directory, limit: Duration) -> Result<Record> {
     let request = HubRequest::DryRun(Box::new(HubRequest::Invite(Vec::new())));
-    let record = dir.call(&request, HUB_TIMEOUT).await?.record;
-    Ok(record.context("the hub sent no record")?.invitations)
+    let record = dir.call(&request, limit).await?.record;
+    record.context("the hub sent no record")
+}
+
+async fn valid_tokens(dir: &Directory) -> Result<Vec<Invitation>> {
+    Ok(record_at_home(dir, HUB_TIMEOUT).await?.invitations)
 }
 
 fn describe(token: &Invitation) -> Value {

@@ -1,0 +1,47 @@
+//! `meridian pod`: a site's node in a pod of the Helm chart (decision 0045).
+//!
+//! A pod without data founds or joins the installation. The first running pod of a site applies the release's settings,
+//! and keeps tokens and the credentials of clients in Secrets. A pod that has data starts and serves without the API server.
+
+mod api;
+mod clients;
+mod context;
+mod first_start;
+mod reconcile;
+mod settings;
+mod tokens;
+mod values;
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use futures_util::FutureExt;
+use meridian_installation::Directory;
+
+pub(crate) use self::context::Options;
+use self::context::Pod;
+use crate::{
+    command::{Exit, block_on},
+    run::{End, run_machine},
+    setup::Start,
+};
+
+pub(crate) fn execute(options: Options) -> Result<Exit> {
+    let pod = Arc::new(Pod::new(options)?);
+    let values = pod.values()?;
+    let start: Start = pod.parse_options(&values, &[])?;
+    let resumed = start.resume_site(&pod.dir, &values.region, &values.hosts);
+    let fix = "cannot use this volume. Correct the values, or replace it (docs/kubernetes.md#replace-a-volume)";
+    if !resumed.context(fix)? {
+        first_start::run(&pod)?;
+        // Only a new process gets the signals back.
+        return End::Restart.finish();
+    }
+    let end = block_on(async |tasks| {
+        tasks.spawn_until_stopped("reconcile", reconcile::run(pod.clone()));
+        let file = pod.dir.path(Directory::CONFIG);
+        let size = pod.size_if_surplus().boxed();
+        run_machine(&file, &pod.dir.path(""), size, tasks).await
+    });
+    end?.finish()
+}

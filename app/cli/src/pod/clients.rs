@@ -1,0 +1,126 @@
+//! Keeps a client's credentials in a Secret, with the keys that cert-manager uses.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use meridian_installation::{Clients, Directory, HubRequest, Key};
+use meridian_runtime::{tls::fingerprint, unix_ms};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+
+use super::{
+    api::{Api, Secret},
+    values::WantedClient,
+};
+use crate::setup::record_at_home;
+
+const DAY_MS: i64 = 86_400_000;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Validity {
+    Current,
+    /// There is no valid certificate, or it has less than a third of its time left.
+    Due,
+    Revoked,
+}
+
+pub(super) async fn reconcile(dir: &Directory, api: &Api, client: &WantedClient) -> Result<()> {
+    let mut secret = api.secret_in(&client.namespace, &client.secret).await?;
+    let id = secret.get("tls.crt").and_then(id_of);
+    let (mut record, _) = dir.record()?;
+    if validity(client, id.as_deref(), &record.clients, unix_ms()) != Validity::Current {
+        record = record_at_home(dir, Duration::ZERO).await?;
+    }
+    match validity(client, id.as_deref(), &record.clients, unix_ms()) {
+        Validity::Current => {}
+        Validity::Due => issue(dir, api, client, &mut secret).await?,
+        // A thief may still be able to read the Secret.
+        Validity::Revoked => bail!(
+            "its certificate was revoked. For a new one, delete the Secret {}/{}",
+            client.namespace,
+            client.secret
+        ),
+    }
+    secret.set("ca.crt", dir.read(Directory::ROOT)?);
+    api.store(&mut secret).await
+}
+
+async fn issue(
+    dir: &Directory,
+    api: &Api,
+    client: &WantedClient,
+    secret: &mut Secret,
+) -> Result<()> {
+    let key = Key::generate()?;
+    let (certificate, entry) = dir.certify_client(&key.public(), &client.name, client.days)?;
+    let id = id_of(&certificate).context("the certificate is malformed")?;
+    secret.set("tls.crt", certificate);
+    secret.set("tls.key", key.to_pem());
+    api.check_writable(secret).await?;
+    let reply = dir
+        .call(&HubRequest::AddClients(entry), Duration::ZERO)
+        .await?;
+    ensure!(
+        reply
+            .record
+            .is_some_and(|record| record.clients.certificates.contains_key(&id)),
+        "this machine has missed a revocation of that name"
+    );
+    tracing::info!(
+        name = client.name,
+        days = client.days,
+        "client certificate issued"
+    );
+    Ok(())
+}
+
+fn id_of(pem: &str) -> Option<String> {
+    fingerprint(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)
+}
+
+/// `id` is that of the certificate in the Secret.
+fn validity(client: &WantedClient, id: Option<&str>, listed: &Clients, now_ms: i64) -> Validity {
+    let margin = i64::from(client.days) * DAY_MS / 3;
+    match id.map(|id| listed.certificates.get(id)) {
+        Some(Some(it)) if it.name == client.name && it.expires > now_ms + margin => {
+            Validity::Current
+        }
+        Some(None) if listed.revoked.contains_key(&client.name) => Validity::Revoked,
+        Some(_) | None => Validity::Due,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{Validity::*, *};
+
+    #[test]
+    fn certificate_is_renewed_before_it_expires_but_not_after_a_revocation() {
+        let listed = json!({
+            "certificates": { "new": { "name": "app", "expires": 90 * DAY_MS, "days": 90, "ca": "", "after": 1 } },
+            "revoked": { "app": { "time": 1, "until": 0 } },
+        });
+        let listed = serde_json::from_value(listed).unwrap();
+        for (name, id, day, expected) in [
+            ("app", Some("new"), 59, Current),
+            ("app", Some("new"), 61, Due),
+            ("app", Some("old"), 0, Revoked),
+            ("app", None, 0, Due),
+            ("other", Some("new"), 0, Due),
+            ("other", Some("foreign"), 0, Due),
+        ] {
+            let client = WantedClient {
+                name: name.to_owned(),
+                namespace: String::new(),
+                secret: String::new(),
+                days: 90,
+            };
+            assert_eq!(
+                validity(&client, id, &listed, day * DAY_MS),
+                expected,
+                "{name}, {id:?}, {day}"
+            );
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Applies a release's settings when they change. It unsets only what it has set itself, so it undoes neither another
+//! release nor an operator's command.
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use anyhow::{Context, Result};
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_installation::{Directory, Edit, Editor, HubRequest, SettingsRequest, split_name};
+use meridian_node::ConfiguredNode;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    api::{Api, Secret},
+    values::Values,
+};
+use crate::config::{add_table, check_size};
+
+/// The key of [`Applied`] in the release's state.
+const STATE_KEY: &str = "settings";
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Applied {
+    installation: u64,
+    names: BTreeSet<String>,
+    /// Of the values, and of the files that they name.
+    digest: String,
+}
+
+/// Spares a new installation its first restart.
+pub(super) async fn apply_stopped(dir: &Directory, values: &Values) -> Result<()> {
+    let _lock = dir.try_lock()?.context("another node runs")?;
+    let node = ConfiguredNode::stopped(&dir.path(Directory::CONFIG));
+    let editor = Editor::new(dir.clone(), node);
+    editor.edit_stopped(&read(values)?, false).await.map(drop)
+}
+
+pub(super) async fn reconcile(
+    dir: &Directory,
+    api: &Api,
+    values: &Values,
+    state: &mut Secret,
+) -> Result<()> {
+    let last = state
+        .get(STATE_KEY)
+        .and_then(|text| serde_json::from_str::<Applied>(text).ok());
+    let Some((edit, applied)) = plan(values, dir.installation_id()?, last.as_ref())? else {
+        return Ok(());
+    };
+    check_size(&edit)?;
+    let request = HubRequest::Settings(SettingsRequest::Edit(edit));
+    dir.call(&request, Duration::ZERO).await?;
+    state.set(STATE_KEY, serde_json::to_string(&applied)?);
+    api.store(state).await
+}
+
+/// Returns the change, and what to store afterwards, unless the values have been applied.
+fn plan(
+    values: &Values,
+    installation: u64,
+    last: Option<&Applied>,
+) -> Result<Option<(Edit, Applied)>> {
+    let mut edit = read(values)?;
+    let next = Applied {
+        installation,
+        names: edit.set.keys().cloned().collect(),
+        digest: BASE64_STANDARD.encode(digest(&SHA256, &serde_json::to_vec(&edit.set)?)),
+    };
+    if let Some(last) = last.filter(|last| last.installation == installation) {
+        edit.unset = last.names.difference(&next.names).cloned().collect();
+        // Another release may have taken them over.
+        edit.unset.retain(|name| {
+            values
+                .settings
+                .contains_key(split_name(name).0.unwrap_or_default())
+        });
+    }
+    Ok((last != Some(&next)).then_some((edit, next)))
+}
+
+fn read(values: &Values) -> Result<Edit> {
+    let mut edit = Edit::default();
+    for (region, table) in &values.settings {
+        let region = Some(region.as_str()).filter(|name| !name.is_empty());
+        let table = serde_json::from_value(without_unset(table).unwrap_or(serde_json::json!({})))?;
+        add_table(&mut edit, region, table, Path::new("/"))?;
+    }
+    Ok(edit)
+}
+
+/// Helm's `--set KEY=null` leaves a null or an empty table behind.
+fn without_unset(value: &serde_json::Value) -> Option<serde_json::Value> {
+    let Some(table) = value.as_object() else {
+        return (!value.is_null()).then(|| value.clone());
+    };
+    let entries = table
+        .iter()
+        .filter_map(|(key, value)| Some((key.clone(), without_unset(value)?)));
+    let table: serde_json::Map<_, _> = entries.collect();
+    (!table.is_empty()).then(|| table.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn values(settings: Value) -> Values {
+        Values {
+            settings: serde_json::from_value(settings).unwrap(),
+            ..Values::default()
+        }
+    }
+
+    #[test]
+    fn release_unsets_only_what_it_has_set_and_still_owns() {
+        let log = json!({ "log": { "level": "debug" } });
+        let first = values(json!({ "": log, "us": log }));
+        let (edit, applied) = plan(&first, 1, None).unwrap().unwrap();
+        assert!(edit.set.keys().eq(["log.level", "us/log.level"]) && edit.unset.is_empty());
+        assert!(plan(&first, 1, Some(&applied)).unwrap().is_none());
+        for (settings, installation, unset) in [
+            (json!({ "": {}, "us": log }), 1, "log.level"),
+            (
+                json!({ "": log, "us": { "log": { "level": null } } }),
+                1,
+                "us/log.level",
+            ),
+            (json!({ "us": log }), 1, ""),
+            (json!({ "": log, "us": log }), 2, ""),
+        ] {
+            let (edit, _) = plan(&values(settings), installation, Some(&applied))
+                .unwrap()
+                .unwrap();
+            assert_eq!(edit.unset.concat(), unset);
+        }
+    }
+
+    #[test]
+    fn changed_file_is_applied_again() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let values = values(json!({ "": { "archive": { "ca": file.path() } } }));
+        let (_, applied) = plan(&values, 1, None).unwrap().unwrap();
+        std::fs::write(&file, "renewed").unwrap();
+        assert!(plan(&values, 1, Some(&applied)).unwrap().is_some());
+    }
+}

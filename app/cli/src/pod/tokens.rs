@@ -1,0 +1,95 @@
+//! Keeps reusable tokens in Secrets: for the release's own pods, and for the regions that it invites.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use meridian_installation::{Directory, HubRequest, Invitation, Record, Token};
+
+use super::{
+    api::{Api, Secret},
+    values::{Values, WantedToken},
+};
+use crate::setup::record_at_home;
+
+/// The key in the release's state that lists the ids of its tokens.
+const STATE_KEY: &str = "tokens";
+
+/// Replaces the tokens that are not valid, and revokes those that the values no longer ask for.
+pub(super) async fn reconcile(
+    dir: &Directory,
+    api: &Api,
+    values: &Values,
+    state: &mut Secret,
+) -> Result<()> {
+    let mut ids = Vec::new();
+    for (name, tokens) in &values.tokens {
+        let mut secret = api.secret(name).await?;
+        secret.data.retain(|key, _| tokens.contains_key(key));
+        let mut new = Vec::new();
+        for (key, wanted) in tokens {
+            let (token, invitation, is_valid) = prepare(dir, secret.get(key), wanted).await?;
+            secret.set(key, token.to_string());
+            ids.push(invitation.id());
+            new.extend((!is_valid).then_some(invitation));
+        }
+        // All at once, because the operator copies the Secret as soon as it exists.
+        if !new.is_empty() {
+            api.check_writable(&secret).await?;
+            dir.call(&HubRequest::Invite(new), Duration::ZERO).await?;
+            tracing::info!(secret = name, "tokens created");
+        }
+        api.store(&mut secret).await?;
+    }
+    for former in state.get(STATE_KEY).unwrap_or_default().lines() {
+        if !ids.iter().any(|id| id == former) {
+            let request = HubRequest::RevokeToken(former.to_owned());
+            dir.call(&request, Duration::ZERO).await?;
+            tracing::info!(id = former, "token revoked");
+        }
+    }
+    state.set(STATE_KEY, ids.join("\n"));
+    api.store(state).await
+}
+
+/// Returns the token that replaces the `stored` one, its invitation, and whether the record has that already.
+async fn prepare(
+    dir: &Directory,
+    stored: Option<&str>,
+    wanted: &WantedToken,
+) -> Result<(Token, Invitation, bool)> {
+    let (mut record, me) = dir.record()?;
+    if find_valid(stored, wanted, &record).is_none() {
+        record = record_at_home(dir, Duration::ZERO).await?;
+    }
+    let invited = (wanted.role, wanted.region.as_str());
+    let (mut token, mut invitation) = Token::new(
+        &record,
+        &me.key,
+        dir.newest_root()?,
+        invited,
+        Duration::ZERO,
+    )?;
+    if let Some((old, valid)) = find_valid(stored, wanted, &record) {
+        // Only its hubs and its root change, so copies stay valid.
+        token.secret = old.secret;
+        return Ok((token, valid, true));
+    }
+    invitation.is_reusable = true;
+    invitation.expires = Invitation::NEVER;
+    invitation.grant.hosts.clone_from(&wanted.hosts);
+    Ok((token, invitation, false))
+}
+
+fn find_valid(
+    text: Option<&str>,
+    wanted: &WantedToken,
+    record: &Record,
+) -> Option<(Token, Invitation)> {
+    let token: Token = text?.parse().ok()?;
+    let invitation = token.invitation(record)?.clone();
+    let is_wanted = invitation.is_reusable
+        && invitation.role == wanted.role
+        && invitation.region == wanted.region
+        && invitation.grant.hosts == wanted.hosts;
+    is_wanted.then_some((token, invitation))
+}
