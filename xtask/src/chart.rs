@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use crate::{build, process, setup, workspace::Workspace};
 
 /// The directory, a program and the conda-forge package of each tool besides Kubernetes' servers.
-const TOOLS: [(&str, &str, &str); 3] = [
+const TOOLS: [(&str, &str, &str); 4] = [
     ("kubectl", "kubectl", "kubernetes-client=1.34"),
     ("helm", "helm", "kubernetes-helm=3"),
     ("aiohttp", "python3", "aiohttp=3"),
+    ("seaweedfs", "weed", setup::SEAWEEDFS),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -46,5 +47,5 @@ pub(crate) fn install_tools(workspace: &Workspace) -> Result<()> {
             setup::conda_install(&prefix, package)?;
         }
     }
-    Ok(())
+    setup::build_etcd_client(workspace, "tests/deploy/chart/load.go", "load")
 }

@@ -181,7 +181,7 @@ const LOCAL_TOOLS: &[LocalTool] = &[
         name: "SeaweedFS",
         needed_by: Tests::All,
         is_installed: |workspace| has_program(workspace, "seaweedfs", "weed"),
-        install: |workspace| conda_install(&workspace.tools().join("seaweedfs"), "seaweedfs=4.18"),
+        install: |workspace| conda_install(&workspace.tools().join("seaweedfs"), SEAWEEDFS),
     },
 ];
 
@@ -346,6 +346,26 @@ pub(crate) fn kubernetes(workspace: &Workspace) -> Result<()> {
         return Ok(());
     }
     conda_install(&prefix, "kubernetes-server=1.34")
+}
+
+/// The conda-forge package of the tests' S3 server.
+pub(crate) const SEAWEEDFS: &str = "seaweedfs=4.18";
+
+/// Builds the Go file `source`, which uses etcd's client, as `NAME/bin/NAME` among the tools.
+pub(crate) fn build_etcd_client(workspace: &Workspace, source: &str, name: &str) -> Result<()> {
+    let tools = workspace.tools();
+    let module = go_module(
+        &tools,
+        [format!("go.etcd.io/etcd/client/v3@v{ETCD_VERSION}")],
+    )?;
+    std::fs::copy(workspace.root().join(source), module.path().join("main.go"))?;
+    create_atomically(&tools, name, |dir| {
+        execute(
+            go(module.path())?
+                .args(GO_BUILD)
+                .arg(dir.join("bin").join(name)),
+        )
+    })
 }
 
 /// Installs a package from conda-forge into `prefix`.

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: meridian
-description: Gateways, hubs and sites of Meridian, a multi-region gateway and mirror for etcd
+description: One region of Meridian, a multi-region gateway and mirror for etcd
 type: application
 version: 0.4.0
 appVersion: 0.4.0

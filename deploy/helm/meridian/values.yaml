@@ -1,7 +1,10 @@
-# One release runs the nodes of one region. See docs/kubernetes.md.
+# One release runs one region. See docs/kubernetes.md.
 
-# Required, except for pods that join: their token names the region.
+# Required. It cannot change.
 region: ""
+
+# The DNS name or IP address of this region's load balancer. A site or witness needs it once there are other regions.
+address: ""
 
 image:
   # Required: the repository to which you have copied the image.
@@ -10,86 +13,118 @@ image:
   tag: ""
   pullSecrets: []
 
-# The machines of a site, or a witness. They set themselves up with `meridian init` or `join`, and run etcd.
-managed:
-  # Each is {name: ..., address: HOST, annotations: {...}}; the annotations are for its Service. The first machine of the
-  # installation also has `init: true`, which applies until the first `helm upgrade`. Use one or three for a site.
-  machines: []
-  # A Secret with the token of each machine that joins, under the machine's name.
-  tokenSecret: meridian-tokens
-  # Each machine has its own Service, which all regions must reach.
-  service:
-    type: LoadBalancer
-    annotations: {}
+# The addresses of sites of the installation to join. Without any, this release founds one.
+join: []
+# The copy of the Secret that `invite` has created for this region. Default: RELEASE-join-REGION.
+joinSecret: ""
+
+# The regions that may join. Each gets the Secret RELEASE-join-REGION. Removing an entry revokes its tokens.
+# A release that invites never founds an installation, so add this after the first install.
+#   eu: {site: true}                    # a site admits its own gateways
+#   ap: {witness: ap.example.org}       # its `address`
+#   sa: {gateways: true, hosts: []}     # the names that their clients use. Default: those of this release's Service
+invite: {}
+
+# Any name, such as today's date. If no pod has data, the site restores settings.archive, once for each name.
+restore: ""
+
+# The keys of docs/reference/configuration.md, nested. Those of one region go under regions.NAME.
+# Give every release the same: its ports follow from them, and it applies only its own part.
+settings: {}
+# Whether this release applies the settings of the whole installation. Default: true, unless it joins.
+ownsSettings: null
+
+# Clients whose credentials the site keeps in a Secret. These are the defaults:
+#   app: {secret: RELEASE-client-app, namespace: THIS, days: 90}
+clients: {}
+
+site:
+  # 1 or 3, on different nodes. 0 for a region without a site.
+  replicas: 3
+  storage:
+    size: 20Gi
+    className: ""
+  # Secrets with the files that settings and options name. Each key is at /secrets/SECRET/KEY.
+  secrets: []
+  # Sources of environment variables, such as the credentials of a bucket: [{secretRef: {name: ...}}].
+  envFrom: []
+  # For example, to give the pods a role in your cloud.
+  serviceAccountAnnotations: {}
+  # Further options for `meridian init`, such as --user=root or --to-revision=1281.
+  initOptions: []
+  # An existing etcd cluster to use instead of running one, and the paths of its TLS files.
+  etcd:
+    endpoints: []
+    ca: ""
+    cert: ""
+    key: ""
+  # Every pod holds the whole keyspace in memory.
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  podAnnotations: {}
+  # Further fields of the pods, such as nodeSelector, tolerations or priorityClassName.
+  podSpec: {}
+
+witness:
+  enabled: false
   storage:
     size: 5Gi
     className: ""
-  # Every node holds the whole keyspace in memory.
   resources:
-    requests: {cpu: 500m, memory: 1Gi}
-  # Additional fields of the pod, such as nodeSelector, tolerations or priorityClassName.
+    requests: {cpu: 100m, memory: 256Mi}
+  podAnnotations: {}
   podSpec: {}
 
-# For direct gateways, without an installation: your etcd cluster.
-etcd:
-  endpoints: []
-  # A Secret with ca.crt, tls.crt and tls.key. The certificate must have no common name.
-  tlsSecret: ""
-  # An etcd user with the role root, and a Secret with the key "password".
-  user: ""
-  passwordSecret: ""
-
-# Direct gateways need a Secret RELEASE-gateway-tls with tls.crt and tls.key.
-certificates:
-  # If set, cert-manager creates it: {name: ..., kind: Issuer or ClusterIssuer}.
-  issuerRef: {}
-  # Additional DNS names in that certificate.
-  dnsNames: []
-
-gateway:
-  replicas: 2
-  # To join an installation: a Secret with a reusable token under the key "token". Otherwise set etcd.endpoints.
-  tokenSecret: ""
-  # For direct gateways: a Secret with ca.crt. If set, clients need a certificate from this CA.
-  clientCaSecret: ""
-  service:
-    type: ClusterIP
-    annotations: {}
-    # Gateways that are cut off from the home are not ready, but still serve stale reads. Set this to keep
-    # them in the Service. Clients can then also reach a gateway that is still loading its replica.
-    publishNotReadyAddresses: false
-  # Ports of other frontends, such as {name: consul, port: 8500, protocol: TCP}.
-  extraPorts: []
-  # For direct gateways: any keys of docs/reference/configuration.md. An installation has `meridian config set`.
-  config: {}
-  # Additional Secrets, each mounted at /etc/meridian-secrets/NAME.
-  secrets: []
+# Pods without a volume that only serve clients. A site's pods serve clients too.
+gateways:
+  replicas: 0
+  # Above `replicas`, an autoscaler adds pods to keep their CPU usage at cpuPercent of the request.
+  maxReplicas: 0
+  cpuPercent: 70
   resources:
     requests: {cpu: 500m, memory: 1Gi}
   podAnnotations: {}
   podSpec: {}
 
-admin:
-  # A Secret with the key "tokens": operators' tokens for gateways, one per line. `kubectl exec` needs none.
-  tokenSecret: ""
+# The Service for clients.
+service:
+  type: ClusterIP
+  annotations: {}
+  # Further names for the certificates of a site and its gateways.
+  hosts: []
+
+# The Service through which other regions reach TCP port 7379.
+balancer:
+  type: LoadBalancer
+  annotations: {}
+  # Further fields, such as loadBalancerClass or loadBalancerSourceRanges.
+  spec: {}
 
 # Who may connect, as lists of NetworkPolicy peers. An empty list allows nobody.
 networkPolicy:
   enabled: true
-  # To the client ports of gateways. Default: this namespace.
   clients:
     - podSelector: {}
-  # To the admin port, which also serves the metrics.
-  admin:
-    - podSelector: {}
-  # To managed machines, from other regions. These ports always need a machine's key or a token.
+  metrics:
+    - namespaceSelector: {}
+  # To port 7379, which always needs a machine's key or a token.
   regions:
     - namespaceSelector: {}
     - ipBlock: {cidr: 0.0.0.0/0}
     - ipBlock: {cidr: "::/0"}
-  # Egress rules of gateways, in addition to traffic within this release. If empty, egress is not restricted.
-  egress: []
+
+monitoring:
+  # These two need the Prometheus Operator.
+  serviceMonitor: false
+  # Some alerts compare sites. Turn them on only where Prometheus has the metrics of all regions.
+  rules: false
+  # A ConfigMap for Grafana's sidecar.
+  dashboard: false
+  # The labels by which Prometheus selects these objects.
+  labels: {}
+  # Where your team reads Meridian's repository, for the links to the runbook.
+  docsUrl: ""
 
 clusterDomain: cluster.local
-# Set this if the primary addresses of pods are IPv6. Only direct gateways support that.
+# Set this if the primary addresses of pods are IPv6.
 ipv6: false

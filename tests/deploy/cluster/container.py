@@ -18,7 +18,7 @@ IMAGES = Path("../images")
 
 # Any other field is an error, so that a test cannot pass because one was ignored. `resources` is only for the scheduler.
 KNOWN_FIELDS = {
-    *("name", "image", "imagePullPolicy", "command", "args", "env", "ports", "resources", "securityContext", "volumeMounts"),
+    *("name", "image", "imagePullPolicy", "command", "args", "env", "envFrom", "ports", "resources", "securityContext", "volumeMounts"),
     *("startupProbe", "livenessProbe", "readinessProbe", "lifecycle", "terminationMessagePath", "terminationMessagePolicy"),
 }
 

@@ -46,6 +46,8 @@ class Inputs:
 
     async def environment(self, container):
         result = {"HOSTNAME": self.fields["metadata.name"], "KUBERNETES_SERVICE_HOST": "10.96.0.1", "KUBERNETES_SERVICE_PORT": "443"}
+        for source in container.get("envFrom", []):
+            result |= {key: value.decode() for key, value in (await self.data("secrets", source["secretRef"])).items()}
         for variable in container.get("env", []):
             name = variable["name"]
             match variable.get("valueFrom"):

@@ -4,8 +4,6 @@
 # All clusters have the same addresses for pods and Services. Pods reach other clusters through NAT, and only
 # at TCP port 7379.
 
-declare -A cluster_pids=()
-
 # Creates what the clusters share: a network, a registry, public DNS names and one key for their control planes.
 prepare_clusters() {
     # Without a fixed address, a bridge changes it when ports are added.
@@ -18,37 +16,51 @@ prepare_clusters() {
     unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 }
 
-# start_cluster NAME
+# start_cluster NAME: NAME/kubeconfig has a context with that name.
 start_cluster() {
-    local address=198.51.100.$((20 * (${#cluster_pids[@]} + 1)))
     mkdir "$1"
+    touch "$1/pid"
+    local clusters=(*/pid)
+    local number=${#clusters[@]}
+    local address=198.51.100.$((20 * number))
+    echo "$number" >"$1/number"
     cat >"$1/kubeconfig" <<EOF
 clusters: [{name: $1, cluster: {server: "https://$address:6443", certificate-authority: ../admin.crt, tls-server-name: kubernetes.default.svc}}]
 users: [{name: admin, user: {client-certificate: ../admin.crt, client-key: ../admin.key}}]
 contexts: [{name: $1, context: {cluster: $1, user: admin}}]
 current-context: $1
 EOF
-    ip netns add "$1"
-    ip link add "wan-$1" up master wan type veth peer wan netns "$1"
-    nsenter --net="/run/netns/$1" --wd="$1" unshare --pid --fork --kill-child --mount-proc \
+    ip netns add "cluster-$number"
+    ip link add "wan-$number" up master wan type veth peer wan netns "cluster-$number"
+    nsenter --net="/run/netns/cluster-$number" --wd="$1" unshare --pid --fork --kill-child --mount-proc \
         bash "$repo/tests/deploy/cluster/run.sh" "$repo" "$address" &>"$1/stand-ins.log" &
-    cluster_pids[$1]=$!
+    echo $! >"$1/pid"
     disown
 }
 
-# Points kubectl and helm at a cluster.
-use_cluster() { export KUBECONFIG=$PWD/$1/kubeconfig; }
-
-# Waits until the cluster in use can run pods.
+# Waits until a cluster can run pods.
 wait_for_cluster() {
-    eventually test -e "${KUBECONFIG%/*}/ready"
-    eventually kubectl get serviceaccount default
+    eventually test -e "$1/ready"
+    eventually kubectl --context "$1" get serviceaccount default
 }
 
-# Ends a cluster with all its pods, as a power cut would: nobody is told.
+# Ends a cluster with all its pods, as a power cut would: no connection is closed. Its name is free afterwards.
 lose_cluster() {
-    ip link set "wan-$1" down
-    kill -KILL "${cluster_pids[$1]}"
+    ip link set "wan-$(<"$1/number")" down
+    kill -KILL "$(<"$1/pid")"
+    mv "$1" "$1-lost"
+}
+
+# Starts an S3 server with the bucket `archive` at s3.example.org:8333. Its credentials are in bucket.env.
+start_bucket() {
+    local credentials=(AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=testsecret)
+    printf '%s\n' "${credentials[@]}" >bucket.env
+    printf 198.51.100.1 >names/s3.example.org
+    mkdir bucket
+    env --chdir bucket "${credentials[@]}" weed server -s3 -ip=198.51.100.1 -dir=. \
+        -master.volumeSizeLimitMB=64 -volume.max=50 -volume.minFreeSpace=0 &>bucket.out &
+    disown
+    eventually curl -fsS -X POST http://198.51.100.1:8888/buckets/archive/
 }
 
 # build_image NAME:TAG ARGS PROGRAM...: adds programs of this machine and their libraries to the registry, as a runtime

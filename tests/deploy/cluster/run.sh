@@ -17,6 +17,7 @@ table ip cluster {
         type filter hook forward priority filter; policy drop
         iifname pods oifname pods accept
         iifname pods tcp dport 7379 accept
+        iifname pods ip daddr 198.51.100.1 tcp dport 8333 accept comment "the bucket"
         ct state established accept
     }
     chain outbound {

@@ -1,8 +1,34 @@
-{{- with .Values.gateway }}
-{{- if and (int .replicas) (eq (empty .tokenSecret) (empty $.Values.etcd.endpoints)) }}
-{{- fail "gateways need either gateway.tokenSecret or etcd.endpoints. For none, set gateway.replicas to 0" }}
+{{- /* The rules that involve several values. */}}
+{{- with .Values }}
+{{- $hasSite := int .site.replicas }}
+{{- $archive := (.settings).archive }}
+{{- if and $hasSite .witness.enabled }}
+{{- fail "witness.enabled: a region has a site or a witness. Set site.replicas to 0" }}
 {{- end }}
-{{- if and .tokenSecret (or .config .clientCaSecret $.Values.ipv6) }}
-{{- fail "gateway.config, gateway.clientCaSecret and ipv6 are for direct gateways. In an installation, use `meridian config set`" }}
+{{- if not (or $hasSite .join) }}
+{{- fail "join: a region without a site needs the address of one" }}
+{{- end }}
+{{- if and (not $hasSite) (or .invite .clients .restore .ownsSettings .service.hosts) }}
+{{- fail "invite, clients, restore, ownsSettings and service.hosts need a site. Use the values of the release that invites this one" }}
+{{- end }}
+{{- if and (or $hasSite .witness.enabled) (or .join .invite) (not .address) }}
+{{- fail (printf "address: other regions need it. Set it to the name or IP address of the Service %s-balancer" $.Release.Name) }}
+{{- end }}
+{{- range $name, $invited := .invite }}
+{{- if eq $name $.Values.region }}
+{{- fail (printf "invite.%s: a site admits its own pods. Remove this entry" $name) }}
+{{- end }}
+{{- if and (kindIs "map" $invited) (eq (empty $invited.site) (empty (or $invited.witness $invited.gateways))) }}
+{{- fail (printf "invite.%s: set either site, or one or both of witness and gateways" $name) }}
+{{- end }}
+{{- end }}
+{{- if and ($archive).url (not $archive.key_file) }}
+{{- fail "settings.archive.key_file is missing, and a key that the pods create would be lost with them. Name a file from site.secrets" }}
+{{- end }}
+{{- if and .restore (or .join (not ($archive).url)) }}
+{{- fail "restore: it needs settings.archive.url, and a release without `join`" }}
+{{- end }}
+{{- if and (int .gateways.maxReplicas) (not (int .gateways.replicas)) }}
+{{- fail "gateways.maxReplicas: an autoscaler needs gateways.replicas of at least 1" }}
 {{- end }}
 {{- end }}

@@ -1,32 +1,30 @@
-{{- $policy := .Values.networkPolicy }}
-{{- if and $policy.enabled (int .Values.gateway.replicas) }}
-{{- $release := dict "podSelector" (dict "matchLabels" (include "meridian.selector" (list $) | fromYaml)) }}
----
+{{- with .Values.networkPolicy }}
+{{- if .enabled }}
+{{- $pods := include "meridian.selector" (list $) | fromYaml | toJson }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  {{- include "meridian.metadata" (list $ "gateway" (printf "%s-gateway" $.Release.Name)) | nindent 2 }}
+  {{- include "meridian.metadata" (list $ "") | nindent 2 }}
 spec:
-  podSelector:
-    matchLabels:
-      {{- include "meridian.selector" (list $ "gateway") | nindent 6 }}
-  policyTypes: [Ingress{{ if $policy.egress }}, Egress{{ end }}]
+  podSelector: {matchLabels: {{ $pods }}}
+  policyTypes: [Ingress]
   ingress:
-    - from: [{{ toJson $release }}]
-      ports: [{port: 7380, protocol: UDP}, {port: 7380}]
-    {{- with $policy.admin }}
+    - from:
+        - podSelector: {matchLabels: {{ $pods }}}
+    {{- with .regions }}
     - from: {{ toJson . }}
-      ports: [{port: 19379}]
+      ports: [{port: 7379}]
     {{- end }}
-    {{- if $policy.clients }}
-    - from: {{ toJson $policy.clients }}
+    {{- with .metrics }}
+    - from: {{ toJson . }}
+      ports: [{port: 19380}]
+    {{- end }}
+    {{- with .clients }}
+    - from: {{ toJson . }}
       ports:
-        - {port: 2379}
-        {{- range $.Values.gateway.extraPorts }}
-        - {port: {{ .targetPort | default .port }}, protocol: {{ .protocol | default "TCP" }}}
+        {{- range include "meridian.clientPorts" $ | fromYamlArray }}
+        - {{ omit . "name" | toJson }}
         {{- end }}
     {{- end }}
-  {{- with $policy.egress }}
-  egress: {{ append . (dict "to" (list $release)) | toJson }}
-  {{- end }}
+{{- end }}
 {{- end }}

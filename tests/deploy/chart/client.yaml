@@ -1,4 +1,4 @@
-# A pod for `kubectl exec`, whose etcdctl uses the gateways' Service.
+# A pod for `kubectl exec`, whose programs use the release's Service.
 apiVersion: v1
 kind: Pod
 metadata: {name: client}
@@ -22,5 +22,5 @@ spec:
         - {name: credentials, mountPath: /credentials, readOnly: true}
         - {name: tmp, mountPath: /tmp}
   volumes:
-    - {name: credentials, secret: {secretName: client}}
+    - {name: credentials, secret: {secretName: meridian-client-app}}
     - {name: tmp, emptyDir: {}}

@@ -1,0 +1,108 @@
+{{/* What follows from the values. Each template takes $. */}}
+
+{{- define "meridian.joinSecret" }}
+{{- .Values.joinSecret | default (printf "%s-join-%s" .Release.Name .Values.region) }}
+{{- end }}
+
+{{/* "true", or empty. */}}
+{{- define "meridian.ownsSettings" }}
+{{- $owns := kindIs "bool" .Values.ownsSettings | ternary .Values.ownsSettings (empty .Values.join) }}
+{{- if $owns }}true{{ end }}
+{{- end }}
+
+{{/* The names of the clients' Service, as a JSON array. `meridian credentials` prints the first. */}}
+{{- define "meridian.serviceNames" }}
+{{- $name := printf "%s.%s" .Release.Name .Release.Namespace }}
+{{- list (print $name ".svc") (print $name ".svc." .Values.clusterDomain) $name .Release.Name | toJson }}
+{{- end }}
+
+{{/* The key of the token for a site's gateways. With new hosts, their pods wait for the new token. */}}
+{{- define "meridian.gatewayKey" -}}
+gateway-{{ toJson .Values.service.hosts | sha256sum | trunc 8 }}
+{{- end }}
+
+{{/* The ports for this region's clients, as a YAML array. */}}
+{{- define "meridian.clientPorts" }}
+{{- $settings := .Values.settings | default dict | deepCopy }}
+{{- $settings = mergeOverwrite $settings (get ($settings.regions | default dict) .Values.region | default dict) }}
+{{- $consul := ($settings.gateway).consul }}
+{{- $zookeeper := ($settings.gateway).zookeeper }}
+{{- $addresses := dict "etcd" ":2379" "zookeeper" ($zookeeper).listen "zookeeper-http" ($zookeeper).http }}
+{{- $_ := merge $addresses (dict "consul" ($consul).http "dns" ($consul).dns "dns-udp" ($consul).dns "dns-tls" (($consul).dns_tls).listen) }}
+{{- range $name, $address := $addresses }}
+{{- if $address }}
+{{- if not (regexMatch "^:[0-9]+$" (toString $address)) }}
+{{- fail (printf "settings: the address of %s is %v. Write \":PORT\", which stands for each pod's own address" $name $address) }}
+{{- end }}
+- {name: {{ $name }}, port: {{ trimPrefix ":" $address }}, protocol: {{ eq $name "dns-udp" | ternary "UDP" "TCP" }}}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The file of a site's pods, as YAML. app/cli/src/pod/values.rs describes it. */}}
+{{- define "meridian.siteValues" }}
+{{- $release := .Release.Name }}
+{{- $region := quote .Values.region }}
+{{- $names := include "meridian.serviceNames" . | fromJsonArray }}
+{{- $hosts := concat $names .Values.service.hosts | uniq | toJson }}
+{{- $settings := .Values.settings | default dict }}
+{{- $regions := $settings.regions | default dict -}}
+region: {{ $region }}
+domain: {{ $release }}-{{ .Values.region }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+hosts: {{ $hosts }}
+machineOptions: [
+  {{- $etcd := .Values.site.etcd }}
+  {{- $options := dict "site-address" .Values.address "endpoints" (join "," $etcd.endpoints) "cacert" $etcd.ca "cert" $etcd.cert "key" $etcd.key }}
+  {{- include "meridian.options" $options }}]
+initOptions: [
+  {{- $archive := $settings.archive | default dict }}
+  {{- $options = dict "region" .Values.region "archive" $archive.url "archive-key-file" $archive.key_file "archive-ca" $archive.ca }}
+  {{- include "meridian.options" (set $options "restore-from" (and .Values.restore $archive.url)) }}
+  {{- range .Values.site.initOptions }}{{ quote . }}, {{ end }}]
+joinOptions: [{{ include "meridian.options" (dict "hub" (join "," .Values.join)) }}]
+joinSecret: "{{ if .Values.join }}{{ include "meridian.joinSecret" . }}{{ end }}"
+restore: {{ .Values.restore | default "" | quote }}
+tokens:
+  {{ $release }}-tokens:
+    site: {role: site, region: {{ $region }}, hosts: []}
+    {{ include "meridian.gatewayKey" . }}: {role: gateway, region: {{ $region }}, hosts: {{ $hosts }}}
+  {{- range $name, $invited := .Values.invite }}
+  {{- with $invited }}
+  {{ $release }}-join-{{ $name }}:
+    {{- if .site }}
+    site: {role: site, region: {{ quote $name }}, hosts: []}
+    {{- end }}
+    {{- with .witness }}
+    witness: {role: witness, region: {{ quote $name }}, hosts: [{{ quote . }}]}
+    {{- end }}
+    {{- if .gateways }}
+    gateway: {role: gateway, region: {{ quote $name }}, hosts: {{ .hosts | default $names | toJson }}}
+    {{- end }}
+  {{- end }}
+  {{- end }}
+clients: [
+  {{- range $name, $client := .Values.clients }}
+  {{- if kindIs "map" $client }}
+  {{- $defaults := dict "secret" (print $release "-client-" $name) "namespace" $.Release.Namespace "days" 90 }}
+  {{- merge (dict "name" $name) $client $defaults | toJson }},
+  {{- end }}
+  {{- end }}]
+settings:
+  {{- if include "meridian.ownsSettings" . }}
+  "": {{ omit $settings "regions" | toJson }}
+  {{- end }}
+  {{ $region }}: {{ get $regions .Values.region | default dict | toJson }}
+  {{- /* Only a site may change settings. */}}
+  {{- range $name, $invited := .Values.invite }}
+  {{- if and $invited (not $invited.site) }}
+  {{ quote $name }}: {{ get $regions $name | default dict | toJson }}
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* Takes options by their names, and writes those that have a value as entries of a YAML array. */}}
+{{- define "meridian.options" }}
+{{- range $name, $value := . }}
+{{- with $value }}{{ printf "--%s=%s" $name . | quote }}, {{ end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,20 @@
+# The values that docs/kubernetes.md does not use.
+image: {pullSecrets: [{name: registry}]}
+joinSecret: token
+clients:
+  other: {namespace: kube-public, secret: etcd, days: 7}
+settings:
+  gateway:
+    consul: {dns: ":8600", dns_tls: {listen: ":8853"}}
+    zookeeper: {http: ":8080"}
+site:
+  storage: {className: fast}
+  serviceAccountAnnotations: {role: backup}
+  etcd: {endpoints: [https://a:2379, https://b:2379], cert: /secrets/etcd/tls.crt, key: /secrets/etcd/tls.key}
+  podAnnotations: {team: storage}
+  podSpec: {nodeSelector: {disk: ssd}}
+service: {type: NodePort, hosts: [etcd.example.org]}
+balancer:
+  spec: {loadBalancerSourceRanges: [198.51.100.0/24]}
+monitoring: {dashboard: true}
+ipv6: true

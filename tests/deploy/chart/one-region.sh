@@ -1,0 +1,67 @@
+# The steps that need only the cluster `us`. They leave no installation behind.
+
+render() { helm template meridian "$chart" --values "common.yaml,$1" "${@:2}"; }
+
+check_manifests() {
+    step "the API server accepts all values, under the restricted Pod Security Standard"
+    local values
+    helm lint --strict --quiet "$chart" --values common.yaml,us.yaml
+    for values in us.yaml,invite.yaml ap.yaml "eu.yaml,settings.yaml,$repo/tests/deploy/chart/all-values.yaml"; do
+        render "$values" | k us create --dry-run=server --warnings-as-errors --filename - >/dev/null
+    done
+    render us.yaml --set monitoring.rules=true,monitoring.serviceMonitor=true,monitoring.docsUrl=https://git.example.org >monitoring.yaml
+    grep -q 'runbook_url: https://git.example.org/docs/runbook.md' monitoring.yaml
+    prints 'site.replicas' render us.yaml --set site.replicas=2
+    prints 'replica.* not allowed' render us.yaml --set gateways.replica=2
+    prints 'address: other regions need it' render eu.yaml --set address=
+    prints 'key_file is missing' render us.yaml --set settings.archive.url=s3://archive
+}
+
+forget_installation() {
+    k us delete pod client --grace-period 1 >/dev/null
+    delete_volumes us
+    k us delete secrets --selector app.kubernetes.io/managed-by=meridian >/dev/null
+}
+
+adopt() {
+    step "a site adopts a cluster that has TLS and users"
+    openssl req -x509 -subj /O=etcd -newkey ec -pkeyopt group:P-256 -noenc -keyout ca.key -out ca.crt \
+        -addext subjectAltName=DNS:etcd.etcd.svc 2>/dev/null
+    printf secret >password
+    build_image etcd '["etcd"]' etcd etcdctl
+    install -m 644 ca.{crt,key} images/etcd/rootfs
+    k us create namespace etcd >/dev/null
+    k us create deployment etcd --namespace etcd --image etcd -- etcd --data-dir /tmp/etcd --cert-file /ca.crt --key-file /ca.key \
+        --listen-client-urls https://0.0.0.0:2379 --advertise-client-urls https://etcd.etcd.svc:2379 >/dev/null
+    k us expose deployment etcd --namespace etcd --port 2379 >/dev/null
+    direct() { k us exec --namespace etcd deployment/etcd -- etcdctl --endpoints https://etcd.etcd.svc:2379 --cacert /ca.crt "$@"; }
+    eventually direct put old value
+    direct user add root:secret >/dev/null
+    direct auth enable &>/dev/null
+    documented "Adopt an existing cluster"
+    start_client us
+    prints value client us etcdctl --user root:secret get old
+    helm --kube-context us uninstall meridian >/dev/null
+    forget_installation
+    k us delete deployment etcd --namespace etcd >/dev/null
+}
+
+never_found_twice() {
+    step "neither a reinstall nor the loss of all volumes founds a second installation, also with helm template"
+    render us.yaml --set site.replicas=1,address= >rendered.yaml
+    k us apply --filename rendered.yaml >/dev/null
+    start_client us
+    eventually client us etcdctl put first value
+    k us delete --filename rendered.yaml --cascade=foreground >/dev/null
+    render us.yaml --set site.replicas=1 | k us apply --filename - >/dev/null
+    eventually prints value client us etcdctl get first
+    delete_volumes us
+    eventually has_event us 'founds no installation.*restore'
+    has_pods us false
+
+    k us delete secret meridian-state >/dev/null
+    eventually client us etcdctl put second value
+    same "$(client us etcdctl get first)" ""
+    k us delete --filename rendered.yaml >/dev/null
+    forget_installation
+}
