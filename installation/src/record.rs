@@ -675,7 +675,7 @@ impl Record {
             return Ok(());
         }
         let token = self.find_token(new, hash, now);
-        let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one")?;
+        let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one, or with Helm copy the region's Secret again")?;
         new.check()?;
         ensure!(
             self.removed.iter().all(|old| old.key != new.key),

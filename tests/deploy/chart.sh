@@ -15,6 +15,7 @@ prepare_test
 check_manifests
 adopt
 never_found_twice
+restore_only_when_asked
 install_regions
 manage_secrets
 under_load "new settings" change_settings
@@ -28,6 +29,7 @@ make_home us
 CLIENTS="eu ap" under_load "the loss of the home's cluster" lose_home
 CLIENTS="eu ap" under_load "rebuilding that region" rebuild_region
 restore_backup
+remove_region
 
 not grep '^meridian' ./*/stand-ins.log
 step "every pod of the chart passed its probes and stopped within its grace period"

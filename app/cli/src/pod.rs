@@ -9,22 +9,27 @@ mod context;
 mod first_start;
 mod reconcile;
 mod settings;
+mod state;
 mod tokens;
 mod values;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use meridian_installation::Directory;
+use tokio::time::{sleep, timeout};
 
 pub(crate) use self::context::Options;
-use self::context::Pod;
+use self::{api::Api, context::Pod, state::ForeignVolume};
 use crate::{
     command::{Exit, block_on},
     run::{End, run_machine},
     setup::Start,
 };
+
+/// A pod that has data waits no longer for the API server. It then checks its volume while it serves.
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     let pod = Arc::new(Pod::new(options)?);
@@ -38,10 +43,29 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
         return End::Restart.finish();
     }
     let end = block_on(async |tasks| {
+        check_volume(&pod).await?;
         tasks.spawn_until_stopped("reconcile", reconcile::run(pod.clone()));
         let file = pod.dir.path(Directory::CONFIG);
         let size = pod.size_if_surplus().boxed();
         run_machine(&file, &pod.dir.path(""), size, tasks).await
     });
     end?.finish()
+}
+
+async fn check_volume(pod: &Pod) -> Result<()> {
+    let decide = async {
+        loop {
+            match async { state::confirm_installation(pod, &Api::new()?).await }.await {
+                // Another pod may have changed the Secret.
+                Err(error) if !error.is::<ForeignVolume>() => sleep(API_TIMEOUT / 20).await,
+                decided => return decided,
+            }
+        }
+    };
+    let Ok(Err(error)) = timeout(API_TIMEOUT, decide).await else {
+        return Ok(());
+    };
+    // The log has the error in any case.
+    let _ = pod.report("ForeignVolume", &error.to_string()).await;
+    Err(error)
 }

@@ -22,6 +22,7 @@ use meridian_runtime::os;
 use serde_json::json;
 
 pub(crate) use self::{
+    archive::ArchiveInUse,
     machine::{PORT, Prepared, Start, found},
     token::record_at_home,
 };

@@ -4,6 +4,7 @@
 region: ""
 
 # The DNS name or IP address of this region's load balancer. A site or witness needs it once there are other regions.
+# A witness's can change only together with its entry in `invite`, its Secret and its volume.
 address: ""
 
 image:
@@ -18,7 +19,8 @@ join: []
 # The copy of the Secret that `invite` has created for this region. Default: RELEASE-join-REGION.
 joinSecret: ""
 
-# The regions that may join. Each gets the Secret RELEASE-join-REGION. Removing an entry revokes its tokens.
+# The regions that may join. Each gets the Secret RELEASE-join-REGION. Removing an entry revokes its tokens,
+# and so does deleting that Secret. Machines that have joined stay.
 # A release that invites never founds an installation, so add this after the first install.
 #   eu: {site: true}                    # a site admits its own gateways
 #   ap: {witness: ap.example.org}       # its `address`
@@ -26,6 +28,7 @@ joinSecret: ""
 invite: {}
 
 # Any name, such as today's date. If no pod has data, the site restores settings.archive, once for each name.
+# A name is also used up if the site has data, or if an installation still writes to the archive.
 restore: ""
 
 # The keys of docs/reference/configuration.md, nested. Those of one region go under regions.NAME.
@@ -41,6 +44,7 @@ clients: {}
 site:
   # 1 or 3, on different nodes. 0 for a region without a site.
   replicas: 3
+  # Kubernetes refuses to change this later. Enlarge the claims themselves.
   storage:
     size: 20Gi
     className: ""

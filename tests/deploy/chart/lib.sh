@@ -66,6 +66,11 @@ delete_volumes() {
     k "$1" delete persistentvolumeclaims,pods --selector $site >/dev/null
 }
 
+create_archive_secrets() {
+    k "$1" create secret generic archive --from-file archive.key >/dev/null
+    k "$1" create secret generic bucket --from-env-file bucket.env >/dev/null
+}
+
 start_client() {
     k "$1" create --filename "$repo/tests/deploy/chart/client.yaml" >/dev/null
     k "$1" wait pod/client --for condition=Ready --timeout 3m >/dev/null

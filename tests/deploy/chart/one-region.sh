@@ -65,3 +65,37 @@ never_found_twice() {
     k us delete --filename rendered.yaml >/dev/null
     forget_installation
 }
+
+restore_only_when_asked() {
+    step "a restore neither waits for an outage nor serves beside the old installation"
+    local values=(--values common.yaml,us.yaml,settings.yaml --set 'settings.archive.url=s3://archive/single?endpoint=http://s3.example.org:8333')
+    scale() { k us scale statefulset meridian --replicas "$1" >/dev/null; }
+    create_archive_secrets us
+    helm --kube-context us install meridian "$chart" "${values[@]}" --wait >/dev/null
+    start_client us
+    eventually prints 'Backup: Current' at us status
+    eventually has_event us 'settings.regions.eu has no effect'
+    upgrade us --set 'join={eu.example.org},ownsSettings=true'
+    eventually has_event us 'the value `join` has no effect'
+    upgrade us --set restore=early --set-json 'join=[]'
+    eventually has_event us RestoreIgnored
+    helm --kube-context us install second "$chart" "${values[@]}" --set restore=beside,site.replicas=1,balancer.annotations=null >/dev/null
+    eventually has_event us 'second-0.*has given up the restore'
+
+    scale 0
+    k us wait pods/meridian-{0,1,2} --for delete --timeout 2m >/dev/null
+    k us delete persistentvolumeclaim/data-meridian-0 >/dev/null
+    scale 1
+    eventually prints 'founds no installation' k us logs meridian-0
+    upgrade us --set restore=wanted,site.replicas=1 --wait
+    omits Founded k us logs second-0
+    helm --kube-context us uninstall second --cascade foreground --wait >/dev/null
+    upgrade us --set site.replicas=3
+    for pod in meridian-{1,2}; do eventually has_event us "ForeignVolume.*$pod"; done
+    has_pods us "true false false"
+    k us delete {persistentvolumeclaim/data-,pod/}meridian-{1,2} >/dev/null
+    eventually has_pods us "true true true"
+    helm --kube-context us uninstall meridian >/dev/null
+    k us delete secrets archive bucket >/dev/null
+    forget_installation
+}

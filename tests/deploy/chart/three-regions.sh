@@ -5,6 +5,8 @@ install_regions() {
     documented "Install the first region"
     documented "Add regions"
     documented "Connect clients"
+    # As after a renewal.
+    documented "Connect clients"
     for region in us eu ap; do start_client $region; done
     wait_until_protected
     connect() { client ap timeout 3 bash -c "</dev/tcp/us.example.org/$1" 2>/dev/null; }
@@ -29,6 +31,7 @@ manage_secrets() {
     upgrade eu --set clients.other.days=9,invite.sa=null,settings.regions.eu.log=null
     eventually lasts_days 8
     eventually omits ' sa ' at eu token --list
+    prints ^no k eu auth can-i create secret/meridian-client-other --namespace kube-public --as system:serviceaccount:default:meridian
     prints ^no k eu auth can-i get secret/bucket --as system:serviceaccount:default:meridian
 }
 
@@ -112,8 +115,7 @@ lose_home() {
 rebuild_region() {
     start_cluster us
     restrict_cluster us
-    k us create secret generic archive --from-file archive.key >/dev/null
-    k us create secret generic bucket --from-env-file bucket.env >/dev/null
+    create_archive_secrets us
     # Argo CD would install the old values first.
     helm --kube-context us install meridian "$chart" --values common.yaml,us.yaml,invite.yaml,settings.yaml >/dev/null
     eventually has_event us 'founds no installation.*rebuild-a-region'
@@ -138,4 +140,12 @@ restore_backup() {
     wait_until_protected
     dump ap | cmp before.json -
     echo "  protected after $((SECONDS - started)) s, with all $(jq length before.json) keys"
+}
+
+remove_region() {
+    step "a removed region keeps no token"
+    make_home us
+    documented "Remove a region"
+    eventually omits ' eu ' at us token --list
+    eventually client ap etcdctl put last value
 }

@@ -35,7 +35,7 @@ pub(super) async fn reconcile(dir: &Directory, api: &Api, client: &WantedClient)
         Validity::Due => issue(dir, api, client, &mut secret).await?,
         // A thief may still be able to read the Secret.
         Validity::Revoked => bail!(
-            "its certificate was revoked. For a new one, delete the Secret {}/{}",
+            "its certificate was revoked. For a new one, remove tls.crt from the Secret {}/{}",
             client.namespace,
             client.secret
         ),

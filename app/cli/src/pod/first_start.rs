@@ -9,19 +9,16 @@ use super::{
     api::Api,
     context::{Pod, ReportLimit},
     settings,
+    state::{self, FOUNDER, INSTALLATION, REFUSED},
     values::Values,
 };
 use crate::{
     command::{Exit, Signals, block_on, show_note, show_warning},
-    setup::{Start, found},
+    setup::{ArchiveInUse, Start, found},
 };
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SITE_PODS_MAX: u64 = 3;
-
-/// The keys in the release's state: the public key of the volume that may found, and the request for a restore that it has used up.
-const FOUNDER: &str = "founder";
-const RESTORE: &str = "restore";
 
 /// Why a pod must not found an installation.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,6 +26,8 @@ enum Obstacle {
     Joins,
     Invites,
     HasExisted,
+    RestoreRefused,
+    SiteRuns,
     NotFirst,
 }
 
@@ -41,8 +40,13 @@ pub(super) fn run(pod: &Pod) -> Result<()> {
         }
     })?;
     show_note("This pod has no data yet.");
+    retry(pod, || attempt(pod));
+    Ok(())
+}
+
+fn retry(pod: &Pod, step: impl Fn() -> Result<()>) {
     let mut limit = ReportLimit::default();
-    while let Err(error) = attempt(pod) {
+    while let Err(error) = step() {
         let problem = format!("{error:#}");
         if limit.allows(&problem) {
             show_warning(&problem);
@@ -52,16 +56,31 @@ pub(super) fn run(pod: &Pod) -> Result<()> {
         }
         thread::sleep(RETRY_DELAY);
     }
-    Ok(())
 }
 
 fn attempt(pod: &Pod) -> Result<()> {
     let values = pod.values()?;
     if let Some(obstacle) = block_on(async |_| claim(pod, &values).await)? {
-        return join(pod, &values).with_context(|| obstacle.explain(pod, &values));
+        join(pod, &values).with_context(|| obstacle.explain(pod, &values))?;
+        retry(pod, || {
+            block_on(async |_| state::adopt_installation(pod).await)
+        });
+        return Ok(());
     }
     let options = pod.parse_options(&values, &values.init_options)?;
-    found(&pod.dir, &options, || Ok(())).context(
+    let founded = found(&pod.dir, &options, || Ok(()));
+    // Another attempt would succeed as soon as that installation pauses.
+    if !values.restore.is_empty()
+        && founded
+            .as_ref()
+            .is_err_and(|error| error.is::<ArchiveInUse>())
+    {
+        retry(pod, || {
+            block_on(async |_| give_up_restore(pod, &values).await)
+        });
+        bail!(Obstacle::RestoreRefused.explain(pod, &values));
+    }
+    founded.context(
         "cannot found the installation. To restore one, see docs/kubernetes.md#restore-a-backup",
     )?;
     show_note("Founded the installation.");
@@ -82,17 +101,26 @@ async fn claim(pod: &Pod, values: &Values) -> Result<Option<Obstacle>> {
     };
     let volume = String::from(key.public());
     let stored = state.exists().then_some(&state.data);
-    if let Some(obstacle) = Obstacle::find(values, pod.ordinal, stored, &volume) {
-        return Ok(Some(obstacle));
-    }
-    if pod.finds_node(values, 1..SITE_PODS_MAX).await {
-        return Ok(Some(Obstacle::HasExisted));
+    let obstacle = Obstacle::find(values, pod.ordinal, stored, &volume);
+    if obstacle != Some(Obstacle::Joins) && pod.finds_node(values, 0..SITE_PODS_MAX).await {
+        return Ok(Some(Obstacle::SiteRuns));
+    } else if obstacle.is_some() {
+        return Ok(obstacle);
     }
     pod.dir.write(Directory::NODE_KEY, key.to_pem())?;
     state.set(FOUNDER, volume);
-    state.set(RESTORE, values.restore.clone());
+    state.data.remove(INSTALLATION);
+    state::use_restore(&mut state, &values.restore);
     api.store(&mut state).await?;
     Ok(None)
+}
+
+async fn give_up_restore(pod: &Pod, values: &Values) -> Result<()> {
+    let api = Api::new()?;
+    let mut state = api.secret(&pod.state_secret()).await?;
+    state.data.remove(FOUNDER);
+    state.set(REFUSED, values.restore.clone());
+    api.store(&mut state).await
 }
 
 /// Tries the site's own token, which names the current hubs, and then the one from another region.
@@ -135,10 +163,9 @@ impl Obstacle {
         volume: &str,
     ) -> Option<Self> {
         let is_allowed = state.is_none_or(|state| {
-            let was_interrupted = state.get(FOUNDER).is_some_and(|founder| founder == volume);
-            let restores =
-                !values.restore.is_empty() && state.get(RESTORE) != Some(&values.restore);
-            was_interrupted || restores
+            let is_founder = state.get(FOUNDER).is_some_and(|founder| founder == volume);
+            let was_interrupted = is_founder && !state.contains_key(INSTALLATION);
+            was_interrupted || state::is_new_restore(state, &values.restore)
         });
         if values.joins() {
             Some(Self::Joins)
@@ -147,6 +174,8 @@ impl Obstacle {
             Some(Self::Invites)
         } else if ordinal > 0 {
             Some(Self::NotFirst)
+        } else if state.is_some_and(|state| state.get(REFUSED) == Some(&values.restore)) {
+            Some(Self::RestoreRefused)
         } else {
             (!is_allowed).then_some(Self::HasExisted)
         }
@@ -167,6 +196,10 @@ impl Obstacle {
                  value `restore` a new name (docs/kubernetes.md#restore-a-backup). To start empty instead, delete the Secret {}",
                 pod.state_secret()
             ),
+            Self::RestoreRefused => "this pod has given up the restore, because an installation still writes to the archive. \
+                 To join that, see docs/kubernetes.md#rebuild-a-region. Once it is gone for good, give the value `restore` a new name".to_owned(),
+            Self::SiteRuns => "this pod waits to join the other pods of its site. If most of them have lost their volumes, \
+                 run `meridian recover` in one that has not".to_owned(),
             Self::NotFirst => format!("this pod waits to join. See the log of {}-0", pod.release),
         };
         format!("{advice}. It cannot join now")
@@ -182,10 +215,16 @@ mod tests {
         Some(
             [
                 (FOUNDER.into(), founder.into()),
-                (RESTORE.into(), restore.into()),
+                (state::RESTORES.into(), restore.into()),
             ]
             .into(),
         )
+    }
+
+    fn with(key: &str, value: &str) -> Option<BTreeMap<String, String>> {
+        let mut state = claimed("mine", "first")?;
+        state.insert(key.into(), value.into());
+        Some(state)
     }
 
     #[test]
@@ -200,6 +239,11 @@ mod tests {
             (claimed("lost", "first"), "first", Some(HasExisted)),
             (claimed("lost", "first"), "", Some(HasExisted)),
             (claimed("lost", "first"), "second", None),
+            (claimed("lost", "first\nsecond"), "first", Some(HasExisted)),
+            (with(REFUSED, "first"), "first", Some(RestoreRefused)),
+            (with(REFUSED, "first"), "second", None),
+            // A pod with data has returned during the restore.
+            (with(INSTALLATION, "1"), "first", Some(HasExisted)),
             // A site that has joined.
             (Some(BTreeMap::new()), "", Some(HasExisted)),
         ] {

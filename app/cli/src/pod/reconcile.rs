@@ -4,13 +4,16 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use meridian_installation::Record;
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    api::Api,
+    api::{Api, Secret},
     clients,
     context::{Pod, ReportLimit},
-    settings, tokens,
+    settings,
+    state::{self, ForeignVolume},
+    tokens,
     values::Values,
 };
 
@@ -36,6 +39,11 @@ pub(super) async fn run(pod: Arc<Pod>) {
             limit = ReportLimit::default();
             continue;
         };
+        if error.is::<ForeignVolume>() {
+            tracing::error!("{error}");
+            // The node stops in order, and its next start reports the cause.
+            let _ = kill_process(getpid(), Signal::TERM);
+        }
         let problem = format!("{error:#}");
         if limit.allows(&problem) {
             tracing::warn!(problem, "the release's values are not applied");
@@ -49,7 +57,7 @@ pub(super) async fn run(pod: Arc<Pod>) {
 
 async fn reconcile_if_due(pod: &Pod, last: &mut Option<Pass>) -> Result<()> {
     let values = pod.values()?;
-    let (record, _) = pod.dir.record()?;
+    let (record, me) = pod.dir.record()?;
     last.take_if(|last| {
         last.values != values
             || last.record_version != record.version
@@ -58,9 +66,16 @@ async fn reconcile_if_due(pod: &Pod, last: &mut Option<Pass>) -> Result<()> {
     if last.is_some() {
         return Ok(());
     }
+    let api = Api::new()?;
+    let state = state::confirm_installation(pod, &api).await?;
+    ensure!(
+        values.region == me.region,
+        "the value `region` cannot change. Run `helm upgrade` with region={}",
+        me.region
+    );
     // Two pods may act at once, for example without DNS. One of them then fails to store its result.
     if !pod.finds_node(&values, 0..pod.ordinal).await {
-        reconcile(pod, &values, &record).await?;
+        reconcile(pod, &api, state, &values, &record).await?;
     }
     *last = Some(Pass {
         values,
@@ -71,15 +86,25 @@ async fn reconcile_if_due(pod: &Pod, last: &mut Option<Pass>) -> Result<()> {
 }
 
 /// One step that fails does not hold up the others.
-async fn reconcile(pod: &Pod, values: &Values, record: &Record) -> Result<()> {
-    let api = &Api::new()?;
+async fn reconcile(
+    pod: &Pod,
+    api: &Api,
+    mut state: Secret,
+    values: &Values,
+    record: &Record,
+) -> Result<()> {
     let dir = &pod.dir;
-    let mut state = api.secret(&pod.state_secret()).await?;
-    api.store(&mut state).await?;
-    let mut results = vec![check_invites(values, record)];
+    // Otherwise the loss of one volume could start this restore months later.
+    if state::use_restore(&mut state, &values.restore) {
+        api.store(&mut state).await?;
+        let message = "the value `restore` has no effect, because this site has data. After its volumes are deleted, it needs a new name";
+        pod.report("RestoreIgnored", message).await?;
+    }
+    let mut results = vec![check_regions(values, record)];
     // These come first, because they need no home.
     let applied = settings::reconcile(dir, api, values, &mut state).await;
     results.push(applied.context("cannot apply the value `settings`"));
+    results.push(settings::check_rollout(dir).await);
     let stored = tokens::reconcile(dir, api, values, &mut state).await;
     results.push(stored.context("cannot provide the tokens"));
     for client in &values.clients {
@@ -92,12 +117,25 @@ async fn reconcile(pod: &Pod, values: &Values, record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// Fails if another site has joined with a token that the values do not show.
-fn check_invites(values: &Values, record: &Record) -> Result<()> {
+/// Fails if the values and the installation disagree about the other regions.
+fn check_regions(values: &Values, record: &Record) -> Result<()> {
     let is_only_site = record.hubs().iter().all(|hub| hub.region == values.region);
     ensure!(
         is_only_site || values.joins() || values.invites(),
         "the values name no other region, so a new cluster would found a second installation. Add the other sites to `invite`"
     );
+    ensure!(
+        !is_only_site || !values.joins(),
+        "the value `join` has no effect, because this site has an installation of its own. To discard that with its data and join, \
+         delete all of its volumes and pods. Otherwise remove `join`"
+    );
+    for region in &values.regions_with_settings {
+        let mut invited = record.invitations.iter().map(|token| &token.region);
+        ensure!(
+            record.machines.iter().any(|one| one.region == *region)
+                || invited.any(|name| name == region),
+            "settings.regions.{region} has no effect, because the installation has no such region yet"
+        );
+    }
     Ok(())
 }

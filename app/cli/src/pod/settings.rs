@@ -3,10 +3,12 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use meridian_installation::{Directory, Edit, Editor, HubRequest, SettingsRequest, split_name};
+use meridian_installation::{
+    Directory, Edit, Editor, HubRequest, RolloutProgress, SettingsRequest, split_name,
+};
 use meridian_node::ConfiguredNode;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +54,24 @@ pub(super) async fn reconcile(
     dir.call(&request, Duration::ZERO).await?;
     state.set(STATE_KEY, serde_json::to_string(&applied)?);
     api.store(state).await
+}
+
+/// Fails if the stored settings do not work on some machine. Gateways and witnesses cannot report that as an event.
+pub(super) async fn check_rollout(dir: &Directory) -> Result<()> {
+    let reply = dir
+        .call(&HubRequest::Settings(SettingsRequest::Show), Duration::ZERO)
+        .await?;
+    for machine in reply.summary.unwrap_or_default().machines {
+        if let (RolloutProgress::Failed(reason), false) = (machine.progress, machine.is_restricted)
+        {
+            bail!(
+                "{} keeps its previous settings: {}",
+                machine.id,
+                meridian_admin::printable::printable_line(&reason)
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns the change, and what to store afterwards, unless the values have been applied.

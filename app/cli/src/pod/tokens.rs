@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use meridian_installation::{Directory, HubRequest, Invitation, Record, Token};
+use meridian_installation::{Directory, HubRequest, Invitation, Record, Role, Token};
 
 use super::{
     api::{Api, Secret},
@@ -40,15 +40,44 @@ pub(super) async fn reconcile(
         }
         api.store(&mut secret).await?;
     }
-    for former in state.get(STATE_KEY).unwrap_or_default().lines() {
-        if !ids.iter().any(|id| id == former) {
-            let request = HubRequest::RevokeToken(former.to_owned());
-            dir.call(&request, Duration::ZERO).await?;
-            tracing::info!(id = former, "token revoked");
+    let (record, _) = dir.record()?;
+    let before = state.get(STATE_KEY).unwrap_or_default().lines();
+    let former: Vec<_> = before
+        .filter(|old| !ids.iter().any(|id| id == old))
+        .collect();
+    for former in former {
+        // The invitation goes last, so that an interrupted pass finds it again.
+        for id in dependents(former, values, &record)
+            .into_iter()
+            .chain([former.to_owned()])
+        {
+            dir.call(&HubRequest::RevokeToken(id.clone()), Duration::ZERO)
+                .await?;
+            tracing::info!(id, "token revoked");
         }
     }
     state.set(STATE_KEY, ids.join("\n"));
     api.store(state).await
+}
+
+/// If `id` has invited a site that the values no longer name, returns the other tokens for its region. That site has
+/// created some for itself, which outlive its release.
+fn dependents(id: &str, values: &Values, record: &Record) -> Vec<String> {
+    let is_wanted = |region: &str| {
+        values
+            .tokens
+            .values()
+            .flatten()
+            .any(|(_, token)| token.region == region)
+    };
+    let all = || record.invitations.iter();
+    let site = all()
+        .find(|token| token.id() == id && token.role == Role::Site && !is_wanted(&token.region));
+    let in_region = all().filter(|token| site.is_some_and(|site| site.region == token.region));
+    in_region
+        .map(Invitation::id)
+        .filter(|other| other != id)
+        .collect()
 }
 
 /// Returns the token that replaces the `stored` one, its invitation, and whether the record has that already.

@@ -28,6 +28,8 @@ pub(super) struct Values {
     pub(super) clients: Vec<WantedClient>,
     /// The settings that this release owns, by region. The empty name has those of the installation.
     pub(super) settings: BTreeMap<String, serde_json::Value>,
+    /// All regions in the value `settings`, whoever owns them.
+    pub(super) regions_with_settings: Vec<String>,
 }
 
 #[derive(PartialEq, Deserialize)]

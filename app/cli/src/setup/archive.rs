@@ -171,6 +171,11 @@ impl Archives<'_> {
     }
 }
 
+/// Another installation owns the archive, or still writes to it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ArchiveInUse(String);
+
 async fn check(archive: &Archive, owner: &Owner, adopts_cluster: bool) -> Result<()> {
     let is_undecided =
         |result: &Result<(), _>| matches!(result, Err(ArchiveError::OwnerMayBeAlive(_)));
@@ -197,7 +202,7 @@ async fn check(archive: &Archive, owner: &Owner, adopts_cluster: bool) -> Result
                          it brings back the data, the CAs, the settings and the login of --user"
                 }
             };
-            bail!("{text}. {fix}")
+            bail!(ArchiveInUse(format!("{text}. {fix}")))
         }
         other => Ok(other?),
     }

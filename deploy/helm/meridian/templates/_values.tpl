@@ -87,6 +87,7 @@ clients: [
   {{- merge (dict "name" $name) $client $defaults | toJson }},
   {{- end }}
   {{- end }}]
+regionsWithSettings: [{{ range $name, $own := $regions }}{{ if $own }}{{ quote $name }}, {{ end }}{{ end }}]
 settings:
   {{- if include "meridian.ownsSettings" . }}
   "": {{ omit $settings "regions" | toJson }}

@@ -21,8 +21,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{ toJson $metadata }}
 rules:
-  - {apiGroups: [""], resources: [secrets], resourceNames: {{ sortAlpha $names | toJson }}, verbs: [get, create, patch, update]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: {{ sortAlpha $names | toJson }}, verbs: [get, update]}
   {{- if eq $namespace $.Release.Namespace }}
+  - {apiGroups: [""], resources: [secrets], resourceNames: {{ sortAlpha $names | toJson }}, verbs: [create, patch]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
   - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $.Release.Name }}], verbs: [get]}
   {{- with $values.joinSecret }}
@@ -36,5 +37,15 @@ metadata: {{ toJson $metadata }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $metadata.name }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $.Release.Name }}, namespace: {{ quote $.Release.Namespace }}}
+{{- /* Whoever creates a Secret chooses its type, and can so get the token of any ServiceAccount in that namespace. */}}
+{{- if ne $namespace $.Release.Namespace }}
+{{- range $names }}
+---
+apiVersion: v1
+kind: Secret
+type: Opaque
+metadata: {{ merge (dict "name" . "annotations" (dict "helm.sh/resource-policy" "keep")) $metadata | toJson }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
