@@ -238,7 +238,7 @@ impl fmt::Display for Line {
                     let note = match change.overwritten {
                         Some(true) => " (since changed at the new home)",
                         Some(false) => "",
-                        None => " (lookup at the new home failed)",
+                        None => " (not compared with the new home)",
                     };
                     write!(f, "\n    {}: {old} -> {new}{note}", quoted(&change.key))
                 })

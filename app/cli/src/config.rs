@@ -289,6 +289,11 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
                 [&change.old, &change.new].map(|value| value.as_deref().unwrap_or("(not set)"));
             show_note(&format!("{key}{place}: {old} -> {new}"));
         }
+        // A command that is repeated after a failure changes nothing, and completes the rollout.
+        let was_applied = summary
+            .machines
+            .iter()
+            .all(|one| one.progress == RolloutProgress::Applied);
         if !options.dry_run && !summary.machines.is_empty() {
             wait_for_rollout(&dir, &mut summary).await?;
         }
@@ -298,6 +303,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
             .filter(|one| one.progress == RolloutProgress::Applied)
             .count();
         let outcome = match summary.machines.len() {
+            all if summary.changes.is_empty() && !was_applied => format!("Nothing to change. The stored settings are applied on {applied} of {all} machines."),
             _ if summary.changes.is_empty() => "Nothing to change.".to_owned(),
             _ if options.dry_run => "The checks have passed. Nothing was changed. Most settings restart the nodes, one at a time.".to_owned(),
             0 => "No hub responds, so the change is stored on this machine. It applies when this node starts.".to_owned(),
@@ -383,6 +389,15 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
 }
 
 fn show_caveats(summary: &Summary) {
+    let mut new_values = summary
+        .changes
+        .iter()
+        .filter_map(|change| change.new.as_ref());
+    if new_values.any(|value| value.contains("--unsafe-no-fsync")) {
+        show_warning(
+            "with --unsafe-no-fsync, a loss of power loses acknowledged writes, and can damage etcd's data",
+        );
+    }
     for name in summary.allowing_plaintext() {
         if summary.changes.iter().any(|change| change.name == name) {
             show_warning(&format!(

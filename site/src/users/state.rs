@@ -203,8 +203,7 @@ impl UserState {
                     (Some(users), CopyState::Copying)
                 }
                 (Some(_), None) => {
-                    let reason =
-                        "they were changed directly at the home's etcd, and have not arrived";
+                    let reason = "their last change has not arrived";
                     (None, CopyState::Lacking(reason.to_owned()))
                 }
                 (None, None) => (None, CopyState::Unknown),
