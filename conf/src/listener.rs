@@ -18,7 +18,7 @@ tables! {
     pub struct Admin checked by check {
         /// Listen address. A non-loopback address requires TLS.
         listen: AdminAddress = or("127.0.0.1:19379", admin_address()),
-        /// A further port that serves only `/metrics`, `/healthz`, `/readyz` and `/serving`, to anyone and without TLS.
+        /// A further port that serves only `/metrics`, `/healthz`, `/readyz`, `/serving` and `/available`, to anyone and without TLS.
         metrics_listen: Option<SocketAddr> = optional(address()),
         /// File with the operators' bearer tokens, one per line.
         token_file: Option<PathBuf> = optional(file()),

@@ -1,6 +1,27 @@
 # Alert rules for Meridian. docs/monitoring.md explains how to install them.
 # `cargo xtask alerts` causes the fault behind each one, and checks that it fires.
 groups:
+  - name: meridian-machines
+    rules:
+      # The machines of sites, and the witnesses, that no hub is in contact with. The warnings that follow from that stay silent.
+      - record: meridian:machine_down
+        expr: |
+          max by (installation, region, node) (
+            label_replace(label_replace(
+              max by (installation, peer_region, peer_node) (meridian_machine_up),
+            "region", "$1", "peer_region", "(.*)"), "node", "$1", "peer_node", "(.*)")
+          ) == 0
+
+      - alert: MeridianMachineDown
+        expr: meridian:machine_down
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.region }}/{{ $labels.node }} does not respond"
+          description: "`meridian status` on another machine shows the consequences, and the command that ends them"
+          runbook_url: docs/runbook.md#meridianmachinedown
+
   - name: meridian-home
     rules:
       - alert: MeridianNoHome
@@ -49,7 +70,7 @@ groups:
           runbook_url: docs/runbook.md#meridiannoelectedhub
 
       - alert: MeridianEtcdMemberUnhealthy
-        expr: max by (installation, region) (meridian_etcd_members{state="unhealthy"}) > 0
+        expr: max by (installation, region) (meridian_etcd_members{state="unhealthy"}) > 0 unless on (installation, region) meridian:machine_down
         for: 3m
         labels:
           severity: warning
@@ -123,7 +144,7 @@ groups:
           runbook_url: docs/runbook.md#meridianarbiterunreachable
 
       - alert: MeridianNoStandbyInSync
-        expr: meridian_standby_in_sync == 0 and meridian_site_is_home == 1
+        expr: meridian_standby_in_sync == 0 and meridian_site_is_home == 1 unless on (installation) meridian:machine_down
         for: 2m
         labels:
           severity: warning
@@ -209,7 +230,9 @@ groups:
   - name: meridian-nodes
     rules:
       - alert: MeridianNodeDown
-        expr: up{job=~".*meridian.*"} == 0
+        expr: |
+          up{job=~".*meridian.*"} == 0 unless on (instance)
+          (last_over_time(meridian_build_info[1d]) and on (installation, region, node) meridian:machine_down)
         for: 2m
         labels:
           severity: warning
@@ -236,7 +259,7 @@ groups:
           runbook_url: docs/runbook.md#meridianreplicastale
 
       - alert: MeridianNodeDegraded
-        expr: meridian_problems > 0
+        expr: meridian_local_problems > 0 or (meridian_problems > 0 unless on (installation) meridian:machine_down)
         for: 15m
         labels:
           severity: warning

@@ -39,7 +39,7 @@ use async_trait::async_trait;
 use meridian_delegate::route;
 use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
-use meridian_site::Outlook;
+use meridian_site::{Origin, Outlook, Problem};
 use parking_lot::Mutex;
 use tokio::{
     sync::{oneshot, watch},
@@ -67,13 +67,14 @@ use crate::{
         Kind, Launch, MemberOptions, Members,
         api::{Etcd, STOP_TIMEOUT},
         files::{Database, MemberFiles},
+        metrics::Scraper,
         process::{StockEtcd, find_etcd},
     },
     hub::{Hub, site::SiteHub},
     local::LocalRecord,
     protocol::{HubRequest, Refusal},
     record::{Machine, Record, Role, removal::Departure},
-    settings::Digest,
+    settings::{Digest, is_restricted, progress::RolloutProgress},
 };
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
@@ -116,6 +117,11 @@ trait Duty: Send {
 
     /// Starts the sentence that reports a problem.
     fn subject(&self) -> &'static str;
+
+    /// What may have caused the duty's current problem.
+    fn origin(&self) -> Option<Origin> {
+        None
+    }
 
     async fn observe(&mut self) -> Result<Self::Facts>;
 
@@ -175,6 +181,7 @@ pub struct Driver {
     etcd: Arc<dyn Etcd>,
     member_options: MemberOptions,
     members: watch::Sender<Members>,
+    scraper: Scraper,
     site_member: watch::Sender<MemberState>,
     arbiter_member: watch::Sender<MemberState>,
     replacement: watch::Sender<Option<ReplacementRequest>>,
@@ -186,8 +193,10 @@ pub struct Driver {
     is_stopping: AtomicBool,
     /// Held while an operator's order is being decided.
     ordering: tokio::sync::Mutex<()>,
+    /// Has one receiver for each order that makes this site the home, while the operator waits for it.
+    takeovers: watch::Sender<()>,
     /// By the subject of the duty.
-    problems: Mutex<BTreeMap<&'static str, String>>,
+    problems: Mutex<BTreeMap<&'static str, Problem>>,
     unacknowledged: Mutex<Vec<PathBuf>>,
     backup: Mutex<Option<CachedBackup>>,
     member_tasks: TaskGroup,
@@ -256,12 +265,14 @@ impl Driver {
             site_member: state(Kind::Site),
             arbiter_member: state(Kind::Arbiter),
             members: watch::Sender::new(members),
+            scraper: Scraper::default(),
             replacement: watch::Sender::new(None),
             repair_needs_operator: AtomicBool::new(false),
             is_outage: AtomicBool::new(false),
             was_ready: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             ordering: tokio::sync::Mutex::default(),
+            takeovers: watch::Sender::new(()),
             problems: Mutex::default(),
             unacknowledged: Mutex::default(),
             backup: Mutex::default(),
@@ -391,7 +402,7 @@ impl Driver {
                 Err(error) => {
                     let problem =
                         format!("the archive lacks the newest settings and CAs: {error:#}");
-                    self.problems.lock().insert("backup", problem);
+                    self.problems.lock().insert("backup", Problem::new(problem));
                 }
             }
         }
@@ -426,11 +437,25 @@ impl Driver {
         })
     }
 
+    /// Whether `meridian recover` or `meridian restore` is making this site the home.
+    pub fn is_recovering(&self) -> bool {
+        self.takeovers.receiver_count() > 0
+    }
+
     /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
-    pub fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<Problem> {
         let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
-        problems.extend(self.restore_progress().map(str::to_owned));
-        problems.extend(self.local.rejoin_problem.lock().clone());
+        let has_failed = self.site_member.borrow().has_failed_to_found;
+        problems.extend(self.restore_progress().map(|text| Problem {
+            text: text.to_owned(),
+            origin: (!has_failed).then_some(Origin::Repair),
+        }));
+        problems.extend(self.operator_tasks().into_iter().map(Problem::new));
+        problems
+    }
+
+    fn operator_tasks(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.local.rejoin_problem.lock().clone());
         problems.extend(self.local.second_home_problem());
         problems.extend(self.local.distrust_problems());
         problems.extend(self.unacknowledged().iter().map(|path| {
@@ -447,15 +472,46 @@ impl Driver {
         problems
     }
 
-    /// On a hub, the witnesses that are in contact with it, as `region/name`.
-    pub fn witnesses(&self) -> Option<Vec<String>> {
-        let local = self.hub.get().map(|_| &self.local)?;
-        let record = local.get();
-        let seen = record
-            .machines
-            .iter()
-            .filter(|one| local.has_seen_witness(&one.key));
-        Some(seen.map(|one| one.id().to_string()).collect())
+    /// On a hub, whether each hub and witness is in contact with it, by `region/name`.
+    pub fn contacts(&self) -> BTreeMap<String, bool> {
+        if self.hub.get().is_none() {
+            return BTreeMap::new();
+        }
+        self.with_reports(|reports, at| {
+            let machines = at.record.started().filter(|one| one.role != Role::Gateway);
+            machines
+                .map(|one| (one.id().to_string(), reports.is_running(one, at.now)))
+                .collect()
+        })
+    }
+
+    /// On a hub, the witnesses that report that their member does not vote, as `region/name`.
+    pub fn unready_witnesses(&self) -> Vec<String> {
+        self.with_reports(|reports, at| {
+            let witnesses = at.record.started().filter(|one| one.role == Role::Witness);
+            let unready =
+                witnesses.filter(|one| reports.of(one, at.now).is_some_and(|it| !it.is_healthy));
+            unready.map(|one| one.id().to_string()).collect()
+        })
+    }
+
+    /// On a hub, how far each machine is with the current settings, by `region/name`. It leaves out the gateways of tenants.
+    pub fn rollout(&self) -> BTreeMap<String, RolloutProgress> {
+        if self.hub.get().is_none() {
+            return BTreeMap::new();
+        }
+        self.with_reports(|reports, at| {
+            let machines = at.record.started().filter(|one| !is_restricted(one));
+            machines
+                .map(|one| (one.id().to_string(), reports.progress(one, at)))
+                .collect()
+        })
+    }
+
+    /// Returns the metrics of the machine's etcd members as Prometheus text, after at most a second.
+    pub async fn etcd_metrics(&self) -> String {
+        let members = self.members.borrow().clone();
+        self.scraper.text(&members, &self.local.me.region).await
     }
 
     /// The saved tails and the kept data directories.
@@ -539,7 +595,11 @@ impl Driver {
                 }
             };
             let delay = turn.await.unwrap_or_else(|error| {
-                self.report(subject, format!("{subject}: {error:#}"));
+                let problem = Problem {
+                    text: format!("{subject}: {error:#}"),
+                    origin: duty.origin(),
+                };
+                self.report(subject, problem);
                 backoff.next()
             });
             tokio::select! {
@@ -550,10 +610,10 @@ impl Driver {
         }
     }
 
-    fn report(&self, subject: &'static str, text: String) {
-        let before = self.problems.lock().insert(subject, text.clone());
-        if before.as_ref() != Some(&text) {
-            tracing::warn!("{text}");
+    fn report(&self, subject: &'static str, problem: Problem) {
+        let before = self.problems.lock().insert(subject, problem.clone());
+        if before.is_none_or(|before| before.text != problem.text) {
+            tracing::warn!("{}", problem.text);
         }
     }
 

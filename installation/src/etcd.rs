@@ -5,6 +5,8 @@ pub(crate) mod client;
 mod config;
 pub(crate) mod external;
 pub(crate) mod files;
+mod log;
+pub(crate) mod metrics;
 pub(crate) mod process;
 
 pub(crate) use config::{ARBITER_NAME, Access, split_name};

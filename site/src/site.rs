@@ -42,6 +42,7 @@ use crate::{
         recovery::{self, Outlook},
     },
     parts::{Clusters, Parts, Threads},
+    role::problem::Problem,
     role::{shared_state::StateDir, state::StateError},
     serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
@@ -258,9 +259,11 @@ impl Site {
                     ..SiteStatus::default()
                 }
             });
-        status.problems.extend(self.siblings.problems());
+        status
+            .problems
+            .extend(self.siblings.problems(&status.region));
         status.paused_seconds = self.parts.pause.seconds();
-        (status.problems).extend(status.paused_seconds.map(|_| PAUSED.to_owned()));
+        (status.problems).extend(status.paused_seconds.map(|_| Problem::new(PAUSED)));
         let config = self.config();
         let hubs = config.sites.get(&config.region).map(Vec::len);
         status.machines = hubs.filter(|_| config.failover.sites_can_change);

@@ -14,7 +14,12 @@ use crate::{
         adopt::RESTORE_GAP,
         takeover::{self, Takeover},
     },
-    role::{arbiter::FailoverStatus, health::SiteHealth, machine::Stage},
+    role::{
+        arbiter::FailoverStatus,
+        health::SiteHealth,
+        machine::Stage,
+        problem::{Origin, Problem},
+    },
     serve::holds::{Holds, LocalReadsStatus},
     tenure::{
         context::{Context, Divergence},
@@ -65,7 +70,7 @@ pub struct SiteStatus {
     /// What currently blocks the site.
     pub problem: Option<String>,
     /// What is wrong with the site, including `problem` but not what the fields above show.
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     /// This hub's view of the election.
     pub election: ElectionStatus,
     /// This hub's connections to the members of the site's cluster.
@@ -106,6 +111,7 @@ pub struct RecordStatus {
     /// In hexadecimal, because many JSON parsers round a 64-bit number.
     pub cluster_id: String,
     pub phase: Phase,
+    pub moves: u64,
     pub succession: Vec<EpochEntry>,
     pub sites: Vec<String>,
 }
@@ -118,6 +124,7 @@ impl From<&Topology> for RecordStatus {
             base: record.base,
             cluster_id: format!("{:x}", record.cluster_id),
             phase: record.phase.clone(),
+            moves: record.moves,
             succession: record.succession.clone(),
             sites: record.sites.keys().cloned().collect(),
         }
@@ -195,13 +202,41 @@ fn standby_status(cx: &Context) -> MirrorStatus {
     status
 }
 
-fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
-    let mut problems = Vec::from_iter(site.problem.clone());
+fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
+    let of_cluster = |text| Origin::Site(site.region.clone()).problem(text);
+    let mut problems = Vec::from_iter(site.problem.clone().map(of_cluster));
+    problems.extend(local_problems(cx, site).into_iter().map(Problem::new));
+    problems.extend(cx.arbiter.problems());
+    problems.extend(site.health.users_problem.clone().map(of_cluster));
+    if site.stage != Stage::Leading {
+        return problems;
+    }
+    problems.extend(
+        cx.parts
+            .gate
+            .leases
+            .problem()
+            .map(|text| Origin::Home.problem(text)),
+    );
+    for region in cx.parts.config.others() {
+        let problem = match cx.parts.standbys.position(region) {
+            None => "is not connected. Check its machines, and the network path to them",
+            Some(Revision::ZERO) => "has no usable copy",
+            Some(_) => continue,
+        };
+        problems.push(
+            Origin::Site(region.to_owned()).problem(format!("standby site {region} {problem}")),
+        );
+    }
+    problems
+}
+
+/// The problems that no failure elsewhere explains.
+fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
+    let mut problems = Vec::new();
     problems.extend(cx.continuity.lock().problems());
     problems.extend(cx.failover_problem.lock().clone());
-    problems.extend(cx.arbiter.problems());
     problems.extend(site.health.quota_warning(&site.region, None));
-    problems.extend(site.health.users_problem.clone());
     if site.stage == Stage::Following {
         let is_outdated = site
             .record
@@ -228,19 +263,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
         return problems;
     }
     problems.extend(site.health.write_problem(&site.region));
-    problems.extend(cx.parts.gate.leases.problem());
     for (region, standby) in &*cx.standby_health.lock() {
         problems.extend(site.health.settings_warning(region, standby));
-    }
-    for region in cx.parts.config.others() {
-        let problem = match cx.parts.standbys.position(region) {
-            None => "is not connected",
-            Some(Revision::ZERO) => "has no usable copy",
-            Some(_) => continue,
-        };
-        problems.push(format!(
-            "standby site {region} {problem}: run `meridian status` on its hub"
-        ));
     }
     problems
 }

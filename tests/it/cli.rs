@@ -169,7 +169,7 @@ async fn doctor_checks_peers_whether_or_not_the_node_runs() -> Result<()> {
     let faults = [
         ["health", "warning", "not running"],
         ["ports", "error", "(hub.listen)"],
-        ["ports", "error", "cannot connect to hub"],
+        ["health", "error", "eu/eu-1 and us/us-2 do not respond"],
         ["configuration", "warning", "move.home_lease"],
         ["certificates", "ok", "us/us-1"],
     ];

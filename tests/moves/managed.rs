@@ -7,8 +7,8 @@ use meridian_etcd_api::etcdserverpb::{LeaseTimeToLiveRequest, MemberListRequest,
 
 use meridian_tests::{
     client::Client,
-    installation::{Installation, Machine, Plan, SITE_ETCD_PORT},
-    request,
+    installation::{Group, Installation, Machine, Plan, SITE_ETCD_PORT},
+    plain_http, request,
     wait::{TIMEOUT, eventually, poll},
 };
 use serde_json::Value;
@@ -249,4 +249,61 @@ async fn last_site_that_waits_for_a_standby_writes_after_the_advised_commands() 
     eu.run(&ADVICE.split(' ').collect::<Vec<_>>()).await?;
     eu.write("alone", "1").await?;
     eu.run(&["remove", "us/us-1"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_appear_in_the_metrics_the_log_and_the_status() -> Result<()> {
+    let _permit = permit().await;
+    let plan = Plan::automatic()?
+        .with(Group::site("us", 2))
+        .managed()
+        .without_gateways();
+    let mut sites = Installation::start(&plan).await?;
+    for (machine, clusters) in [
+        (sites.machine("eu/eu-1"), &["site-eu", "arbiter"][..]),
+        (&sites.witnesses[0], &["arbiter"]),
+    ] {
+        until(machine, "the node has its members' metrics", async || {
+            let page = plain_http::get(machine.admin(), "/metrics").await?.body;
+            for cluster in clusters {
+                let series = format!("\netcd_server_has_leader{{etcd_cluster=\"{cluster}\"}} 1\n");
+                ensure!(
+                    str::from_utf8(&page)?.contains(&series),
+                    "{series} is missing"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+    }
+
+    has_voters(sites.machine("us/us-1"), 3).await?;
+    sites.machine_mut("us/us-3").kill().await?;
+    let us = sites.machine("us/us-1");
+    until(us, "the loss is one item", async || {
+        let status = us.run(&["status"]).await?;
+        for part in [
+            "2 of 3 healthy  us-",
+            " of 8.00 GiB",
+            "Backup: None",
+            "ATTENTION\n✕ us/us-3 does not respond",
+            "`meridian remove us/us-3`",
+        ] {
+            ensure!(status.contains(part), "{part} is not in\n{status}");
+        }
+        ensure!(!status.contains("degraded"), "{status}");
+        let doctor = us.attempt(&["doctor"]).await?.output;
+        ensure!(
+            doctor.contains("us/us-3 does not respond") && doctor.contains("errors: 1,"),
+            "{doctor}"
+        );
+        ensure!(
+            us.process
+                .log()
+                .contains("etcd: lost TCP streaming connection"),
+            "etcd's warning is missing"
+        );
+        Ok(())
+    })
+    .await
 }

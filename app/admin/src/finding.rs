@@ -1,5 +1,6 @@
 //! The results of checks.
 
+use meridian_site::Origin;
 use serde::{Deserialize, Serialize};
 
 /// The areas that are checked, in the order of `meridian doctor`'s report.
@@ -48,7 +49,7 @@ pub struct Finding {
     pub text: String,
     /// What to do about it.
     pub fix: Option<String>,
-    /// A suggested command. It never contains text from another node, apart from valid region names.
+    /// A suggested command. It never contains text from another node, apart from valid names of regions and machines.
     pub command: Option<String>,
     /// Where to run the command, unless on `nodes`.
     pub run_on: Option<String>,
@@ -56,6 +57,13 @@ pub struct Finding {
     pub help: Option<String>,
     /// The nodes that it is about, as `region/name`.
     pub nodes: Vec<String>,
+    /// Whether `text` names those nodes itself.
+    pub names_nodes: bool,
+    /// What follows from it, and needs no action of its own.
+    pub consequences: Vec<String>,
+    /// The part of the installation whose failure would explain it.
+    #[serde(skip)]
+    pub origin: Option<Origin>,
 }
 
 impl Check {
@@ -70,6 +78,9 @@ impl Check {
             run_on: None,
             help: None,
             nodes: Vec::new(),
+            names_nodes: false,
+            consequences: Vec::new(),
+            origin: None,
         }
     }
 
@@ -113,6 +124,22 @@ impl Finding {
         self
     }
 
+    /// Sets the origin.
+    #[must_use]
+    pub fn due_to(mut self, origin: impl Into<Option<Origin>>) -> Self {
+        self.origin = origin.into();
+        self
+    }
+
+    /// Returns the text with the names of its nodes.
+    pub fn headline(&self) -> String {
+        if self.nodes.is_empty() || self.names_nodes {
+            self.text.clone()
+        } else {
+            format!("{}: {}", self.nodes.join(", "), self.text)
+        }
+    }
+
     /// Suggests a command, and a section of the docs.
     pub(crate) fn advise(mut self, command: Option<&str>, help: &str) -> Self {
         self.command = command.map(str::to_owned);
@@ -124,10 +151,10 @@ impl Finding {
     pub fn merge(all: impl IntoIterator<Item = Self>, limit: usize) -> Vec<Self> {
         let mut merged: Vec<Self> = Vec::new();
         for finding in all {
-            match merged
-                .iter()
-                .position(|other| (other.level, &other.text) == (finding.level, &finding.text))
-            {
+            match merged.iter().position(|other| {
+                (other.level, &other.text, &other.consequences)
+                    == (finding.level, &finding.text, &finding.consequences)
+            }) {
                 Some(index) => merged[index].nodes.extend(finding.nodes),
                 None if merged.len() < limit => merged.push(finding),
                 None => {}

@@ -1,8 +1,9 @@
-//! Lag and traffic over the last hour. Each node samples only itself, so recording causes no traffic.
+//! Lag, traffic, latency and errors over the last hour. Each node samples only itself, so recording causes no traffic.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
 use std::collections::{BTreeMap, VecDeque};
 
+use meridian_runtime::telemetry::requests::RequestTotals;
 use serde::{Deserialize, Serialize};
 
 pub const SAMPLE_SECONDS: u64 = 2;
@@ -13,7 +14,7 @@ const POINTS_MAX: u64 = 120;
 const STEPS: [u64; 3] = [SAMPLE_SECONDS, 10, PERIOD_SECONDS / POINTS_MAX];
 
 /// The columns of a [`Row`]. Nodes exchange rows, so the order must not change.
-const COLUMNS: [(&str, &str, Unit); 5] = [
+const COLUMNS: [(&str, &str, Unit); 7] = [
     (
         "Standby lag",
         "age of the oldest write not yet applied",
@@ -26,6 +27,8 @@ const COLUMNS: [(&str, &str, Unit); 5] = [
     ),
     ("Writes", "etcd API", Unit::PerSecond),
     ("Reads", "etcd API", Unit::PerSecond),
+    ("Latency", "99th percentile, rounded up", Unit::Milliseconds),
+    ("Errors", "failed or abandoned requests", Unit::PerSecond),
     ("WAN traffic", "in and out", Unit::BytesPerSecond),
 ];
 
@@ -40,6 +43,7 @@ pub struct Sample {
     pub(crate) writes: Option<u64>,
     pub(crate) reads: Option<u64>,
     pub(crate) wan_bytes: Option<u64>,
+    pub(crate) totals: Option<RequestTotals>,
 }
 
 /// The rows of one node, the oldest first.
@@ -86,8 +90,19 @@ impl History {
         let writes = rate(old.writes, new.writes);
         let reads = rate(old.reads, new.reads);
         let wan = rate(old.wan_bytes, new.wan_bytes);
-        self.0
-            .push_back((now_unix, [new.lag_ms, new.staleness_ms, writes, reads, wan]));
+        let totals = old.totals.zip(new.totals);
+        let latency = totals.and_then(|(old, new)| Some(new.p99_seconds_since(&old)? * 1e3));
+        let errors = totals.and_then(|(old, new)| rate(Some(old.failures), Some(new.failures)));
+        let values = [
+            new.lag_ms,
+            new.staleness_ms,
+            writes,
+            reads,
+            latency,
+            errors,
+            wan,
+        ];
+        self.0.push_back((now_unix, values));
     }
 
     /// Downsamples the rows to the resolution of a chart.

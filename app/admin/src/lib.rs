@@ -16,4 +16,4 @@ pub mod verification;
 
 pub use finding::{Check, Finding, Level};
 pub use observation::{ListedMachine, Observation, ObservedNode};
-pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, describe_mirror};
+pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, Rollout, describe_mirror};

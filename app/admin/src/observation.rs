@@ -53,6 +53,10 @@ pub struct ListedMachine {
     pub in_arbiter: bool,
     /// Whether it has ever run.
     pub has_started: bool,
+    /// Whether it is a gateway that the home removes by itself after it has stopped.
+    pub is_transient: bool,
+    /// For a witness, whether its port has just responded to the observer, if that has tested it.
+    pub is_reachable: Option<bool>,
 }
 
 /// A node and its last status.
@@ -138,17 +142,10 @@ impl Observation {
     /// The machines without a status document, each with whether it runs, if that is known. A witness has no link,
     /// so the hubs report it.
     pub(crate) fn unobserved(&self) -> impl Iterator<Item = (&ListedMachine, Option<bool>)> {
-        let is_absent = |machine: &&ListedMachine| {
-            self.nodes
-                .binary_search_by(|node| node.name.cmp(&machine.name))
-                .is_err()
-        };
+        let is_absent = |machine: &&ListedMachine| self.node(&machine.name).is_none();
         self.machines.iter().filter(is_absent).map(|machine| {
-            let reports = self
-                .trusted()
-                .filter_map(|hub| hub.status.witnesses.as_ref());
             let runs = match &*machine.role {
-                "witness" => reports.map(|seen| seen.contains(&machine.name)).max(),
+                "witness" => self.witness_runs(machine),
                 "site" => self
                     .trusted()
                     .any(|node| node.has_hub_right)
@@ -157,6 +154,56 @@ impl Observation {
             };
             (machine, runs)
         })
+    }
+
+    fn witness_runs(&self, witness: &ListedMachine) -> Option<bool> {
+        let contacts = self
+            .trusted()
+            .filter_map(|hub| hub.status.contacts.get(&witness.name));
+        match witness.is_reachable {
+            Some(true) => Some(true),
+            // The connections of a machine without power stay open for half a minute. The arbiter misses it sooner.
+            Some(false) if witness.in_arbiter => {
+                Some(*contacts.max()? && !self.arbiter_misses_witness())
+            }
+            Some(false) | None => contacts.max().copied(),
+        }
+    }
+
+    /// Whether the arbiter is in a state that the loss of one hub does not explain.
+    fn arbiter_misses_witness(&self) -> bool {
+        let sites = self.responding().filter_map(ObservedNode::elected_site);
+        let mut seats = self
+            .machines
+            .iter()
+            .filter(|one| one.in_arbiter && one.role == "site");
+        let lacks_hub =
+            seats.any(|one| self.node(&one.name).is_none_or(|hub| hub.missing.is_some()));
+        let mut reports = sites
+            .filter(|site| site.election.is_exclusive)
+            .map(|site| &site.failover);
+        reports.clone().all(|it| !it.arbiter_reachable)
+            || (!lacks_hub && reports.any(|it| it.arbiter_lacks_member))
+    }
+
+    /// Finds a node by its `region/name`.
+    pub(crate) fn node(&self, name: &str) -> Option<&ObservedNode> {
+        let index = self
+            .nodes
+            .binary_search_by(|node| node.name.as_str().cmp(name));
+        self.nodes.get(index.ok()?)
+    }
+
+    /// Finds the machine of a site whose host is that of a member's URL.
+    pub(crate) fn machine_at(&self, region: &str, url: &str) -> Option<&ListedMachine> {
+        let url: http::Uri = url.parse().ok()?;
+        let host = url.host()?.trim_matches(['[', ']']);
+        let mut all = self
+            .machines
+            .iter()
+            .filter(|one| one.role == "site" && one.region == region && one.host == host);
+        // Nodes can share a host.
+        all.next().filter(|_| all.next().is_none())
     }
 
     /// The nodes that responded to the last query.
@@ -194,7 +241,9 @@ impl ObservedNode {
 }
 
 fn parse(document: &str) -> Result<NodeStatus, String> {
-    if document.len() > DOCUMENT_BYTES_MAX {
+    if document.is_empty() {
+        return Err("it is starting".to_owned());
+    } else if document.len() > DOCUMENT_BYTES_MAX {
         return Err("its status is too large".to_owned());
     }
     parse_printable(document).map_err(|error| {

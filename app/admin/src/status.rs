@@ -10,7 +10,8 @@ use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
 use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::RejectedRecords;
-use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover};
+use meridian_runtime::telemetry::requests::RequestTotals;
+use meridian_site::{ElectionRole, MoveStatus, Origin, Problem, SiteStatus, Takeover};
 use meridian_standby::status::{MirrorStatus, State};
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,7 @@ pub struct NodeStatus {
     pub not_ready: Option<String>,
     /// Why `/serving` fails. On a witness, why it does not vote.
     pub not_serving: Option<String>,
-    /// The result of [`Self::find_problems`].
+    /// The texts of [`Self::find_problems`].
     pub problems: Vec<String>,
     /// The replica and the home.
     #[serde(flatten)]
@@ -62,11 +63,17 @@ pub struct NodeStatus {
     /// One message for each of the node's logins that etcd rejects.
     pub rejected_logins: Vec<String>,
     /// The problems of the node's managed etcd members, a repair in progress, and lost writes to acknowledge.
-    pub repairs: Vec<String>,
+    pub repairs: Vec<Problem>,
     /// The files of lost writes and the kept data directories that no operator has acknowledged.
     pub unacknowledged: Vec<String>,
-    /// On a hub of an installation, the witnesses that are in contact with it.
-    pub witnesses: Option<Vec<String>>,
+    /// On a hub of an installation, whether each hub and witness is in contact with it.
+    pub contacts: BTreeMap<String, bool>,
+    /// Those witnesses whose member of the arbiter does not vote.
+    pub unready_witnesses: Vec<String>,
+    /// On a hub of an installation, the rollout of settings while machines still have to restart for it.
+    pub rollout: Option<Rollout>,
+    /// Whether a recovery or a restore is making this hub's site the home.
+    pub is_recovering: bool,
     /// Topology records that this node has ignored.
     pub rejected_topology_records: Option<RejectedRecords>,
     /// The checks of the node's machine.
@@ -98,6 +105,17 @@ pub enum Role {
     Hub,
 }
 
+/// A rollout of settings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Rollout {
+    /// How many machines use the new settings.
+    pub applied: usize,
+    /// How many machines there are.
+    pub machines: usize,
+    /// Those that are restarting now, as `region/name`.
+    pub restarting: Vec<String>,
+}
+
 /// A node's checks of its own machine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HostReport {
@@ -105,6 +123,8 @@ pub struct HostReport {
     pub time_ms: i64,
     /// The state of its certificates, secrets and disks.
     pub findings: Vec<Finding>,
+    /// The free space for the data of its managed etcd.
+    pub free_disk_bytes: Option<u64>,
     /// The settings that must be equal at all sites.
     pub shared_settings: BTreeMap<String, String>,
 }
@@ -121,7 +141,7 @@ pub struct Journal {
 
 impl NodeStatus {
     /// `wan_bytes` is the traffic of all links, of which the status shows only those that lead to the home.
-    pub fn sample(&self, wan_bytes: Option<u64>) -> Sample {
+    pub fn sample(&self, wan_bytes: Option<u64>, totals: RequestTotals) -> Sample {
         let requests = self.requests();
         Sample {
             lag_ms: self.standby_lag_seconds().map(|seconds| seconds * 1e3),
@@ -129,26 +149,37 @@ impl NodeStatus {
             writes: requests.map(|counts| counts.writes),
             reads: requests.map(|counts| counts.reads_local + counts.reads_home),
             wan_bytes,
+            totals: (self.role == Role::Gateway).then_some(totals),
         }
     }
 
     /// Returns what needs an operator's attention, whether or not the node is ready.
-    pub fn find_problems(&self) -> Vec<String> {
+    pub fn find_problems(&self) -> Vec<Problem> {
         let host = self
             .host
             .findings
             .iter()
             .filter(|found| found.level == Level::Critical);
-        let host = host.map(|found| found.text.clone());
-        self.outage_problems()
-            .into_iter()
-            .chain(self.own_problems())
-            .chain(host)
-            .collect()
+        let mut all = self.outage_problems();
+        all.extend(self.other_problems());
+        all.extend(
+            self.archive
+                .iter()
+                .flat_map(|archive| &archive.problems)
+                .map(Problem::new),
+        );
+        all.extend(host.map(|found| Problem::new(&found.text)));
+        all
+    }
+
+    /// Sets [`Self::problems`].
+    pub fn list_problems(&mut self) {
+        let all = self.find_problems().into_iter();
+        self.problems = all.map(|problem| problem.text).collect();
     }
 
     /// The problems that any outage of the home causes.
-    pub(crate) fn outage_problems(&self) -> Vec<String> {
+    pub(crate) fn outage_problems(&self) -> Vec<Problem> {
         // Without a login the home seems unavailable, although its etcd is healthy.
         let error = self
             .engine
@@ -161,33 +192,75 @@ impl NodeStatus {
                     "The home is moving"
                 }
                 _ if self.lacks_hub() => {
-                    "No hub is reachable: check the home's hub and the network path to it"
+                    "No hub is reachable, or none is elected: check the home's machines and the network path to them"
                 }
-                Some(link) if link.role != LinkRole::Hub => "Run `meridian status` on a machine of a site",
+                Some(link) if link.role != LinkRole::Hub => "Check the home's machines and its etcd",
                 Some(_) if self.site.is_some() => {
                     "If its etcd has lost quorum for good and no standby can take over, run `meridian recover`"
                 }
                 Some(_) | None => "If its etcd has lost quorum for good, promote a standby or restore a backup",
             };
-            format!("the home is unavailable: {error}. {advice}")
+            Origin::Home.problem(format!("the home is unavailable: {error}. {advice}"))
         });
         let idle = self
             .mirror
             .iter()
             .filter(|mirror| mirror.state != State::Following && !mirror.state.needs_operator());
-        unavailable
-            .chain(idle.map(|mirror| format!("mirror {}", describe_mirror(mirror))))
-            .collect()
+        let idle =
+            idle.map(|mirror| self.site_problem(format!("mirror {}", describe_mirror(mirror))));
+        unavailable.chain(idle).collect()
     }
 
-    /// The other problems, apart from those of the machine.
-    pub(crate) fn own_problems(&self) -> Vec<String> {
-        let mut all = [&self.rejected_logins[..], &self.repairs].concat();
-        all.extend(
-            self.archive
-                .iter()
-                .flat_map(|archive| archive.problems.clone()),
-        );
+    /// The other problems, apart from those of the machine and the archive.
+    pub(crate) fn other_problems(&self) -> Vec<Problem> {
+        let mut all = self
+            .rejected_logins
+            .iter()
+            .map(Problem::new)
+            .collect::<Vec<_>>();
+        all.extend_from_slice(&self.repairs);
+        if self.engine.home_has_leader {
+            all.extend(member_problems("home", &self.engine.home));
+        }
+        all.extend(self.standby_problem().map(|text| self.site_problem(text)));
+        if let Some(site) = &self.site {
+            if !self.is_home_hub() {
+                all.extend(member_problems("local etcd", &site.etcd));
+            }
+            all.extend_from_slice(&site.problems);
+        }
+        all.extend(self.local_problems().into_iter().map(Problem::new));
+        all
+    }
+
+    /// Returns a problem that a failure of the node's site would explain.
+    fn site_problem(&self, text: String) -> Problem {
+        let origin = self
+            .site
+            .as_ref()
+            .map(|site| Origin::Site(site.region.clone()));
+        Problem { text, origin }
+    }
+
+    fn standby_problem(&self) -> Option<String> {
+        let mirror = self.mirror.as_ref()?;
+        if mirror.state.needs_operator() {
+            Some(format!("mirror {}", describe_mirror(mirror)))
+        } else if let Some(failed) = mirror
+            .last_verify
+            .as_ref()
+            .filter(|last| last.is_different())
+        {
+            Some(format!("the last verification failed: {}", failed.result))
+        } else {
+            let obstacle = self.takeover.as_ref()?.obstacle.as_ref()?;
+            Some(format!("this standby cannot take over: {obstacle}"))
+        }
+    }
+
+    /// The problems that no failure elsewhere explains.
+    fn local_problems(&self) -> Vec<String> {
+        let mut all = Vec::new();
         all.extend(self.link.iter().flat_map(|link| &link.via).map(|via| {
             format!(
                 "this node reaches its hub only through {via}. Check the network path to the hubs"
@@ -203,27 +276,7 @@ impl NodeStatus {
                 ))
             }));
         }
-        if self.engine.home_has_leader {
-            all.extend(member_problems("home", &self.engine.home));
-        }
         if let Some(mirror) = &self.mirror {
-            let failed = mirror
-                .last_verify
-                .as_ref()
-                .filter(|last| last.is_different());
-            let obstacle = self
-                .takeover
-                .as_ref()
-                .and_then(|takeover| takeover.obstacle.as_ref());
-            if mirror.state.needs_operator() {
-                all.push(format!("mirror {}", describe_mirror(mirror)));
-            } else if let Some(failed) = failed {
-                all.push(format!("the last verification failed: {}", failed.result));
-            } else {
-                all.extend(
-                    obstacle.map(|obstacle| format!("this standby cannot take over: {obstacle}")),
-                );
-            }
             all.extend(mirror.users_problem.clone());
             // The warning is refreshed twice a minute; the mirror may have caught up since.
             all.extend(
@@ -235,9 +288,6 @@ impl NodeStatus {
             );
         }
         if let Some(site) = &self.site {
-            if !self.is_home_hub() {
-                all.extend(member_problems("local etcd", &site.etcd));
-            }
             let in_sync = site
                 .takeover
                 .as_ref()
@@ -255,7 +305,6 @@ impl NodeStatus {
                     DIRECT_WRITE_WINDOW.as_secs() / 60
                 ));
             }
-            all.extend(site.problems.iter().cloned());
         }
         all.extend(
             self.frontends
@@ -328,10 +377,11 @@ pub fn describe_mirror(mirror: &MirrorStatus) -> String {
 }
 
 /// One problem for each unhealthy member of `cluster`. `role` names the cluster in the messages.
-fn member_problems(role: &str, cluster: &HomeStatus) -> impl Iterator<Item = String> {
+fn member_problems(role: &str, cluster: &HomeStatus) -> impl Iterator<Item = Problem> {
     let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
     unhealthy.map(move |member| {
         let error = member.last_error.as_deref().unwrap_or("not connected");
-        format!("{role} member {} is unhealthy: {error}", member.url)
+        let url = &member.url;
+        Origin::Member(url.clone()).problem(format!("{role} member {url} is unhealthy: {error}"))
     })
 }

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use meridian_admin::{
-    Check, Finding, Level, Observation,
+    Check, Finding, Level, ListedMachine, Observation,
     client::{self, AdminClient},
     overview::review,
     printable::printable_line,
 };
 use meridian_conf::LoadError;
+use meridian_installation::Directory;
 use meridian_node::{NodeSpec, host};
 use meridian_runtime::{TaskGroup, unix_secs};
 use serde_json::json;
@@ -69,7 +70,7 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     findings.dedup();
     let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&findings, level));
     let listed: Vec<_> = findings.iter().map(|one| {
-        json!({"check": one.check, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "fix": advice(one)})
+        json!({"check": one.check, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "consequences": one.consequences, "fix": advice(one)})
     }).collect();
     report(
         &format!(
@@ -99,7 +100,7 @@ async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
                 "hubs, etcd and the arbiter were not probed",
                 "Run `meridian doctor` on the node's machine, as its user.",
             );
-            [review(&observation, None), vec![skipped]].concat()
+            review(&observation, None, vec![skipped])
         }
     }
 }
@@ -131,19 +132,37 @@ async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) ->
             }
         },
     }
-    let (paths, hubs, clusters) = tokio::join!(
+    let (paths, hubs, mut clusters) = tokio::join!(
         probes::probe_paths(spec, is_stopped),
         probes::probe_hubs(spec, is_stopped, &mut observation, tasks),
         probes::probe_clusters(spec, tasks)
     );
+    // A managed member runs only with its node.
+    if is_stopped && meridian_node::space_quota(spec).is_some() {
+        clusters.retain(|finding| finding.check != Check::Etcd);
+    }
+    if observation.machines.is_empty() {
+        observation.machines = essential_machines(spec).unwrap_or_default();
+    }
     let own = findings
         .into_iter()
         .chain(paths)
         .chain(hubs)
         .chain(clusters)
         .map(|finding| finding.about(&name));
-    own.chain(review(&observation, Some((&name, &host::inspect(spec)))))
-        .collect()
+    review(
+        &observation,
+        Some((&name, &host::inspect(spec))),
+        own.collect(),
+    )
+}
+
+/// Returns the hubs and the witnesses, for when the node cannot list them.
+fn essential_machines(spec: &NodeSpec) -> Option<Vec<ListedMachine>> {
+    let dir = Directory::new(spec.conf.node.installation.as_ref()?).ok()?;
+    let mut machines = meridian_node::listed_machines(&dir.record().ok()?.0);
+    machines.retain(|one| one.role != "gateway");
+    Some(machines)
 }
 
 fn count(findings: &[Finding], level: Level) -> usize {
@@ -160,15 +179,6 @@ fn label(level: Level) -> &'static str {
         Level::Unknown => "skipped",
         Level::Warning => "warning",
         Level::Critical => "error",
-    }
-}
-
-/// Returns a finding's text after the names of its nodes.
-pub(crate) fn headline(Finding { nodes, text, .. }: &Finding) -> String {
-    if nodes.is_empty() {
-        text.clone()
-    } else {
-        format!("{}: {text}", nodes.join(", "))
     }
 }
 
@@ -193,9 +203,14 @@ pub(crate) fn advice(finding: &Finding) -> Option<String> {
         .reduce(|all, next| all + " " + &next)
 }
 
-/// Formats sorted findings. A finding that several nodes share is listed once.
+/// Formats sorted findings, the causes of others first. A finding that several nodes share is listed once.
 fn render(findings: &[Finding], verbose: bool) -> String {
-    let mut lines = Vec::new();
+    let is_cause = |finding: &&Finding| finding.names_nodes || !finding.consequences.is_empty();
+    let mut lines: Vec<_> =
+        Finding::merge(findings.iter().rev().filter(is_cause).cloned(), usize::MAX)
+            .iter()
+            .flat_map(describe)
+            .collect();
     for group in findings.chunk_by(|a, b| a.check == b.check) {
         lines.push(format!(
             "{:<14} {} of {} passed",
@@ -205,21 +220,31 @@ fn render(findings: &[Finding], verbose: bool) -> String {
         ));
         let shown = group
             .iter()
-            .filter(|finding| verbose || finding.level != Level::Ok);
-        for finding in Finding::merge(shown.cloned(), usize::MAX) {
-            lines.push(format!(
-                "  {:<8} {}",
-                label(finding.level).to_uppercase(),
-                headline(&finding)
-            ));
-            lines.extend(advice(&finding).map(|advice| format!("           Fix: {advice}")));
-        }
+            .filter(|finding| !is_cause(finding) && (verbose || finding.level != Level::Ok));
+        lines.extend(
+            Finding::merge(shown.cloned(), usize::MAX)
+                .iter()
+                .flat_map(describe),
+        );
     }
     // Replace control characters, so that text from another node cannot inject lines into the report.
     lines
         .iter()
         .map(|line| printable_line(line) + "\n")
         .collect()
+}
+
+fn describe(finding: &Finding) -> Vec<String> {
+    let level = label(finding.level).to_uppercase();
+    let mut lines = vec![format!("  {level:<8} {}", finding.headline())];
+    lines.extend(
+        finding
+            .consequences
+            .iter()
+            .map(|text| format!("           - {text}")),
+    );
+    lines.extend(advice(finding).map(|advice| format!("           Fix: {advice}")));
+    lines
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use meridian_admin::{
     history::{SAMPLE_SECONDS, Sample},
 };
 use meridian_revlog::Epoch;
-use meridian_runtime::{replace_file, unix_secs, unix_time};
+use meridian_runtime::{replace_file, telemetry::requests::RequestTotals, unix_secs, unix_time};
 use meridian_site::MoveStatus;
 
 use crate::{metrics, status::Components};
@@ -28,7 +28,10 @@ pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>)
     let mut counted_epoch = Epoch::ZERO;
     loop {
         let status = node.status();
-        let current = (Instant::now(), status.sample(node.upstream.wan_bytes()));
+        let current = (
+            Instant::now(),
+            status.sample(node.upstream.wan_bytes(), RequestTotals::now()),
+        );
         let (time, old) = std::mem::replace(&mut previous, current);
         node.past.lock().1.push(
             unix_secs(),

@@ -15,7 +15,7 @@ use indicatif::HumanBytes;
 use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
 use meridian_delegate::SPOOL_DIR;
-use meridian_installation::Directory;
+use meridian_installation::{Directory, etcd::Kind};
 use meridian_runtime::{
     tls::{pem, publish_expiry},
     unix_ms,
@@ -100,8 +100,16 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
         let home_lease = humantime::format_duration(spec.conf.moving.home_lease);
         shared.insert("move.home_lease".into(), home_lease.to_string());
         report.shared_settings = shared;
+        report.free_disk_bytes = free_etcd_bytes(spec);
     }
     report
+}
+
+/// Returns `None` unless the node runs a member of its site's cluster.
+fn free_etcd_bytes(spec: &NodeSpec) -> Option<u64> {
+    let dir = spec.conf.node.installation.as_ref()?.join("etcd");
+    let stats = statvfs(dir.join(Kind::Site.name())).ok()?;
+    Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// On a hub, returns the clients that most urgently need a new certificate, with the expiry in Unix milliseconds.

@@ -66,6 +66,7 @@ pub use site::space_quota;
 pub use spec::NodeSpec;
 pub use standby::{connect_cluster, connect_cluster_of, logical_scope, site_cluster};
 use status::Components;
+pub use status::listed_machines;
 pub use upstream::Upstream;
 pub use verification::{Verification, VerifyRequest};
 pub use witness::Witness;
@@ -300,6 +301,8 @@ impl Node {
             site_size: spec.conf.site.size.into(),
             started: Instant::now(),
             is_stopping: Default::default(),
+            is_probed: Default::default(),
+            is_withdrawn: Default::default(),
             stored: Default::default(),
             past: Default::default(),
         });
@@ -379,6 +382,9 @@ impl Node {
             admin,
             drain,
         } = self;
+        if reason == StopReason::Restart {
+            shutdown::withdraw(&components).await;
+        }
         components.is_stopping.store(true, Ordering::Relaxed);
         let mut is_clean = shutdown::hand_over_and_drain(&components, reason, drain).await;
         for (name, tasks) in groups {

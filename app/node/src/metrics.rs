@@ -63,12 +63,16 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
 
 /// Sets the metrics that follow from a node's status.
 #[derive(Default)]
-pub(crate) struct Publisher(node::LinkGauges);
+pub(crate) struct Publisher {
+    links: node::LinkGauges,
+    machines: node::MachineGauges,
+}
 
 impl Publisher {
     pub(crate) fn publish(&self, status: &NodeStatus) {
         node::publish(status);
-        status.link.iter().for_each(|link| self.0.publish(link));
+        status.link.iter().for_each(|link| self.links.publish(link));
+        self.machines.publish(status);
         site::publish(status);
         status.archive.iter().for_each(archive::publish);
     }

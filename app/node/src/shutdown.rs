@@ -1,9 +1,9 @@
 //! The first part of a shutdown, during which clients are still served (decision 0043).
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures_util::future::join_all;
-use meridian_installation::Driver;
+use meridian_installation::{Driver, Role};
 use meridian_runtime::StopReport;
 use meridian_site::Site;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -18,6 +18,9 @@ const LEAVE_TIME_MIN: Duration = Duration::from_secs(6);
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Three probes of the Helm chart, and a second for the Service.
+const WITHDRAWAL_TIME: Duration = Duration::from_secs(7);
+
 /// Why a node stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
@@ -27,6 +30,22 @@ pub enum StopReason {
     Restart,
     /// It has failed or has been removed, and has nothing left to hand over.
     Ended,
+}
+
+/// Before a restart that Kubernetes does not know of, lets its probe send new clients to the region's other machines.
+pub(crate) async fn withdraw(node: &Components) {
+    let has_neighbour = node.driver.as_ref().is_some_and(|driver| {
+        let record = driver.record();
+        let serving = record
+            .machines
+            .iter()
+            .filter(|one| one.region == node.name.region && one.role != Role::Witness);
+        serving.count() > 1
+    });
+    if has_neighbour && node.is_probed.load(Relaxed) && node.not_serving().is_none() {
+        node.is_withdrawn.store(true, Relaxed);
+        sleep(WITHDRAWAL_TIME).await;
+    }
 }
 
 /// Hands the node's roles over and drains its frontends and its hub, within about `limit`. Returns whether all tasks of

@@ -9,9 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::{FutureExt, future::join_all};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture, join_all},
+};
 use meridian_admin::{
-    Journal, ListedMachine, NodeStatus, Observation, Role,
+    Journal, ListedMachine, NodeStatus, Observation, Role, Rollout,
     history::History,
     overview,
     server::{Action, Documents, KeysAction, Routes},
@@ -19,16 +22,18 @@ use meridian_admin::{
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
 use meridian_engine::{Engine, Frontend};
 use meridian_home::cluster::FRONTEND_USER;
-use meridian_installation::{Driver, Health, Record};
+use meridian_installation::{Driver, Health, Record, RolloutProgress};
 use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
 use meridian_site::{RecordStatus, SiteStatus, Takeover};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::timeout};
 
 use crate::{Upstream, metrics::Publisher, mirror::RunningMirror};
 
 /// All viewers share one collection for this long.
 const CACHE_TIME: Duration = Duration::from_secs(1);
+
+const WITNESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const FIRST_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -52,6 +57,10 @@ pub(crate) struct Components {
     pub(crate) site_size: Mutex<Option<u64>>,
     pub(crate) started: Instant,
     pub(crate) is_stopping: AtomicBool,
+    /// Whether `/available` has ever been requested.
+    pub(crate) is_probed: AtomicBool,
+    /// Whether it fails because the node is about to restart.
+    pub(crate) is_withdrawn: AtomicBool,
     /// The fields of the status that are constant, or that background tasks refresh.
     pub(crate) stored: Mutex<NodeStatus>,
     pub(crate) past: Mutex<(Journal, History)>,
@@ -77,6 +86,10 @@ impl Components {
     }
 
     fn not_available(&self) -> Option<String> {
+        self.is_probed.store(true, Ordering::Relaxed);
+        if self.is_withdrawn.load(Ordering::Relaxed) {
+            return Some("restarting with new settings".to_owned());
+        }
         match &self.driver {
             Some(driver) if !self.is_stopping.load(Ordering::Relaxed) => {
                 driver.not_available(self.health())
@@ -147,7 +160,7 @@ impl Components {
         let why = self.engine.not_ready(self.ready_staleness)?;
         Some(match self.upstream.status() {
             Some(link) if link.role != LinkRole::Hub && link.hub.is_none() => {
-                let fix = "check that they run, and run `meridian doctor` here to test the way to them. If all have new addresses, repeat `meridian join` with a new token";
+                let fix = "check that they run, and the network path to them. If all have new addresses, repeat `meridian join` with a new token";
                 format!("{why}; no hub is reachable: {fix}")
             }
             Some(_) | None => why,
@@ -212,7 +225,21 @@ impl Components {
                 .flat_map(|driver| driver.unacknowledged())
                 .map(|path| path.display().to_string())
                 .collect(),
-            witnesses: self.driver.as_ref().and_then(|driver| driver.witnesses()),
+            contacts: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.contacts())
+                .collect(),
+            unready_witnesses: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.unready_witnesses())
+                .collect(),
+            is_recovering: self
+                .driver
+                .as_ref()
+                .is_some_and(|driver| driver.is_recovering()),
+            rollout: self.driver.as_deref().and_then(rollout),
             rejected_topology_records: self.engine.trust().rejected(),
             ..stored
         };
@@ -221,7 +248,8 @@ impl Components {
             .values()
             .map(|frontend| frontend.connections)
             .sum();
-        (status.host.time_ms, status.problems) = (unix_ms(), status.find_problems());
+        status.host.time_ms = unix_ms();
+        status.list_problems();
         status
     }
 
@@ -247,7 +275,8 @@ impl Components {
             Some((links?.node().hub_status(&address).await?, address))
         });
         let relayed = async { Some(links?.status_all().await) };
-        let (direct, relayed) = tokio::join!(join_all(direct), relayed);
+        let machines = OptionFuture::from(self.driver.as_deref().map(probed_machines));
+        let (direct, relayed, machines) = tokio::join!(join_all(direct), relayed, machines);
         let (hubs, addresses): (Vec<NodeDocument>, Vec<String>) =
             direct.into_iter().flatten().unzip();
         let names: Vec<_> = hubs.iter().map(|hub| hub.node.to_string()).collect();
@@ -267,8 +296,8 @@ impl Components {
             .chain(hubs)
             .chain(relayed.into_iter().flatten().flatten());
         observation.add(documents.collect(), started..=unix_ms());
-        if let Some(record) = self.driver.as_ref().map(|driver| driver.record()) {
-            observation.set_machines(listed_machines(&record));
+        if let Some(machines) = machines {
+            observation.set_machines(machines);
         }
         for (name, address) in names.into_iter().zip(addresses) {
             let hub = observation.nodes.iter_mut().find(|node| node.name == name);
@@ -326,6 +355,7 @@ impl Components {
                 publisher.publish(&scraped.status());
                 scraped.limiter.publish_metrics();
             })),
+            etcd_metrics: etcd_metrics(self.driver.clone()),
             status: Box::new(move || own.status()),
             collect: Box::new(collect),
             actions,
@@ -335,7 +365,54 @@ impl Components {
     }
 }
 
-pub(crate) fn listed_machines(record: &Record) -> Vec<ListedMachine> {
+/// Returns the function for [`Routes::etcd_metrics`].
+pub(crate) fn etcd_metrics(
+    driver: Option<Arc<Driver>>,
+) -> Box<dyn Fn() -> BoxFuture<'static, String> + Send + Sync> {
+    Box::new(move || match driver.clone() {
+        Some(driver) => async move { driver.etcd_metrics().await }.boxed(),
+        None => async { String::new() }.boxed(),
+    })
+}
+
+fn rollout(driver: &Driver) -> Option<Rollout> {
+    let mut rollout = Rollout::default();
+    let mut is_waiting = false;
+    for (name, progress) in driver.rollout() {
+        rollout.machines += 1;
+        match progress {
+            RolloutProgress::Applied => rollout.applied += 1,
+            RolloutProgress::Restarting => rollout.restarting.push(name),
+            RolloutProgress::Waiting(_) => is_waiting = true,
+            RolloutProgress::Unreachable
+            | RolloutProgress::Checking
+            | RolloutProgress::Failed(_) => {}
+        }
+    }
+    (is_waiting || !rollout.restarting.is_empty()).then_some(rollout)
+}
+
+/// Lists the machines, and tests the ports of the witnesses, which send no status.
+async fn probed_machines(driver: &Driver) -> Vec<ListedMachine> {
+    let record = driver.record();
+    let mut machines = listed_machines(&record);
+    let mut probes = Vec::new();
+    for (listed, machine) in machines.iter_mut().zip(&record.machines) {
+        if machine.role == meridian_installation::Role::Witness
+            && let Ok(router) = driver.directory().router()
+        {
+            probes.push(async move {
+                let reached = timeout(WITNESS_TIMEOUT, router.reaches(&machine.id())).await;
+                listed.is_reachable = Some(reached == Ok(true));
+            });
+        }
+    }
+    join_all(probes).await;
+    machines
+}
+
+/// Returns the machines of an installation, for an [`Observation`].
+pub fn listed_machines(record: &Record) -> Vec<ListedMachine> {
     let machines = record.machines.iter().map(|machine| ListedMachine {
         name: machine.id().to_string(),
         region: machine.region.clone(),
@@ -343,6 +420,8 @@ pub(crate) fn listed_machines(record: &Record) -> Vec<ListedMachine> {
         host: machine.host.clone(),
         in_arbiter: machine.state.in_arbiter,
         has_started: machine.state.has_started,
+        is_transient: machine.state.is_transient,
+        is_reachable: None,
     });
     machines.collect()
 }

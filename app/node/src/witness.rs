@@ -20,7 +20,7 @@ use crate::{
     config::node_name,
     host, listener,
     metrics::{describe_metrics, publish_health},
-    status::listed_machines,
+    status::{etcd_metrics, listed_machines},
 };
 
 /// The running admin port of a witness.
@@ -106,7 +106,7 @@ impl State {
         status.ready = status.not_ready.is_none();
         status.repairs = self.driver.problems();
         status.host.time_ms = unix_ms();
-        status.problems = status.find_problems();
+        status.list_problems();
         status
     }
 
@@ -140,6 +140,7 @@ impl State {
             not_serving: Box::new(|| Some("a witness serves no clients".to_owned())),
             not_available: Box::new(move || available.not_ready()),
             metrics: Box::new(metrics.with_collector(move || publish_health(&scraped.status()))),
+            etcd_metrics: etcd_metrics(Some(self.driver.clone())),
             status: Box::new(move || own.status()),
             collect: Box::new(move || ready(observer.documents()).boxed()),
             actions: Vec::new(),

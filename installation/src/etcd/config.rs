@@ -47,7 +47,7 @@ fn limit_flag(flags: &[String], database_bytes: u64) -> Option<String> {
 
 /// The sockets in a member's directory.
 pub(super) const GRPC_SOCKET: &str = "grpc.sock";
-const HTTP_SOCKET: &str = "http.sock";
+pub(super) const HTTP_SOCKET: &str = "http.sock";
 
 /// Returns the socket at which the site's member in `dir` serves its own node, if the directory allows one.
 pub fn site_socket(dir: &Path) -> PathBuf {

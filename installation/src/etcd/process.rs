@@ -33,6 +33,7 @@ use super::{
     client::Connection,
     config::{Access, GRPC_SOCKET, Kind, Launch},
     files::{DATA, DATABASE},
+    log::LogForwarder,
 };
 use crate::disk::{Disk, LocalDisk};
 
@@ -352,6 +353,7 @@ struct ChildProcess {
     log_path: PathBuf,
     /// Where this process's output starts in the log.
     log_start: u64,
+    forwarder: LogForwarder,
 }
 
 impl ChildProcess {
@@ -402,6 +404,7 @@ impl ChildProcess {
             log,
             log_path,
             log_start,
+            forwarder: LogForwarder::starting_at(log_start),
         })
     }
 
@@ -415,6 +418,7 @@ impl ChildProcess {
             let _ = fs::copy(&self.log_path, self.log_path.with_added_extension("1"));
             let _ = self.log.set_len(0);
             self.log_start = 0;
+            self.forwarder.rewind();
         }
     }
 }
@@ -445,7 +449,9 @@ impl Process for ChildProcess {
     }
 
     fn exit(&mut self) -> Option<Exit> {
-        let Some(status) = self.child.try_wait().ok()? else {
+        let status = self.child.try_wait().ok()?;
+        self.forwarder.forward(&self.log, self.launch.kind.name());
+        let Some(status) = status else {
             self.rotate_log();
             return None;
         };

@@ -40,7 +40,7 @@ pub(crate) enum TurnRefusal {
     FailedOn(String),
     #[error("{0} does not respond. Start it, or run `meridian remove {0}`")]
     Unreachable(String),
-    #[error("{0} cannot stand in for it. See `meridian status`")]
+    #[error("{0} cannot stand in for it, because it is not ready")]
     NoStandIn(String),
     #[error("no hub responds")]
     NoHub,

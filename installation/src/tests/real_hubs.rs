@@ -5,6 +5,7 @@
 
 mod data;
 mod hub;
+mod status;
 
 use std::{sync::Arc, time::Duration};
 

@@ -330,7 +330,7 @@ impl World {
                 driver
                     .problems()
                     .iter()
-                    .any(|problem| problem.contains(text))
+                    .any(|problem| problem.text.contains(text))
             };
             present
                 .iter()

@@ -20,6 +20,7 @@ use tokio::{
 use crate::{
     control::handle::SiteHandle,
     parts::Parts,
+    role::problem::{Origin, Problem},
     role::{
         pause::Setting,
         shared_state::{StateCopy, StateDir},
@@ -261,13 +262,15 @@ impl Siblings {
         }
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.election_problem.lock().clone());
+    pub(crate) fn problems(&self, region: &str) -> Vec<Problem> {
+        let election = self.election_problem.lock().clone();
+        let mut problems =
+            Vec::from_iter(election.map(|text| Origin::Site(region.to_owned()).problem(text)));
         if let Some(down) = self.unresponsive() {
-            problems.push(format!(
+            problems.push(Origin::HubOf(region.to_owned()).problem(format!(
                 "a hub of this site does not respond at {}. Start it, or run `meridian remove` for it once the home works",
                 down.join(", ")
-            ));
+            )));
         }
         problems
     }

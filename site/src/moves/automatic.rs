@@ -118,13 +118,13 @@ pub(crate) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Resu
     if let Some(topology) = topology {
         report.claimed_epoch = cx.arbiter.claim(claim, topology).await;
     }
-    let Some(epoch) = report.claimed_epoch else {
+    if report.claimed_epoch.is_none() {
         return refuse(
             "the arbiter did not confirm this site's claim",
             "Check `meridian status`: this site still takes over if the claim was stored",
         );
-    };
-    report.report_claim(format!("claimed epoch {epoch} at the arbiter"));
+    }
+    report.report_claim("claimed the home at the arbiter".to_owned());
     Ok(())
 }
 

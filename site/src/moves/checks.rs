@@ -51,7 +51,7 @@ pub(crate) async fn switchover(
     let region = &cx.parts.config.region;
     let to = &report.status.to.clone();
     let record = leading_record(cx)?;
-    report.add_check(format!("{region} is the home (epoch {})", record.epoch));
+    report.add_check(format!("{region} is the home"));
     if to == region {
         return refuse(format!("{to} is already the home"), "Choose another site");
     }
@@ -264,7 +264,7 @@ pub(crate) async fn failover(
     let newest = role.record().unwrap_or(&local);
     let home = &newest.home;
     let epoch = cx.arbiter.highest_epoch().max(newest.epoch);
-    report.add_check(format!("{region} is a standby of {home} (epoch {epoch})"));
+    report.add_check(format!("{region} is a standby of {home}"));
     let health = cx.health();
     if let Some(error) = cx.arbiter.error() {
         return refuse(

@@ -18,6 +18,7 @@ pub(crate) use self::machine::{Claim, Heartbeat};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
     load::ClusterLoad,
+    role::problem::{Origin, Problem},
     role::{
         authority::{Policy, TenureHandle},
         hedge::first_response,
@@ -557,36 +558,35 @@ impl ArbiterClient {
         }
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let status = self.status();
-        let unavailable = self.error().map(|error| {
-let fix = "Start its machines. If they are lost for good, `meridian status` shows where to run `meridian recover`";
-            format!("the arbiter is unavailable ({error}), so writes stop if a site fails. {fix}")
-        });
-        let unavailable = unavailable.or(status.arbiter_lacks_member.then(|| {
-            "the arbiter has fewer than three working members, so it would fail with a region. Start the machines that `meridian status --details` lists for it, or replace them".to_owned()
-        }));
+        let arbiter = match self.error() {
+            Some(error) => Some(format!(
+                "the arbiter is unavailable, so writes stop if a site fails. Start its machines, or repair the network path to them ({error})"
+            )),
+            None => status.arbiter_lacks_member.then(|| {
+                "the arbiter has fewer than three working members, so it would fail with a region. Start its machines, or replace them".to_owned()
+            }),
+        };
         let has_record = self.state.lock().machine.record().is_some();
         let home = match status.lease_seconds {
-            Some(0.0) => Some(
+            Some(0.0) => Some(Origin::Home.problem(
                 "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
-            ),
+            )),
             _ if !self.has_standbys => None,
             _ if status.without_standby && status.durability == Durability::Standby => Some(
-                "no standby is in sync, so writes are stored only at the home. Run `meridian status` on each standby's hub",
+                Origin::Standbys.problem("no standby is in sync, so writes are stored only at the home"),
             ),
             Some(_) if status.in_sync.is_none() => Some(
-                "no standby is in sync, so a failover needs an operator. Run `meridian status` on each standby's hub",
+                Origin::Standbys.problem("no standby is in sync, so a failover needs an operator"),
             ),
-            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(
-                "the arbiter has no record of the home, so this site cannot take over. Run `meridian doctor` on the home's machines",
-            ),
+            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(Problem::new(
+                "the arbiter has no record of the home, so this site cannot take over. Check the network path from the home to the arbiter",
+            )),
             Some(_) | None => None,
         };
-        unavailable
-            .into_iter()
-            .chain(home.map(str::to_owned))
-            .collect()
+        let arbiter = arbiter.map(|text| Origin::Arbiter.problem(text));
+        arbiter.into_iter().chain(home).collect()
     }
 }
 

@@ -23,6 +23,8 @@ const FREE_MANAGED_SPACE: &str =
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteHealth {
     pub(crate) members: Vec<Result<MemberHealth, String>>,
+    /// The URLs of `members`.
+    pub(crate) urls: Vec<String>,
     /// The quota in bytes that the hub enforces. The members then report a higher one.
     pub(crate) space_quota: Option<u64>,
     /// Whether clients could only read and delete here, because of that quota. Moves still work.
@@ -48,14 +50,20 @@ pub struct SiteHealth {
     pub(crate) failed_checks: u8,
 }
 
+/// What a member of a site's cluster reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberHealth {
-    pub(crate) version: String,
-    pub(crate) db_bytes: u64,
+pub struct MemberHealth {
+    /// Its release of etcd.
+    pub version: String,
+    /// Whether it is the cluster's leader.
+    pub is_leader: bool,
+    /// The size of its database file, to which the quota applies.
+    pub db_bytes: u64,
     pub(crate) db_in_use: u64,
     /// etcd reports its quota since 3.6.
     pub(crate) db_quota: Option<u64>,
-    pub(crate) errors: Vec<String>,
+    /// Its alarms, and the lack of a leader.
+    pub errors: Vec<String>,
 }
 
 /// Why an etcd rejects a JWT.
@@ -85,6 +93,12 @@ impl MemberHealth {
 }
 
 impl SiteHealth {
+    /// Returns the URL of each member, and its report if it responds.
+    pub fn members(&self) -> impl Iterator<Item = (&str, Option<&MemberHealth>)> {
+        let reports = self.members.iter().map(|member| member.as_ref().ok());
+        self.urls.iter().map(String::as_str).zip(reports)
+    }
+
     /// Returns the member with the lowest version, which determines the cluster's features.
     pub(crate) fn oldest_member(&self) -> Option<&MemberHealth> {
         self.responding().min_by_key(|member| member.major_minor())
@@ -280,7 +294,7 @@ impl SiteHealth {
     }
 
     /// Returns the lowest quota in bytes that applies to clients, if it is known.
-    fn quota(&self) -> Option<u64> {
+    pub fn quota(&self) -> Option<u64> {
         let reported = self.responding().filter_map(|member| member.db_quota);
         self.space_quota.or(reported.min())
     }
@@ -369,6 +383,7 @@ mod tests {
     /// One member with authentication enabled. Sizes are in MiB.
     fn site(version: &str, size: u64, quota: u64) -> SiteHealth {
         let member = MemberHealth {
+            is_leader: true,
             version: version.to_owned(),
             db_bytes: size << 20,
             db_in_use: size << 20,

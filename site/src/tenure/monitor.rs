@@ -151,6 +151,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
         Some(format!("{}: {error}", dir.display()))
     });
     let members = cx.parts.members(&cx.local);
+    let urls = members.iter().map(url_of).collect();
     let members = join_all(members.iter().map(member_health));
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     check_certificate(cx);
@@ -160,6 +161,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     }
     let mut health = cx.health.lock();
     health.set_members(members);
+    health.urls = urls;
     health.space_quota = cx.parts.config.space_quota;
     health.is_full = alarm.is_raised();
     health.disk_problem = match disk {
@@ -185,6 +187,11 @@ pub(crate) fn check_certificate(cx: &Context) {
     cx.health.lock().signing_problem = rejection.map(|reason| reason.to_string());
 }
 
+fn url_of(member: &Cluster) -> String {
+    let endpoint = member.home().describe().endpoints.pop();
+    endpoint.map(|endpoint| endpoint.url).unwrap_or_default()
+}
+
 fn check_disk(dir: &Path) -> std::io::Result<()> {
     rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
     let disk = rustix::fs::statvfs(dir)?;
@@ -201,6 +208,7 @@ pub(crate) async fn member_health(member: &Cluster) -> Result<MemberHealth, Stri
         .map_err(|error| error.to_string())?;
     Ok(MemberHealth {
         version: status.version,
+        is_leader: status.leader == Some(status.header.member_id),
         db_bytes: status.db_size.unsigned_abs(),
         db_in_use: status.db_in_use.unsigned_abs(),
         db_quota: status.db_quota.map(i64::unsigned_abs),

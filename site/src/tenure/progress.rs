@@ -212,8 +212,8 @@ impl Move {
     pub(crate) fn succeed(&mut self, new: Option<&Topology>) {
         let text = match new {
             Some(new) => format!(
-                "{} is now the home (epoch {}, from revision {})",
-                new.home, new.epoch, new.base
+                "{} is now the home (move {}, from revision {})",
+                new.home, new.moves, new.base
             ),
             None => "all checks passed; nothing was changed".to_owned(),
         };
@@ -294,7 +294,7 @@ impl Move {
             (Stage::Following | Stage::SteppingDown | Stage::Reading, Role::Standby(new)) if machine.record().is_none_or(|own| new.epoch > own.epoch) => if new.home == to {
                 self.succeed(Some(new))
             } else {
-                self.fail(format!("{} became the home instead (epoch {})", new.home, new.epoch), "Repeat the command against its hub")
+                self.fail(format!("{} became the home instead (move {})", new.home, new.moves), "Repeat the command against its hub")
             },
             (Stage::Leading, _) if before != Stage::Leading => self.fail(rollback, "The home has not moved and nothing was lost. Fix the cause or raise --max-pause, then retry"),
             _ => {}

@@ -109,6 +109,15 @@ impl<'a> Trial<'a> {
         }
         self.installation.kill(ids).await?;
         sleep(LEASE_EXPIRY).await;
+        let lost = serde_json::json!(ids.iter().collect::<BTreeSet<_>>());
+        let names_cause = |overview: &Value| {
+            ensure!(
+                overview["attention"][0]["nodes"] == lost,
+                "another item is first"
+            );
+            Ok(())
+        };
+        self.wait_for("the lost machines", names_cause).await?;
         match outcome {
             Outcome::Continues => {}
             Outcome::FailsOver => self.home = regions[IN_SYNC].to_owned(),

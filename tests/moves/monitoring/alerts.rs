@@ -246,3 +246,21 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
     prometheus.check_conventions().await?;
     prometheus.check_dashboard().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+async fn lost_machine_fires_one_alert_until_it_is_removed() -> Result<()> {
+    let _permits = crate::all_permits().await;
+    let plan = Plan::two_sites()?
+        .with(Group::site("us", 2))
+        .managed()
+        .without_gateways();
+    let mut sites = Installation::start(&plan).await?;
+    let prometheus = monitor(&sites).await?;
+    sites.machine_mut("us/us-3").kill().await?;
+    prometheus.expect(&["MachineDown us us-3"]).await?;
+    prometheus.expect_only("MachineDown").await?;
+    sites.machine("us/us-1").run(&["remove", "us/us-3"]).await?;
+    // Prometheus still has it as a target.
+    prometheus.expect_only("NodeDown").await
+}

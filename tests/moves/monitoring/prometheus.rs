@@ -125,8 +125,16 @@ impl Prometheus {
 
     /// Waits until no alert is firing or pending.
     pub(super) async fn expect_no_alerts(&self) -> Result<()> {
-        wait("all alerts resolve", async || {
-            let active = Value::from(self.query("ALERTS").await?);
+        self.expect_only("none").await
+    }
+
+    /// Waits until no alert is firing or pending, apart from the one whose name continues with `name`.
+    pub(super) async fn expect_only(&self, name: &str) -> Result<()> {
+        wait("the alerts resolve", async || {
+            let active = Value::from(
+                self.query(&format!("ALERTS{{alertname!='Meridian{name}'}}"))
+                    .await?,
+            );
             ensure!(active == json!([]), "{active}");
             Ok(())
         })
@@ -164,7 +172,10 @@ impl Prometheus {
     pub(super) async fn check_conventions(&self) -> Result<()> {
         let file = self.dir.path().join("metrics.txt");
         for target in &self.targets {
-            fs::write(&file, plain_http::get(*target, "/metrics").await?.body)?;
+            let page = plain_http::get(*target, "/metrics").await?.body;
+            // etcd's metrics come last, and keep etcd's names.
+            let own = str::from_utf8(&page)?.split("# HELP etcd_").next();
+            fs::write(&file, own.unwrap_or_default())?;
             stdout_of(
                 Command::new("promtool")
                     .args(["check", "metrics"])
@@ -209,6 +220,9 @@ impl Prometheus {
 fn shorten(line: &str) -> String {
     if let Some((indent, _)) = line.split_once(" for: ") {
         return format!("{indent} for: 4s\n");
+    }
+    if line.contains("last_over_time") {
+        return format!("{line}\n");
     }
     match line.split_once('[').zip(line.split_once(']')) {
         Some(((before, _), (_, after))) => format!("{before}[16s]{after}\n"),

@@ -80,6 +80,8 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
                     (_, "meridian-testkit" | "meridian-embedded" | "meridian-etcd-api" | "meridian-etcd-client" | "anyhow")
                         // Its simulation runs whole nodes.
                         | ("meridian-site", "meridian-engine")
+                        // Its simulation checks what the status shows.
+                        | ("meridian-installation", "meridian-admin")
                 );
             if !test_support && !may_depend(package.name.trim_start_matches("meridian-"), name) {
                 problems.push(format!(

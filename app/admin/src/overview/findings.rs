@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_site::{LocalReadsStatus, SiteStatus, VERIFICATION_INTERVAL};
+use meridian_site::{LocalReadsStatus, Origin, SiteStatus, VERIFICATION_INTERVAL};
 use meridian_standby::status::VerifyVerdict;
 
 use super::{
     installation::{Installation, Standby},
     model::{duration, revisions},
 };
-use crate::{Check, Finding, HostReport, Level, ObservedNode, observation::NOT_CONNECTED};
+use crate::{Check, Finding, HostReport, Level, ObservedNode};
+
+/// For this long after its start, or after a move, a node may still be connecting.
+pub(super) const SETTLE_SECONDS: u64 = 15;
 
 const VERIFICATION_DAYS_MAX: u64 = 7;
 const CLOCK_SKEW_MAX_MS: u64 = 1000;
@@ -24,7 +27,11 @@ const FINDINGS_MAX: usize = 16;
 pub const MTU_FIX: &str =
     "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
 
+/// The advice where the cause is unknown. It changes nothing.
+pub(super) const DOCTOR: &str = "meridian doctor";
+
 pub(super) const RESTORE: &str = "runbook.md#Restore writes";
+pub(super) const LOST: &str = "runbook.md#Lost machines";
 pub(super) const RECOVER: &str = "runbook.md#Recover";
 pub(super) const PROMOTE: &str = "runbook.md#Without sites";
 pub(super) const ARBITER: &str = "availability.md#Fail over by hand";
@@ -33,7 +40,7 @@ pub(super) const TEST_SITE: &str = "moving.md#Monitor and test a site";
 pub(super) const FAILURES: &str = "failures.md#Failures";
 pub(super) const STANDBY: &str = "failures.md#The standby site and the link between the sites";
 
-/// Returns the findings for all nodes, hubs first. With `hides_outage`, the verdict reports an outage of the home,
+/// Returns the findings for the nodes that respond, hubs first. With `hides_outage`, the verdict reports an outage of the home,
 /// so its effects on each node are left out.
 pub(super) fn of_nodes(
     installation: &Installation<'_>,
@@ -42,34 +49,17 @@ pub(super) fn of_nodes(
 ) -> Vec<Finding> {
     let observation = installation.observation;
     let mut all = Vec::new();
-    let mut nodes = Vec::from_iter(&observation.nodes);
+    let mut nodes: Vec<_> = observation.responding().collect();
     nodes.sort_by_key(|node| node.site().is_none());
     for node in nodes {
-        let found = match &node.missing {
-            Some(reason) => Vec::from_iter(missing(installation, node, reason)),
-            None => of_node(
-                node,
-                local.is_some_and(|(name, _)| name == node.name),
-                hides_outage,
-            ),
-        };
+        let is_local = local.is_some_and(|(name, _)| name == node.name);
+        let found = of_node(node, is_local, hides_outage);
         all.extend(found.into_iter().map(|finding| finding.about(&node.name)));
     }
-    for (machine, runs) in observation
+    let witnesses = observation
         .unobserved()
-        .filter(|(machine, _)| machine.has_started)
-    {
-        let found = runs.map(|runs| {
-            if runs {
-                Check::Health.ok("ready")
-            } else {
-                Check::Health
-                    .found(Level::Warning, format!("no status: {NOT_CONNECTED}"))
-                    .advise(Some("meridian doctor"), FAILURES)
-            }
-        });
-        all.extend(found.map(|finding| finding.about(&machine.name)));
-    }
+        .filter(|(_, runs)| *runs == Some(true));
+    all.extend(witnesses.map(|(machine, _)| Check::Health.ok("ready").about(&machine.name)));
     for standby in installation.candidates().filter(|_| installation.is_up()) {
         all.extend(
             of_standby(installation, standby)
@@ -119,22 +109,6 @@ pub fn etcd_bugs(url: &str, bugs: &str) -> Finding {
     )
 }
 
-fn missing(installation: &Installation<'_>, node: &ObservedNode, reason: &str) -> Option<Finding> {
-    // Gateways are queried through the home's hub. Without that hub, do not report them as missing.
-    let is_expected = node.site().is_some() || installation.observation.incomplete.is_none();
-    // A node that is no longer connected may have been removed on purpose.
-    let level = if reason == NOT_CONNECTED {
-        Level::Warning
-    } else {
-        Level::Critical
-    };
-    is_expected.then(|| {
-        Check::Health
-            .found(level, format!("no status: {reason}"))
-            .advise(Some("meridian doctor"), FAILURES)
-    })
-}
-
 /// If `is_local`, the caller repeats the checks of the node's machine, but possibly as a more privileged user. So
 /// only the node's own errors are kept.
 fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Finding> {
@@ -144,22 +118,24 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     } else {
         status.outage_problems()
     };
-    problems.extend(status.own_problems());
+    problems.extend(status.other_problems());
     if let Some(why) = status
         .not_serving
         .as_ref()
         .filter(|_| problems.is_empty() && !hides_outage)
     {
-        problems.push(format!("not ready: {why}"));
+        problems.push(Origin::Home.problem(format!("not ready: {why}")));
     }
+    let is_starting = status.uptime_seconds < SETTLE_SECONDS
+        && status.not_serving.is_some()
+        && status.link.is_some();
+    problems.retain(|problem| !is_starting || problem.origin != Some(Origin::Home));
     let mut all: Vec<_> = problems
         .into_iter()
         .take(FINDINGS_MAX)
-        .map(|text| {
-            let command = (!text.contains("`meridian ")).then_some("meridian status --details");
-            Check::Health
-                .found(Level::Critical, text)
-                .advise(command, FAILURES)
+        .map(|problem| {
+            let found = Check::Health.found(Level::Critical, problem.text);
+            found.due_to(problem.origin).advise(None, FAILURES)
         })
         .collect();
     all.extend(
@@ -169,6 +145,13 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
             .then(|| Check::Health.ok("ready")),
     );
 
+    all.extend(is_starting.then(|| Check::Health.found(Level::Warning, "it is starting")));
+    all.extend(
+        status
+            .archive
+            .iter()
+            .filter_map(|archive| of_archive(&archive.problems)),
+    );
     all.extend(status.site.iter().flat_map(of_local_reads));
     let host = status
         .host
@@ -216,6 +199,21 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     all
 }
 
+/// A bucket that fails stops each activity of the archive.
+fn of_archive(problems: &[String]) -> Option<Finding> {
+    match problems {
+        [] => None,
+        [problem] => Some(Check::Health.found(Level::Critical, problem)),
+        several => Some(Finding {
+            consequences: several.iter().take(FINDINGS_MAX).cloned().collect(),
+            ..Check::Health.error(
+                "the archive does not work",
+                "Check archive.url, its credentials and the network path to it.",
+            )
+        }),
+    }
+}
+
 /// Warns of local reads that cost more than they save.
 fn of_local_reads(site: &SiteStatus) -> Vec<Finding> {
     const HELD_SHARE_MAX: f64 = 0.1;
@@ -250,14 +248,15 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
     let region = standby.region();
     let mut all = Vec::new();
     let mut add = |level, text, command, help| {
-        all.push(Check::Health.found(level, text).advise(Some(command), help))
+        let found = Check::Health.found(level, text).advise(command, help);
+        all.push(found.due_to(Origin::Site(region.to_owned())));
     };
     if standby.is_behind() {
         let text = format!(
             "{region} is not keeping up: it is {} behind",
             revisions(installation.lag(standby))
         );
-        add(Level::Warning, text, "meridian status --details", STANDBY);
+        add(Level::Warning, text, None, STANDBY);
     }
     let sites = standby
         .site
@@ -268,7 +267,7 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
         add(
             Level::Warning,
             format!("a switchover would be refused: {reason}"),
-            "meridian status --details",
+            None,
             STANDBY,
         );
     }
@@ -291,7 +290,7 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
         add(
             Level::Notice,
             format!("no verification in the last {VERIFICATION_DAYS_MAX} days"),
-            "meridian mirror verify",
+            Some("meridian mirror verify"),
             TEST_SITE,
         );
     }

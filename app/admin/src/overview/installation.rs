@@ -249,6 +249,26 @@ impl<'a> Installation<'a> {
                 .is_some_and(|site| site.failover.arbiter_reachable)
     }
 
+    /// Whether the arbiter would fail with one more of its members.
+    pub(super) fn arbiter_lacks_member(&self) -> bool {
+        let mut sites = self
+            .observation
+            .responding()
+            .filter_map(ObservedNode::elected_site);
+        // The sites need a few seconds to notice that a witness has ended.
+        let mut unobserved = self.observation.unobserved();
+        let lacks_witness = unobserved
+            .any(|(one, runs)| one.role == "witness" && one.in_arbiter && runs == Some(false));
+        (lacks_witness && self.failover.automatic)
+            || sites.any(|site| site.failover.arbiter_lacks_member)
+    }
+
+    /// Why a home that is up cannot store everything.
+    pub(super) fn write_problem(&self) -> Option<String> {
+        let site = self.home_hub?.site().filter(|_| self.is_up())?;
+        site.health.write_problem(self.home_name())
+    }
+
     /// Whether `next` would take over without an operator. Its own view counts too, because it makes that decision
     /// and may use another arbiter.
     pub(super) fn is_automatic(&self, next: Standby<'_>) -> bool {

@@ -18,7 +18,9 @@ pub struct Overview {
     pub revision: i64,
     pub verdict: Verdict,
     pub key_figures: Vec<KeyFigure>,
-    /// The most severe first.
+    /// The newest backup, or that there is none. `None` if the nodes that would know do not respond.
+    pub backup: Option<KeyFigure>,
+    /// The causes of other problems first, and then by severity.
     pub attention: Vec<Finding>,
     /// The home first.
     pub regions: Vec<Region>,
@@ -65,7 +67,7 @@ pub struct KeyFigure {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Region {
     pub name: String,
-    /// `home`, `standby`, `gateways` or `witness`.
+    /// `home`, `standby`, `gateways` or `witness`. It is `site` if the home is unknown.
     pub role: String,
     pub level: Level,
     pub state: String,
@@ -76,7 +78,29 @@ pub struct Region {
     /// The link to the home.
     pub link: Option<Link>,
     pub standby: Option<StandbyState>,
+    /// The cluster of its site, if a hub there reports on it.
+    pub etcd: Option<EtcdCluster>,
     pub nodes: Vec<Node>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EtcdCluster {
+    pub members: Vec<EtcdMember>,
+    /// The size of the largest member's database.
+    pub database_bytes: Option<u64>,
+    /// An external etcd reports it since 3.6.
+    pub quota_bytes: Option<u64>,
+    /// The least among the machines. `None` for an external cluster.
+    pub free_disk_bytes: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EtcdMember {
+    /// The name of its machine without the region, or else its URL.
+    pub name: String,
+    pub is_healthy: bool,
+    pub is_leader: bool,
+    pub version: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -129,7 +153,8 @@ pub struct Move {
     pub kind: String,
     pub from: Option<String>,
     pub to: String,
-    /// `None` if the move failed.
+    /// Counts from 1. `None` if the move failed, like `epoch`.
+    pub number: Option<u64>,
     pub epoch: Option<Epoch>,
     pub at_unix: Option<u64>,
     pub result: String,

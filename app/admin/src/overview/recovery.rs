@@ -2,7 +2,7 @@
 //!
 //! Only an operator knows whether a silent machine will return, so the advice states that condition.
 
-use meridian_site::SiteStatus;
+use meridian_site::{Origin, SiteStatus};
 use meridian_standby::status::State;
 
 use super::{findings::RECOVER, installation::Installation};
@@ -22,7 +22,7 @@ pub(super) fn of_home(installation: &Installation<'_>, text: &str) -> Option<Fin
             is_at_home,
         )
     })?;
-    Some(advise(text, node))
+    Some(advise(text, node).due_to(Origin::Home))
 }
 
 /// Advises to replace the arbiter and to rebuild the standbys that a working home cannot bring back.
@@ -33,7 +33,7 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
     };
     if is_arbiter_lost(installation) {
         let text = "No site reaches the arbiter. Start its machines. If they are lost for good, recover to replace it.";
-        all.push(advise(text, home_hub));
+        all.push(advise(text, home_hub).due_to(Origin::Arbiter));
     }
     for region in &installation.sites {
         let own: Vec<_> = machines(installation)
@@ -51,7 +51,10 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
         } else {
             continue;
         };
-        all.extend(own.first().map(|(node, _)| advise(&text, node)));
+        all.extend(
+            own.first()
+                .map(|(node, _)| advise(&text, node).due_to(Origin::Site((*region).to_owned()))),
+        );
     }
     all
 }

@@ -7,12 +7,13 @@ use meridian_site::{MoveKind, MoveProgress};
 use meridian_standby::status::VerifyVerdict;
 
 use super::{
+    etcd,
     installation::{HomeState, Installation, Standby},
     model::{Link, Move, Node, Region, StandbyState, ago, duration, revisions},
 };
-use crate::{Level, ListedMachine, MOVES_MAX, Observation, ObservedNode, Role};
+use crate::{Finding, Level, ListedMachine, MOVES_MAX, Observation, ObservedNode, Role};
 
-pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
+pub(super) fn regions(installation: &Installation<'_>, findings: &[Finding]) -> Vec<Region> {
     let observed = installation
         .observation
         .nodes
@@ -33,6 +34,17 @@ pub(super) fn regions(installation: &Installation<'_>) -> Vec<Region> {
         .into_iter()
         .map(|name| region(installation, name))
         .collect();
+    // A machine that only reports the failure of another one is healthy itself.
+    let errors = findings
+        .iter()
+        .filter(|found| found.level == Level::Critical);
+    let degraded: BTreeSet<_> = errors.flat_map(|found| &found.nodes).collect();
+    for node in regions.iter_mut().flat_map(|region| &mut region.nodes) {
+        if node.level == Level::Ok && degraded.contains(&node.name) {
+            node.level = Level::Warning;
+            "degraded".clone_into(&mut node.state);
+        }
+    }
     regions.sort_by_key(|region| (region.role != "home", region.role != "standby"));
     regions
 }
@@ -69,10 +81,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         (HomeState::TakingOver(hub, _), _) if hub.region == name => {
             text(Level::Warning, "Is taking over")
         }
-        (HomeState::Up, _) if is_home => match installation
-            .home_hub
-            .and_then(|hub| hub.site()?.health.write_problem(name))
-        {
+        (HomeState::Up, _) if is_home => match installation.write_problem() {
             Some(problem) => (Level::Critical, problem),
             None if installation.needs_standby() && installation.successor().is_none() => {
                 text(Level::Critical, "Writes wait for a standby")
@@ -99,9 +108,12 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
     };
     let has_one_standby = installation.needs_standby() && installation.candidates().count() < 2;
     let if_lost = match installation.successor() {
+        _ if is_site && installation.arbiter_lacks_member() => "writes may stop".to_owned(),
         _ if !is_home && installation.dependence_on(name).is_none() => "writes continue".to_owned(),
         Some(next) if is_home && !has_one_standby && !installation.lacks_arbiter(next) => {
-            if installation.is_automatic(next) {
+            if installation.arbiter_lacks_member() {
+                "writes may stop".to_owned()
+            } else if installation.is_automatic(next) {
                 format!("{} takes over", next.region())
             } else {
                 "manual failover".to_owned()
@@ -113,6 +125,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         _ if is_home => "home",
         true => "standby",
         false if witness.is_some() => "witness",
+        false if nodes.iter().any(|node| node.is_hub) => "site",
         false => "gateways",
     };
     Region {
@@ -131,6 +144,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
             None => link(installation, &responding),
         }),
         standby: standby.map(|standby| standby_details(installation, standby)),
+        etcd: etcd::cluster(installation.observation, &responding),
         nodes,
     }
 }
@@ -200,13 +214,22 @@ fn link(installation: &Installation<'_>, nodes: &[&ObservedNode]) -> Link {
 
 fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
     let last = &node.status;
+    let machine = installation
+        .observation
+        .machines
+        .iter()
+        .find(|one| one.name == node.name);
+    if let Some(machine) = machine
+        .filter(|one| node.missing.is_some() && (one.is_transient || last.version.is_empty()))
+    {
+        return unobserved_node(machine, Some(false));
+    }
     let is_hub = node.site().is_some();
     let current = node.missing.is_none().then_some(last);
     let (level, state) = match current {
         None if !is_hub && installation.home_hub.is_none() => (Level::Unknown, "no status"),
         None => (Level::Critical, "no response"),
         Some(status) if status.not_serving.is_some() => (Level::Warning, "not ready"),
-        Some(status) if !status.problems.is_empty() => (Level::Warning, "degraded"),
         Some(_) => (Level::Ok, "ready"),
     };
     let hub = match current.and(node.site()) {
@@ -219,11 +242,6 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         .and_then(|status| status.link.as_ref())
         .is_some_and(|link| link.role == LinkRole::Delegate);
     let has_mirror = last.mirror.is_some() && (!is_hub || last.is_elected());
-    let machine = installation
-        .observation
-        .machines
-        .iter()
-        .find(|one| one.name == node.name);
     let roles = [
         (is_hub, hub),
         (is_gateway, "gateway"),
@@ -259,6 +277,7 @@ fn unobserved_node(machine: &ListedMachine, runs: Option<bool>) -> Node {
     let (level, state) = match runs {
         _ if !machine.has_started => (Level::Notice, "never started"),
         Some(true) => (Level::Ok, "ready"),
+        Some(false) if machine.is_transient => (Level::Notice, "stopped"),
         Some(false) => (Level::Critical, "no response"),
         None => (Level::Unknown, "no status"),
     };
@@ -332,7 +351,8 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
         }
         is_marker
     });
-    for pair in epochs.windows(2).rev() {
+    let count = record.map_or(0, |record| record.moves);
+    for (pair, later) in epochs.windows(2).rev().zip(0..) {
         let old = &pair[0];
         let new = &pair[1];
         let mut at_unix = journals
@@ -358,6 +378,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
             kind: kind(new.lossy),
             from: Some(old.home.clone()),
             to: new.home.clone(),
+            number: count.checked_sub(later),
             epoch: Some(new.epoch),
             at_unix,
             result,
@@ -378,6 +399,7 @@ pub(super) fn moves(observation: &Observation) -> Vec<Move> {
                     kind,
                     from: None,
                     to: status.to.clone(),
+                    number: None,
                     epoch: None,
                     at_unix,
                     result: why.clone(),

@@ -6,7 +6,8 @@ use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::{Phase, Topology};
 use meridian_site::{
-    ElectionRole, FailoverStatus, MoveKind, MoveStatus, RecordStatus, SiteStatus, Stage, Takeover,
+    ElectionRole, FailoverStatus, MoveKind, MoveStatus, Origin, Problem, RecordStatus, SiteStatus,
+    Stage, Takeover,
 };
 use meridian_standby::status::{MirrorStatus, State};
 
@@ -374,7 +375,7 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
     let faults: [(Fault, usize, &str); 8] = [
         (|hubs| hubs.site(US).direct_writes = 3, US, "directly"),
         (
-            |hubs| hubs.site(US).problems.push("lost revisions".into()),
+            |hubs| hubs.site(US).problems.push(Problem::new("lost revisions")),
             US,
             "lost revisions",
         ),
@@ -422,7 +423,7 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
     for (fault, at, text) in faults {
         let mut hubs = after(&with_arbiter(), fault);
         let overview = hubs.assess();
-        let doctor = review(&hubs.observe(Vec::new()), None);
+        let doctor = review(&hubs.observe(Vec::new()), None, Vec::new());
         let is_listed = |all: &[Finding]| {
             all.iter()
                 .any(|found| found.level == Level::Critical && found.text.contains(text))
@@ -437,7 +438,7 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
             "{text}: {doctor:?}"
         );
         assert!(
-            hubs.node(at).find_problems().concat().contains(text),
+            Problem::join(&hubs.node(at).find_problems()).contains(text),
             "{text}"
         );
     }
@@ -675,7 +676,12 @@ fn differences_between_nodes_are_reported_under_their_check() {
 fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
     let mut hubs = Hubs::healthy(&with_arbiter());
     let mut forged = hubs.node(AP).clone();
-    forged.site.as_mut().unwrap().problems = vec!["\u{1b}[2J\u{202e}`rm -rf /`".repeat(100); 100];
+    forged.site.as_mut().unwrap().problems =
+        vec![Problem::new("\u{1b}[2J\u{202e}`rm -rf /`".repeat(100)); 100];
+    forged.repairs = vec![
+        Origin::Repair.problem("wait"),
+        Origin::Member("a".into()).problem("down"),
+    ];
     forged.site.as_mut().unwrap().stage = Stage::Promoting;
     forged
         .host
@@ -683,8 +689,8 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
         .push(Check::Disk.error("full", "").advise(Some("hostile"), ""));
     forged.mirror.as_mut().unwrap().home_revision = i64::MIN;
     forged.history = serde_json::from_value(serde_json::json!([
-        [u64::MAX, vec![1e308; 5]],
-        [0, vec![-1; 5]]
+        [u64::MAX, vec![1e308; 7]],
+        [0, vec![-1; 7]]
     ]))
     .unwrap();
     let others = || {
@@ -713,7 +719,7 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
     use findings::*;
     for help in [
-        RESTORE, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
+        RESTORE, LOST, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
     ] {
         let (file, section) = help.split_once('#').unwrap();
         let mut files = crate::server::page::FILES.iter();
@@ -731,22 +737,29 @@ fn witness_has_the_state_that_the_hubs_report() {
         region: "sa".into(),
         role: "witness".into(),
         has_started: true,
+        in_arbiter: true,
         ..ListedMachine::default()
     };
-    let seen = Some(vec![witness.name.clone()]);
+    let contact = |runs| std::collections::BTreeMap::from([(witness.name.clone(), runs)]);
     let forged = NodeStatus {
-        witnesses: seen.clone(),
+        contacts: contact(true),
         ..NodeStatus::default()
     };
-    for (reported, state) in [
-        (seen, "ready"),
-        (Some(Vec::new()), "no response"),
-        (None, "no status"),
+    for (reported, is_missed, is_reachable, state) in [
+        (contact(true), false, false, "ready"),
+        (contact(true), true, true, "ready"),
+        (contact(true), true, false, "no response"),
+        (contact(false), false, false, "no response"),
+        ([].into(), false, false, "no status"),
     ] {
         let mut hubs = Hubs::installed();
-        hubs.node(EU).witnesses = reported;
+        hubs.node(EU).contacts = reported;
+        hubs.site(EU).failover.arbiter_lacks_member = is_missed;
         let mut observation = hubs.observe(vec![document("af", false, &forged)]);
-        observation.set_machines(vec![witness.clone()]);
+        observation.set_machines(vec![ListedMachine {
+            is_reachable: Some(is_reachable),
+            ..witness.clone()
+        }]);
         let overview = assess(&observation);
         let region = overview.regions.last().unwrap();
         assert_eq!(region.role, "witness");
@@ -757,4 +770,132 @@ fn witness_has_the_state_that_the_hubs_report() {
             .any(|found| found.nodes == ["sa/w"]);
         assert_eq!(needs_attention, state == "no response");
     }
+}
+
+/// Returns the headline and the consequences of each item.
+fn items(hubs: &Hubs) -> Vec<String> {
+    let describe = |found: Finding| {
+        [vec![found.headline()], found.consequences]
+            .concat()
+            .join(" > ")
+    };
+    hubs.assess().attention.into_iter().map(describe).collect()
+}
+
+#[test]
+fn problem_is_listed_under_its_cause_and_only_under_that() {
+    let faults: [(Fault, &[&str]); 5] = [
+        (|_| {}, &["us/hub: eu is away. Check it", "us/hub: full"]),
+        (
+            |hubs| hubs.0[EU] = None,
+            &["eu/hub does not respond > eu is away", "us/hub: full"],
+        ),
+        (
+            |hubs| hubs.0[AP] = None,
+            &[
+                "ap/hub does not respond",
+                "us/hub: eu is away. Check it",
+                "us/hub: full",
+            ],
+        ),
+        (
+            |hubs| hubs.lose_quorum(EU),
+            &[
+                "eu: local etcd member a is unhealthy: not connected > eu is away",
+                "us/hub: full",
+            ],
+        ),
+        (
+            |hubs| {
+                hubs.node(EU)
+                    .repairs
+                    .push(Origin::Repair.problem("repairing"))
+            },
+            &["eu/hub: repairing > eu is away", "us/hub: full"],
+        ),
+    ];
+    for (fault, expected) in faults {
+        let mut hubs = Hubs::installed();
+        hubs.site(US).stage_seconds = 60;
+        hubs.site(US).problems = vec![
+            Origin::Site("eu".into()).problem("eu is away. Check it"),
+            Problem::new("full"),
+        ];
+        fault(&mut hubs);
+        assert_eq!(items(&hubs), expected);
+    }
+}
+
+#[test]
+fn restart_in_a_rollout_is_no_loss() {
+    let mut hubs = Hubs::installed();
+    hubs.0[EU] = None;
+    hubs.node(US).rollout = Some(crate::Rollout {
+        applied: 1,
+        machines: 3,
+        restarting: vec!["eu/hub".into()],
+    });
+    let attention = hubs.assess().attention;
+    assert!(attention[0].level == Level::Warning && attention[0].command.is_none());
+    assert!(
+        attention[1]
+            .text
+            .ends_with("1 of 3 machines, and is restarting eu/hub")
+    );
+}
+
+#[test]
+fn doctor_does_not_advise_itself() {
+    let mut hubs = Hubs::installed();
+    hubs.site(AP).failover.arbiter_reachable = false;
+    for (node, expected) in [("us/hub", true), ("ap/hub", false)] {
+        let all = review(
+            &hubs.observe(Vec::new()),
+            Some((node, &HostReport::default())),
+            Vec::new(),
+        );
+        assert_eq!(all.iter().any(|found| found.command.is_some()), expected);
+    }
+}
+
+#[test]
+fn failed_member_of_the_arbiter_is_named_although_its_machine_responds() {
+    let faults: [(Fault, &str); 2] = [
+        (
+            |hubs| hubs.node(US).unready_witnesses.push("sa/w".into()),
+            "sa/w: its member of the arbiter does not work > too few",
+        ),
+        (
+            |hubs| {
+                hubs.node(EU)
+                    .repairs
+                    .push(Origin::Arbiter.problem("etcd ended"))
+            },
+            "eu/hub: etcd ended > too few",
+        ),
+    ];
+    for (fault, expected) in faults {
+        let mut hubs = Hubs::installed();
+        for at in [US, EU, AP] {
+            hubs.site(at).failover.arbiter_lacks_member = true;
+            hubs.site(at)
+                .problems
+                .push(Origin::Arbiter.problem("too few"));
+        }
+        fault(&mut hubs);
+        assert_eq!(items(&hubs), [expected]);
+    }
+}
+
+#[test]
+fn no_second_recovery_is_advised_during_a_restore() {
+    let mut hubs = Hubs::installed();
+    hubs.lose_arbiter();
+    hubs.lose_quorum(EU);
+    hubs.site(US)
+        .problems
+        .push(Problem::new("run `meridian recover`"));
+    hubs.node(EU).is_recovering = true;
+    let expected = "eu/hub: a recovery or a restore is making eu the home > writes and the other sites wait for it";
+    assert_eq!(items(&hubs), [expected]);
 }

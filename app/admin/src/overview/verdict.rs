@@ -4,10 +4,10 @@
 //! and gives way to another verdict when that duration exceeds its limit.
 
 use meridian_home::Durability;
-use meridian_site::{SiteStatus, Stage, TAKEOVER_TIMEOUT};
+use meridian_site::{Origin, SiteStatus, Stage, TAKEOVER_TIMEOUT};
 
 use super::{
-    findings::{ADD_SITE, ARBITER, PROMOTE, RESTORE},
+    findings::{ADD_SITE, ARBITER, DOCTOR, LOST, PROMOTE, RESTORE},
     installation::{HomeState, Installation, Standby},
     model::{KeyFigure, Survivability, Verdict, duration, revisions},
     recovery,
@@ -86,7 +86,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 down(&detail),
                 advice(
                     &format!("Check the hubs and the etcd of {to}."),
-                    Some("meridian doctor"),
+                    Some(DOCTOR),
                     RESTORE,
                     None,
                 ),
@@ -110,7 +110,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 down(&detail),
                 advice(
                     "Check the site that is taking over.",
-                    Some("meridian status --details"),
+                    Some(DOCTOR),
                     RESTORE,
                     Some(&hub.name),
                 ),
@@ -143,7 +143,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         let detail = format!(
             "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
         );
-        let text = "No standby is connected. Add a site in another region with `meridian token --site REGION`.";
+        let text = "No standby is connected. Add a site in another region with `meridian token --site REGION`, or with the Helm value `invite`.";
         let notice = Check::Health
             .found(Level::Notice, text)
             .advise(None, ADD_SITE);
@@ -162,13 +162,10 @@ fn while_up(installation: &Installation<'_>) -> Decision {
                 installation,
                 next,
             ),
-            restore_arbiter(next),
+            restore_arbiter(installation, next),
         );
     }
-    if next
-        .site
-        .is_some_and(|site| site.failover.arbiter_lacks_member)
-    {
+    if installation.arbiter_lacks_member() {
         let detail = format!(
             "If region {home} is lost, the arbiter may lose its quorum, and {region} cannot take over without it."
         );
@@ -178,7 +175,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
                 installation,
                 next,
             ),
-            restore_arbiter(next),
+            restore_arbiter(installation, next),
         );
     }
     let dependence = installation
@@ -347,7 +344,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         let text = "Restore the home or the arbiter. If both are lost for good, recover.";
         return (
             with_loss(down(&detail), installation, next),
-            recovery::of_home(installation, text).or_else(|| restore_arbiter(next)),
+            recovery::of_home(installation, text).or_else(|| restore_arbiter(installation, next)),
         );
     }
     let has_no_lease = running.is_some_and(|(_, site)| site.failover.lease_seconds == Some(0.0));
@@ -377,7 +374,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             down(&detail),
             advice(
                 text,
-                Some("meridian doctor"),
+                Some(DOCTOR),
                 RESTORE,
                 running.map(|(hub, _)| &*hub.name),
             ),
@@ -401,12 +398,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         );
         return (
             with_next(&detail),
-            advice(
-                "Check the standby.",
-                Some("meridian status --details"),
-                RESTORE,
-                on_standby,
-            ),
+            advice("Check the standby.", Some(DOCTOR), RESTORE, on_standby),
         );
     }
     // A failover does not read the home's remaining machines. A recovery compares all copies.
@@ -486,6 +478,7 @@ fn with_loss(mut verdict: Verdict, installation: &Installation<'_>, next: Standb
 fn advice(text: &str, command: Option<&str>, help: &str, run_on: Option<&str>) -> Option<Finding> {
     Some(Finding {
         run_on: run_on.map(str::to_owned),
+        origin: Some(Origin::Home),
         ..Check::Health
             .found(Level::Critical, text)
             .advise(command, help)
@@ -495,7 +488,7 @@ fn advice(text: &str, command: Option<&str>, help: &str, run_on: Option<&str>) -
 fn check_home() -> Option<Finding> {
     advice(
         "Check the home's hubs, its etcd and the network.",
-        Some("meridian doctor"),
+        Some(DOCTOR),
         RESTORE,
         None,
     )
@@ -505,18 +498,28 @@ fn continue_without_standby() -> Option<Finding> {
     advice(
         "Start a standby. If it is lost for good, let the home continue alone until you have replaced it.",
         Some("meridian config set move.on_standby_loss=continue"),
-        "runbook.md#Lost machines",
-        None,
-    )
+        LOST, None).map(|found| found.due_to(Origin::Standbys))
 }
 
-fn restore_arbiter(next: Standby<'_>) -> Option<Finding> {
+fn restore_arbiter(installation: &Installation<'_>, next: Standby<'_>) -> Option<Finding> {
+    let seats = installation
+        .observation
+        .machines
+        .iter()
+        .filter(|one| one.in_arbiter);
+    if (1..3).contains(&seats.count()) && !installation.lacks_arbiter(next) {
+        let text = "The arbiter needs a machine in a third region.";
+        let command = Some("meridian token --witness REGION");
+        return advice(text, command, ARBITER, Some(&next.node.name))
+            .map(|found| found.due_to(Origin::Arbiter));
+    }
     advice(
         "Restore the arbiter, or the connection to it.",
-        Some("meridian doctor"),
+        Some(DOCTOR),
         ARBITER,
         Some(&next.node.name),
     )
+    .map(|found| found.due_to(Origin::Arbiter))
 }
 
 /// Warns if a failover could lose more than the configuration leads an operator to expect.
@@ -528,17 +531,13 @@ fn loss_level(installation: &Installation<'_>, next: Standby<'_>) -> Level {
 }
 
 fn failover_level(installation: &Installation<'_>, next: Standby<'_>) -> Level {
-    Level::Warning.when(installation.failover.automatic && !installation.is_automatic(next))
+    let is_certain = installation.is_automatic(next) && !installation.arbiter_lacks_member();
+    Level::Warning.when(installation.failover.automatic && !is_certain)
 }
 
 /// The values below the verdict. There are none while the verdict says nothing about a failover.
 pub(super) fn key_figures(installation: &Installation<'_>, verdict: &Verdict) -> Vec<KeyFigure> {
-    let Installation {
-        epoch,
-        revision,
-        failover,
-        ..
-    } = installation;
+    let revision = installation.revision;
     let is_down = verdict.answer == Survivability::HomeDown;
     let mut all = Vec::new();
     let mut add = |level, label: &str, value: &str, detail: &str| {
@@ -550,10 +549,17 @@ pub(super) fn key_figures(installation: &Installation<'_>, verdict: &Verdict) ->
         });
     };
     add(
-        Level::Critical.when(is_down),
+        Level::Critical.when(is_down || installation.write_problem().is_some()),
         "Home",
         installation.home.unwrap_or("Unknown"),
-        &format!("epoch {epoch}, revision {revision}"),
+        &match installation
+            .observation
+            .newest_record()
+            .map_or(0, |record| record.moves)
+        {
+            0 => format!("revision {revision}"),
+            number => format!("since move {number}; revision {revision}"),
+        },
     );
     match installation.successor() {
         _ if verdict.answer == Survivability::Unknown => return Vec::new(),
@@ -569,6 +575,9 @@ pub(super) fn key_figures(installation: &Installation<'_>, verdict: &Verdict) ->
                 installation.is_automatic(next),
                 installation.lacks_arbiter(next),
             ) {
+                (true, _) if installation.arbiter_lacks_member() => {
+                    "if the arbiter keeps its quorum"
+                }
                 (true, _) => "automatically",
                 (_, true) => "once it reaches the arbiter",
                 _ => "on an operator's command",
@@ -611,19 +620,45 @@ pub(super) fn key_figures(installation: &Installation<'_>, verdict: &Verdict) ->
             );
         }
     }
-    let in_sync = format!(
-        "{} is in sync",
-        failover.in_sync.as_deref().unwrap_or("no standby")
-    );
-    match (failover.automatic, failover.arbiter_reachable) {
-        (false, _) => add(Level::Ok, "Arbiter", "None", "failover is manual"),
-        (true, true) => add(Level::Ok, "Arbiter", "Available", &in_sync),
-        (true, false) => add(
-            Level::Warning,
-            "Arbiter",
-            "Unavailable",
-            "every failover needs it",
-        ),
-    }
+    let (level, value, detail) = describe_arbiter(installation);
+    add(level, "Arbiter", value, &detail);
     all
+}
+
+fn describe_arbiter(installation: &Installation<'_>) -> (Level, &'static str, String) {
+    let failover = &installation.failover;
+    let has_seats = installation
+        .observation
+        .machines
+        .iter()
+        .any(|one| one.in_arbiter);
+    let mut sites = installation
+        .observation
+        .responding()
+        .filter_map(|node| node.elected_site());
+    let cut_off = sites.find(|site| site.failover.automatic && !site.failover.arbiter_reachable);
+    if !failover.automatic && has_seats {
+        (
+            Level::Unknown,
+            "Unknown",
+            "no site reports on it".to_owned(),
+        )
+    } else if !failover.automatic {
+        (Level::Ok, "None", "failover is manual".to_owned())
+    } else if let Some(site) = cut_off {
+        (
+            Level::Critical,
+            "Unavailable",
+            format!("{} does not reach it", site.region),
+        )
+    } else if installation.arbiter_lacks_member() {
+        (
+            Level::Critical,
+            "Lacks a member",
+            "it would fail with a region".to_owned(),
+        )
+    } else {
+        let in_sync = failover.in_sync.as_deref().unwrap_or("no standby");
+        (Level::Ok, "Available", format!("{in_sync} is in sync"))
+    }
 }

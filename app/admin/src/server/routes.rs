@@ -30,7 +30,9 @@ pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /available 
 
 /// Each request for keys can hold a large prefix in memory.
 const KEY_REQUESTS_MAX: usize = 4;
-const KEY_REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// An escaped byte takes five in JSON.
+const KEY_REQUEST_BYTES_MAX: usize = 8 * protocol::SHOWN_BYTES_MAX;
 
 const JSON: &str = "application/json";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -45,6 +47,8 @@ pub struct Routes {
     pub not_available: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns Prometheus text.
     pub metrics: Box<dyn Fn() -> String + Send + Sync>,
+    /// Returns more of it, from the node's etcd members. The future must limit its own cost.
+    pub etcd_metrics: Box<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>,
     /// Returns the node's status.
     pub status: Box<dyn Fn() -> NodeStatus + Send + Sync>,
     /// Collects the status of all nodes. The future must limit its own cost.
@@ -103,10 +107,7 @@ impl Routes {
                 "/available",
                 get(async |node: Node| probe((node.not_available)(), "available")),
             )
-            .route(
-                "/metrics",
-                get(async |node: Node| ([(CONTENT_TYPE, PROMETHEUS)], (node.metrics)())),
-            );
+            .route("/metrics", get(metrics));
         let mut router = page::router()
             .merge(public.clone())
             .route(
@@ -148,6 +149,11 @@ fn probe(failure: Option<String>, success: &str) -> Response {
         None => text(StatusCode::OK, success),
         Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
     }
+}
+
+async fn metrics(node: Node) -> Response {
+    let of_etcd = (node.etcd_metrics)().await;
+    ([(CONTENT_TYPE, PROMETHEUS)], (node.metrics)() + &of_etcd).into_response()
 }
 
 async fn collected(node: Node, select: fn(Documents) -> Bytes) -> Response {
@@ -223,8 +229,13 @@ fn keys() -> MethodRouter<Arc<Routes>> {
                     "too many requests for keys are in progress; retry later",
                 );
             };
-            let body = axum::body::to_bytes(body, KEY_REQUEST_BYTES_MAX).await;
-            let lines = match serde_json::from_slice(&body.unwrap_or_default()) {
+            let Ok(body) = axum::body::to_bytes(body, KEY_REQUEST_BYTES_MAX).await else {
+                return text(
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    "the request is incomplete or too large",
+                );
+            };
+            let lines = match serde_json::from_slice(&body) {
                 Ok(request) => (node.keys)(request, operator),
                 Err(error) => {
                     return text(

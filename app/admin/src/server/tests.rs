@@ -41,6 +41,7 @@ fn start_with_metrics_port(
         not_serving: Box::new(|| None),
         not_available: Box::new(|| None),
         metrics: Box::new(|| "reads_total 1\n".into()),
+        etcd_metrics: Box::new(|| Box::pin(async { String::new() })),
         status: Box::new(move || status.clone()),
         collect: Box::new(|| Box::pin(std::future::pending())),
         actions,

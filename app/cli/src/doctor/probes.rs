@@ -13,11 +13,13 @@ use meridian_admin::{
     overview::{MTU_FIX, etcd_bugs},
 };
 use meridian_conf::Cluster;
+use meridian_delegate::NodeName;
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
 use meridian_installation::Layout;
 use meridian_node::NodeSpec;
 use meridian_runtime::{TaskGroup, connect, unix_ms};
+use meridian_site::Origin;
 use tokio::net::lookup_host;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,9 +38,11 @@ pub(super) async fn probe_paths(spec: &NodeSpec, is_stopped: bool) -> Vec<Findin
         Layout::Gateway(_) => Level::Warning,
         Layout::Standalone | Layout::Site(_) | Layout::Witness(_) => Level::Critical,
     };
-    let finding = |result| match result {
+    let finding = |(name, result): (NodeName, _)| match result {
         Ok(text) => Check::Ports.ok(text),
-        Err(text) => Check::Ports.finding(level, text, PATH_FIX),
+        Err(text) => Check::Ports
+            .finding(level, text, PATH_FIX)
+            .due_to(Origin::Machine(name.to_string())),
     };
     let results = router.check_paths(!is_stopped).await;
     results.into_iter().map(finding).collect()
@@ -100,9 +104,10 @@ pub(super) async fn probe_hubs(
                 continue;
             }
             Err(error) => {
-                findings.push(hub_error(format!(
-                    "cannot connect to hub {address}: {error}"
-                )));
+                findings.push(hub_error(
+                    region,
+                    format!("cannot connect to hub {address}: {error}"),
+                ));
                 continue;
             }
         };
@@ -126,17 +131,19 @@ pub(super) async fn probe_hubs(
     findings
 }
 
-fn hub_error(message: String) -> Finding {
+fn hub_error(region: &str, message: String) -> Finding {
     if message.contains("certificate") {
         Check::Certificates.error(
             message,
             "Check both clocks, and that `meridian status` lists both machines. A removed machine must join again.",
         )
     } else {
-        Check::Ports.error(
-            message,
-            "Check that the hub runs and that firewalls allow TCP to its port.",
-        )
+        Check::Ports
+            .error(
+                message,
+                "Check that the hub runs and that firewalls allow TCP to its port.",
+            )
+            .due_to(Origin::HubOf(region.to_owned()))
     }
 }
 
@@ -188,13 +195,22 @@ pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Fi
             Err(error) => findings.push(check.error(
                 format!("cannot read from {key}: {error}"),
                 "Check the user and password, and that a majority of the members is running.",
-            )),
+            ).due_to(origin(check, Origin::Site(spec.conf.node.region.clone())))),
         }
     }
     if let (Some(home), Some(mirror)) = (spec.conf.home.as_ref(), spec.conf.mirror.as_ref()) {
         findings.extend(compare_limits(home, &mirror.standby, tasks).await);
     }
     findings
+}
+
+/// Returns `in_site`, unless the check is that of the arbiter.
+fn origin(check: Check, in_site: Origin) -> Origin {
+    if check == Check::Arbiter {
+        Origin::Arbiter
+    } else {
+        in_site
+    }
 }
 
 async fn compare_limits(home: &Cluster, standby: &Cluster, tasks: &TaskGroup) -> Option<Finding> {
@@ -239,10 +255,12 @@ async fn probe_cluster(
                 Ok(_) => {
                     Check::Ports.ok(format!("{url} (a peer port of {key}) accepts connections"))
                 }
-                Err(error) => Check::Ports.warning(
-                    format!("cannot connect to {url} (a peer port of {key}): {error}"),
-                    "Allow TCP to etcd's peer port. Mirroring is slower without it.",
-                ),
+                Err(error) => Check::Ports
+                    .warning(
+                        format!("cannot connect to {url} (a peer port of {key}): {error}"),
+                        "Allow TCP to etcd's peer port. Mirroring is slower without it.",
+                    )
+                    .due_to(Origin::HubOf(spec.conf.node.region.clone())),
             },
         );
     let (statuses, read, members, peer_ports) = tokio::join!(
@@ -272,7 +290,7 @@ async fn probe_cluster(
             Err(error) => findings.push(check.error(
                 format!("cannot query {url} (a member of {key}): {error}"),
                 "Check that this member is running, and check the firewall and the TLS settings.",
-            )),
+            ).due_to(origin(check, Origin::Member(url.to_string())))),
         }
     }
     if let (Check::Arbiter, Ok(members)) = (check, members) {
@@ -297,7 +315,11 @@ fn check_member(
     let mut findings: Vec<_> = status
         .errors
         .iter()
-        .map(|error| check.error(format!("{url} reports: {error}"), fix))
+        .map(|error| {
+            check
+                .error(format!("{url} reports: {error}"), fix)
+                .due_to(origin(check, Origin::Member(url.to_owned())))
+        })
         .collect();
     findings.push(check.ok(format!("{url} responds")));
     findings.push(

@@ -909,7 +909,7 @@ async fn check_paths(dir: &Directory, me: &Machine, tasks: &TaskGroup) -> Result
         .check_paths(is_listening)
         .await
         .into_iter()
-        .filter_map(Result::err)
+        .filter_map(|(_, result)| result.err())
     {
         show_warning(&format!(
             "{problem}. {PATH_FIX} `meridian doctor` repeats this test."

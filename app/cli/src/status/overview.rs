@@ -7,7 +7,7 @@ use meridian_admin::{
     overview::{Node, Overview, Region, Verdict, ago, duration},
 };
 
-use crate::doctor::{advice, headline};
+use crate::doctor::advice;
 
 const MOVES_SHOWN: usize = 5;
 const SPARKLINE_WIDTH: usize = 40;
@@ -22,7 +22,7 @@ pub(super) fn verdict(verdict: &Verdict, width: usize) -> Vec<String> {
     lines
 }
 
-/// One line for each machine, and what needs attention.
+/// One line for each machine and each etcd cluster, the backup, and what needs attention.
 pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
     let machines = overview.regions.iter().flat_map(|region| {
         region
@@ -34,13 +34,49 @@ pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
         ["MACHINE", "ROLE", "ADDRESS", "STATE", "REVISION", "VERSION"],
         machines,
     );
+    let header = ["ETCD", "MEMBERS", "LEADER", "DATABASE", "FREE DISK"];
+    lines.extend(table(header, overview.regions.iter().filter_map(etcd_row)));
+    let backup = overview.backup.iter().map(|it| {
+        [with_symbol(
+            it.level,
+            &format!("{}: {} ({})", it.label, it.value, it.detail),
+        )]
+    });
+    lines.extend(table([""], backup));
     let findings = overview.attention.iter().flat_map(|finding| {
-        let text = wrap(&with_symbol(finding.level, &headline(finding)), width);
-        let fix = advice(finding).map(|advice| wrap(&format!("  {advice}"), width));
-        text.into_iter().chain(fix.unwrap_or_default())
+        let mut texts = vec![with_symbol(finding.level, &finding.headline())];
+        texts.extend(
+            finding
+                .consequences
+                .iter()
+                .map(|text| format!("  - {text}")),
+        );
+        texts.extend(advice(finding).map(|advice| format!("  {advice}")));
+        texts.into_iter().flat_map(|text| wrap(&text, width))
     });
     lines.extend(table(["NEEDS ATTENTION"], findings.map(|line| [line])));
     lines
+}
+
+fn etcd_row(region: &Region) -> Option<[String; 5]> {
+    let etcd = region.etcd.as_ref()?;
+    let healthy = etcd
+        .members
+        .iter()
+        .filter(|member| member.is_healthy)
+        .count();
+    let leader = etcd.members.iter().find(|member| member.is_leader);
+    let size = |bytes: Option<u64>| cell(bytes.map(indicatif::HumanBytes));
+    let quota = etcd
+        .quota_bytes
+        .map(|bytes| format!(" of {}", size(Some(bytes))));
+    Some([
+        region.name.clone(),
+        format!("{healthy} of {} healthy", etcd.members.len()),
+        cell(leader.map(|member| &member.name)),
+        size(etcd.database_bytes) + &quota.unwrap_or_default(),
+        size(etcd.free_disk_bytes),
+    ])
 }
 
 fn machine_row(region: &Region, node: &Node) -> [String; 6] {
@@ -99,6 +135,7 @@ pub(super) fn details(overview: &Overview) -> Vec<String> {
     let moves = overview.moves.iter().take(MOVES_SHOWN).map(|one| {
         let time = cell(one.at_unix.map(|time| ago(time, overview.generated_unix)));
         [
+            cell(one.number),
             with_symbol(one.level, &one.kind),
             cell(one.from.as_ref()),
             one.to.clone(),
@@ -106,7 +143,10 @@ pub(super) fn details(overview: &Overview) -> Vec<String> {
             one.result.clone(),
         ]
     });
-    lines.extend(table(["MOVE", "FROM", "TO", "TIME", "RESULT"], moves));
+    lines.extend(table(
+        ["MOVE", "KIND", "FROM", "TO", "TIME", "RESULT"],
+        moves,
+    ));
     let nodes = regions.iter().flat_map(|region| &region.nodes).map(|node| {
         let staleness = amount(node.staleness_ms.map(|ms| ms as f64), Unit::Milliseconds);
         [node.name.clone(), staleness, node.role.clone()]

@@ -18,8 +18,12 @@ meridian_runtime::declare_metrics! {
     Gauge BUILD_INFO = "meridian_build_info" { version };
     /// 1 if `/readyz` succeeds.
     Gauge READY = "meridian_ready";
-    /// Number of problems that `meridian status` lists for this node.
+    /// Number of problems that this node reports.
     Gauge PROBLEMS = "meridian_problems";
+    /// Number of those problems that the loss of another machine could not explain.
+    Gauge LOCAL_PROBLEMS = "meridian_local_problems";
+    /// On a hub, 1 if a site's machine or a witness is in contact with it; NaN after that machine's removal.
+    Gauge MACHINE_UP = "meridian_machine_up" { peer_region, peer_node };
     /// 1 if the home responds to this node's linearizable reads.
     Gauge HOME_AVAILABLE = "meridian_home_available";
     /// The newest epoch that this node has seen. It increases when the home moves.
@@ -60,7 +64,10 @@ meridian_runtime::declare_metrics! {
 /// Sets the metrics that a witness has too.
 pub(crate) fn publish_health(status: &NodeStatus) {
     gauge!(BUILD_INFO, "version" => status.version.clone()).set(1.0);
+    let problems = status.find_problems();
+    let local = problems.iter().filter(|problem| problem.origin.is_none());
     set(&[
+        (LOCAL_PROBLEMS, local.count() as f64),
         (READY, status.ready.into()),
         (PROBLEMS, status.problems.len() as f64),
     ]);
@@ -103,6 +110,26 @@ fn publish_members(cluster: &HomeStatus) {
             .iter()
             .filter(|member| member.healthy == is_healthy);
         gauge!(MEMBERS, "state" => state).set(members.count() as f64);
+    }
+}
+
+/// Stores the machines of the last scrape, so that a removed one does not stay down.
+#[derive(Default)]
+pub(crate) struct MachineGauges(Mutex<Vec<String>>);
+
+impl MachineGauges {
+    pub(crate) fn publish(&self, status: &NodeStatus) {
+        let mut last = self.0.lock();
+        for name in last.iter().chain(status.contacts.keys()) {
+            let (region, node) = name.split_once('/').unwrap_or_default();
+            let value = status
+                .contacts
+                .get(name)
+                .map_or(f64::NAN, |is_up| f64::from(*is_up));
+            gauge!(MACHINE_UP, "peer_region" => region.to_owned(), "peer_node" => node.to_owned())
+                .set(value);
+        }
+        *last = status.contacts.keys().cloned().collect();
     }
 }
 

@@ -81,6 +81,9 @@ pub struct Topology {
     /// Number of write pauses and rollbacks in this epoch. Used to order the epoch's records.
     #[serde(default)]
     pub turn: u64,
+    /// How often the home has moved, or was recovered or restored. It is for people, and decides nothing.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub moves: u64,
     /// The most recent epochs in ascending order, including this one.
     pub succession: Vec<EpochEntry>,
     /// The hubs (host:port) of every region that can be home.
@@ -95,6 +98,10 @@ pub struct Topology {
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Box<Signature>>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Identifies one write of an etcd key. The default matches no write.
@@ -182,6 +189,7 @@ impl Topology {
             cluster_id,
             phase: Phase::Open,
             turn: 0,
+            moves: 0,
             succession: Vec::new(),
             sites,
             site_slots: Vec::new(),
@@ -225,6 +233,7 @@ impl Topology {
             base: base.get(),
             phase: Phase::Open,
             turn: 0,
+            moves: self.moves.saturating_add(1),
             ..self.unsigned()
         };
         next.succession.push(next.entry(lossy));
@@ -239,8 +248,11 @@ impl Topology {
     /// The preceding epoch number is listed as beginning after `shared`, although no home ever serves it. Every other
     /// cluster and replica therefore diverges there.
     pub fn restored_at(&self, epoch: Epoch, home: &str, shared: Revision, base: Revision) -> Self {
-        self.successor_at(epoch.previous(), home, shared.next().min(base), false)
-            .successor_at(epoch, home, base, true)
+        let marker = self.successor_at(epoch.previous(), home, shared.next().min(base), false);
+        Self {
+            moves: marker.moves,
+            ..marker.successor_at(epoch, home, base, true)
+        }
     }
 
     /// Sets [`EpochEntry::synchronous`] for this epoch.
@@ -615,6 +627,14 @@ mod tests {
         assert!(fenced.leads("ap") && !fenced.leads("us"));
         let handed = fenced.with_phase(Phase::HandedOver { to: to(), id: to() });
         assert!(!handed.leads("ap") && !handed.leads("us"));
+    }
+
+    #[test]
+    fn each_move_and_each_restore_counts_once() {
+        let base = Revision::new(90);
+        let moved = record().successor("us", base, true);
+        let restored = moved.restored_at(Epoch::new(30_100), "us", base, base.next());
+        assert_eq!([moved.moves, restored.moves], [2, 3]);
     }
 
     #[test]

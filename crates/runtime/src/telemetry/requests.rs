@@ -45,6 +45,8 @@ pub static DNS: ProtocolStats = ProtocolStats::new("dns");
 /// ZooKeeper's client protocol.
 pub static ZOOKEEPER: ProtocolStats = ProtocolStats::new("zookeeper");
 
+static PROTOCOLS: [&ProtocolStats; 4] = [&ETCD, &CONSUL, &DNS, &ZOOKEEPER];
+
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
@@ -171,11 +173,63 @@ impl Drop for RequestTimer {
     }
 }
 
+/// The requests of all protocols that have ended in this process.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestTotals {
+    /// Those that the service has failed, or that their clients have given up.
+    pub failures: u64,
+    buckets: [u64; BUCKETS_SECONDS.len() + 1],
+}
+
+impl RequestTotals {
+    /// Reads the counters.
+    pub fn now() -> Self {
+        let mut totals = Self::default();
+        for protocol in PROTOCOLS {
+            for (_, stats) in protocol.methods.iter().map_while(OnceLock::get) {
+                totals.add(stats);
+            }
+        }
+        totals
+    }
+
+    fn add(&mut self, stats: &MethodStats) {
+        for (_, outcome, count) in stats.codes.iter().map_while(OnceLock::get) {
+            if matches!(
+                outcome,
+                RequestOutcome::ServerError | RequestOutcome::Canceled
+            ) {
+                self.failures += count.load(Relaxed);
+            }
+        }
+        for (total, bucket) in self.buckets.iter_mut().zip(&stats.buckets) {
+            *total += bucket.load(Relaxed);
+        }
+    }
+
+    /// Returns the 99th percentile of the latency since `earlier`, in seconds, unless there was no request. It is rounded up
+    /// to a bucket of the histogram, and is at most 10.
+    pub fn p99_seconds_since(&self, earlier: &Self) -> Option<f64> {
+        let pairs = self.buckets.iter().zip(earlier.buckets);
+        let mut counts = pairs.map(|(now, before)| now.saturating_sub(before));
+        let all: u64 = counts.clone().sum();
+        let mut faster = 0;
+        let index = counts.position(|count| {
+            faster += count;
+            count > 0 && faster * 100 >= all * 99
+        })?;
+        BUCKETS_SECONDS
+            .get(index)
+            .or(BUCKETS_SECONDS.last())
+            .copied()
+    }
+}
+
 /// Returns both metrics as Prometheus text, with `labels` on every sample.
 pub(super) fn render(labels: &str) -> String {
     let mut counts = METRICS[0].header();
     let mut durations = METRICS[1].header();
-    for protocol in [&ETCD, &CONSUL, &DNS, &ZOOKEEPER] {
+    for protocol in PROTOCOLS {
         protocol.render(labels, &mut counts, &mut durations);
     }
     format!("{counts}\n{durations}\n")
@@ -186,6 +240,19 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn percentile_counts_only_the_requests_of_the_interval() {
+        let mut earlier = RequestTotals::default();
+        earlier.buckets[17] = 500;
+        let mut now = earlier;
+        assert_eq!(now.p99_seconds_since(&earlier), None);
+        now.buckets[4] += 99;
+        now.buckets[17] += 1;
+        assert_eq!(now.p99_seconds_since(&earlier), Some(0.001));
+        now.buckets[17] += 1;
+        assert_eq!(now.p99_seconds_since(&earlier), Some(10.0));
+    }
 
     #[test]
     fn abandoned_request_is_canceled_unless_it_waits_by_design() {

@@ -146,13 +146,28 @@ impl Router {
     }
 
     /// Tests the direct path to each hub and witness, and from it if this machine `is_listening`. Describes each result.
-    pub async fn check_paths(&self, is_listening: bool) -> Vec<Result<String, String>> {
+    pub async fn check_paths(&self, is_listening: bool) -> Vec<(NodeName, Result<String, String>)> {
         let Some(routes) = self.routes() else {
             return Vec::new();
         };
         let tests_return = is_listening && routes.me.kind != PeerKind::Gateway;
         let peers = routes.others.iter().filter(|peer| has_open_port(peer));
-        join_all(peers.map(|peer| check_path(&routes, peer, tests_return))).await
+        let checks = peers
+            .clone()
+            .map(|peer| check_path(&routes, peer, tests_return));
+        let results = join_all(checks).await;
+        peers.map(|peer| peer.name.clone()).zip(results).collect()
+    }
+
+    /// Whether the hub or witness `name` responds on the direct path.
+    pub async fn reaches(&self, name: &NodeName) -> bool {
+        let Some(routes) = self.routes() else {
+            return false;
+        };
+        let Some(peer) = routes.others.iter().find(|peer| peer.name == *name) else {
+            return false;
+        };
+        check_path(&routes, peer, false).await.is_ok()
     }
 
     pub(crate) fn target(&self, address: &str, service: Service) -> Option<Target> {

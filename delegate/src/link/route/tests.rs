@@ -281,7 +281,7 @@ async fn check_names_the_direction_and_the_address_that_fail() {
     machines.peers[HOME].site_address = Some(closed.clone());
     machines.publish();
     let results = machines.routers[HOME].check_paths(true).await;
-    let [Ok(_), Err(back), Err(forth)] = &results[..] else {
+    let [(_, Ok(_)), (_, Err(back)), (_, Err(forth))] = &results[..] else {
         panic!("{results:?}");
     };
     assert_eq!(

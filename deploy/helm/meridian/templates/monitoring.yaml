@@ -13,7 +13,12 @@ spec:
       {{- include "meridian.selector" (list $) | nindent 6 }}
       meridian/metrics: "true"
   endpoints:
-    - {port: metrics, interval: 15s, honorLabels: true}
+    - port: metrics
+      interval: 15s
+      honorLabels: true
+      # etcd's rules expect one job for each cluster.
+      metricRelabelings:
+        - {sourceLabels: [etcd_cluster], regex: (.+), targetLabel: job, replacement: etcd-$1}
 {{- end }}
 {{- if .rules }}
 ---

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use meridian_site::Origin;
 use tokio::time::Instant;
 
 use super::plan::{Facts, Planner, Step, has_work};
@@ -95,6 +96,10 @@ impl Duty for Arbiter {
 
     fn subject(&self) -> &'static str {
         "cannot change the arbiter"
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(Origin::Arbiter)
     }
 
     async fn observe(&mut self) -> Result<Option<Facts>> {

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use futures_util::future::{OptionFuture, join_all};
 use meridian_home::cluster::MemberInfo;
 use meridian_runtime::address::HostPort;
+use meridian_site::Origin as ProblemOrigin;
 use tokio::{sync::watch, time::Instant};
 
 use super::plan::{
@@ -51,6 +52,27 @@ impl Duty for Member {
         match self.kind {
             Kind::Site => "this node's site etcd member",
             Kind::Arbiter => "this node's arbiter etcd member",
+        }
+    }
+
+    fn origin(&self) -> Option<ProblemOrigin> {
+        let state = *self.driver.member_state(self.kind).borrow();
+        let config = self.configs.borrow().get(self.kind)?.clone();
+        let waits_for_others = state.is_running
+            && !state.has_ended
+            && state.lacks_peers_since.is_some()
+            && !config.others.is_empty();
+        match self.kind {
+            // The problem is one of maintenance.
+            _ if state.is_voting => None,
+            Kind::Arbiter => Some(ProblemOrigin::Arbiter),
+            Kind::Site if waits_for_others => {
+                Some(ProblemOrigin::Site(self.driver.local.me.region.clone()))
+            }
+            Kind::Site => Some(ProblemOrigin::Member(format!(
+                "https://{}",
+                config.launch.client
+            ))),
         }
     }
 

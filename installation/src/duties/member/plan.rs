@@ -337,6 +337,9 @@ impl Planner {
                     via: facts.quorum.iter().map(|(via, _)| via.clone()).collect(),
                 })
             }
+            Some(_) if matches!(facts.process, ProcessState::Silent) => Next::wait(
+                "it is starting, or does not respond. If that lasts, check its disk and restart this node",
+            ),
             Some(_) => Next::wait("it is catching up"),
         }
     }
@@ -344,7 +347,7 @@ impl Planner {
     fn without_quorum(&self, problem: &str, kind: Kind, now: Instant) -> Next<Step> {
         let place = match kind {
             Kind::Site => "here",
-            Kind::Arbiter => "on the machine that `meridian status` names",
+            Kind::Arbiter => "at the home, or at another site if that is lost too",
         };
         let advice = format!("If most members are lost for good, run `meridian recover` {place}");
         Next::Wait(self.describe(problem, &advice, now))

@@ -45,7 +45,7 @@ impl Driver {
                     .await
             }
             Ok(End::Reached(Goal::Home(_), epoch)) => {
-                let text = format!("{region} is the home (epoch {epoch})");
+                let text = format!("{region} is the home");
                 report.done(text, Some(epoch), None).await
             }
             Ok(End::Reached(Goal::Standby, epoch)) => {
@@ -134,7 +134,10 @@ impl HubMachine {
                 self.check(*check, &launch, report).await?;
             }
         }
-        let goal = match plan.step(order, &facts)? {
+        let step = plan.step(order, &facts)?;
+        let takes_over = matches!(step, Step::TakeOver(_) | Step::Await(Goal::Home(_)));
+        let _shown = takes_over.then(|| self.driver.takeovers.subscribe());
+        let goal = match step {
             Step::Propose(proposal) => return Ok(End::Proposed(proposal)),
             Step::TakeOver(origin) => Goal::Home(self.take_over(&facts, origin).await?),
             Step::Rebuild => self.rebuild(&facts.record).await.map(|()| Goal::Standby)?,
@@ -286,7 +289,13 @@ impl HubMachine {
                     // A thief may have changed the hubs' password.
                     let _ = self.restore_login().await;
                     let mut parts = vec![format!("still {activity}")];
-                    parts.extend(self.driver.problems.lock().values().cloned());
+                    parts.extend(
+                        self.driver
+                            .problems
+                            .lock()
+                            .values()
+                            .map(|it| it.text.clone()),
+                    );
                     report.note(MoveStep::TakeOver, parts.join("; ")).await;
                 }
                 WaitStep::Poll => {}

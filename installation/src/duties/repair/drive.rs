@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use meridian_site::Comparison;
+use meridian_site::{Comparison, Origin};
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -42,6 +42,10 @@ impl Duty for Repair {
 
     fn subject(&self) -> &'static str {
         "the repair of this site waits"
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(Origin::Home)
     }
 
     async fn observe(&mut self) -> Result<Option<Facts>> {
@@ -219,6 +223,7 @@ impl Repair {
 
     fn report(&self, activity: &str) {
         let text = format!("this site is being repaired: {activity}");
-        self.driver.report(self.subject(), text);
+        self.driver
+            .report(self.subject(), Origin::Repair.problem(text));
     }
 }

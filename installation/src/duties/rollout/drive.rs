@@ -6,6 +6,7 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use meridian_runtime::TaskGroup;
+use meridian_site::{Origin, Problem};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},
@@ -47,6 +48,7 @@ impl Driver {
             editor: self.open_editor(node),
             planner: Planner::new(Instant::now()),
             last_check: None,
+            is_waiting: false,
             digest: 0,
             enforced: 0,
             must_restart: must_restart.clone(),
@@ -81,6 +83,8 @@ struct Rollout {
     overrides: BTreeMap<String, String>,
     planner: Planner,
     last_check: Option<Check>,
+    /// Whether the machine waits for its turn.
+    is_waiting: bool,
     must_restart: Arc<Notify>,
 }
 
@@ -100,6 +104,11 @@ impl Duty for Rollout {
 
     fn subject(&self) -> &'static str {
         "settings"
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        let missing = self.planner.missing_machine().filter(|_| self.is_waiting);
+        missing.map(|id| Origin::Machine(id.to_owned()))
     }
 
     async fn observe(&mut self) -> Result<Facts> {
@@ -141,6 +150,7 @@ impl Duty for Rollout {
 
     fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
         let (progress, next) = self.planner.next(facts, now);
+        self.is_waiting = matches!(progress, RolloutProgress::Waiting(_));
         self.driver.exchange.publish(self.report(progress, facts));
         next
     }
@@ -244,7 +254,7 @@ impl Rollout {
     fn health(&self) -> Health {
         const FLAGS: &str = "etcd.flags";
         if self.applied.is_trying(FLAGS) && self.driver.site_member.borrow().has_ended {
-            let problems = self.driver.problems().join("; ");
+            let problems = Problem::join(&self.driver.problems());
             return Health::Broken(format!("etcd ends with these {FLAGS}: {problems}"));
         }
         self.driver.health(self.editor.node.health())

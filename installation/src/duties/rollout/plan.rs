@@ -175,6 +175,14 @@ impl Planner {
         self.is_login_unconfirmed
     }
 
+    /// The silent machine for which this one has last had to wait.
+    pub(crate) fn missing_machine(&self) -> Option<&str> {
+        match &self.refusal {
+            TurnRefusal::Unreachable(id) => Some(id),
+            _ => None,
+        }
+    }
+
     pub(crate) fn may_ask_for_turn(&self, facts: &Facts) -> bool {
         self.turn.is_none()
             && facts.health.is_serving()

@@ -94,7 +94,7 @@ impl Reports {
     }
 
     /// Returns the report of a machine that runs or is restarting.
-    fn of(&self, machine: &Machine, now: Instant) -> Option<&MachineReport> {
+    pub(crate) fn of(&self, machine: &Machine, now: Instant) -> Option<&MachineReport> {
         let received = self.all.get(&machine.id().to_string())?;
         let limit = match received.report.progress {
             RolloutProgress::Restarting => RESTART_TIMEOUT,
@@ -110,7 +110,7 @@ impl Reports {
         received.is_some_and(|it| it.open_requests > 0 || now - it.last_request < SETTLE_TIME)
     }
 
-    fn progress(&self, machine: &Machine, at: Situation<'_>) -> RolloutProgress {
+    pub(crate) fn progress(&self, machine: &Machine, at: Situation<'_>) -> RolloutProgress {
         match self.of(machine, at.now) {
             None => RolloutProgress::Unreachable,
             Some(report) if report.progress == RolloutProgress::Restarting => {

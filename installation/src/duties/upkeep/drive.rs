@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use meridian_home::Durability;
 use meridian_revlog::Epoch;
+use meridian_site::Origin;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -228,6 +229,10 @@ impl Duty for RecordUpkeep {
 
     fn subject(&self) -> &'static str {
         "cannot change the installation record"
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(Origin::Home)
     }
 
     async fn observe(&mut self) -> Result<RecordFacts> {

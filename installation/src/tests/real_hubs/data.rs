@@ -195,6 +195,22 @@ impl Client {
 
 #[async_trait]
 impl Home for Client {
+    fn describe(&self) -> meridian_home::HomeStatus {
+        let state = self.env.state.lock();
+        let endpoint = meridian_home::EndpointStatus {
+            url: format!("https://{}", state.hosts[self.host].machine.host),
+            version: None,
+            revision: None,
+            healthy: state.voting(self.host, self.kind).is_some(),
+            last_error: None,
+            warning: None,
+        };
+        meridian_home::HomeStatus {
+            endpoints: vec![endpoint],
+            ..Default::default()
+        }
+    }
+
     fn generation(&self) -> u64 {
         self.connections()
     }

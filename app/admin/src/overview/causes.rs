@@ -1,0 +1,526 @@
+//! Finds what has failed, and lists the findings that follow from it as its consequences (decision 0046).
+
+use std::collections::BTreeSet;
+
+use meridian_site::{Origin, Stage};
+
+use super::{
+    findings::{DOCTOR, LOST, SETTLE_SECONDS},
+    installation::{HomeState, Installation},
+    recovery::{has_quorum, is_arbiter_lost},
+};
+use crate::{
+    Check, Finding, Level, ListedMachine, Observation, Rollout, observation::NOT_CONNECTED,
+};
+
+const NAMES_MAX: usize = 8;
+const CONSEQUENCES_MAX: usize = 12;
+
+/// A failure, and the parts of the installation that it stops.
+struct Cause {
+    finding: Finding,
+    /// Findings with these origins only describe the failure in other words.
+    restated_by: BTreeSet<Origin>,
+    /// Findings with these origins follow from it.
+    explains: BTreeSet<Origin>,
+    /// Whether it has taken the command of some advice.
+    is_advised: bool,
+}
+
+/// Returns the causes, followed by the `advice` and the `findings` that none of them explains.
+pub(super) fn group(
+    installation: &Installation<'_>,
+    mut advice: Vec<Finding>,
+    mut findings: Vec<Finding>,
+) -> Vec<Finding> {
+    let observation = installation.observation;
+    let (gateways, essential): (Vec<_>, Vec<_>) = silent_machines(observation)
+        .into_iter()
+        .partition(|one| one.role == "gateway");
+    let mut known = [essential, gateways]
+        .into_iter()
+        .filter_map(|machines| Cause::of_loss(installation, &machines))
+        .chain(Cause::of_rollout(installation));
+    let mut causes = Vec::from_iter(take_recovery(observation, &mut advice, &mut findings));
+    // A full home is more urgent than the warnings that lead up to it.
+    let write_problem = installation.write_problem();
+    findings.sort_by_key(|finding| Some(&finding.text) != write_problem.as_ref());
+    while let Some(mut cause) = known
+        .next()
+        .or_else(|| Cause::take_from(installation, &mut findings))
+        .or_else(|| Cause::of_arbiter(installation, &mut findings))
+    {
+        advice.retain(|advice| !cause.take_advice(advice));
+        findings.retain(|finding| !cause.take_finding(observation, finding));
+        causes.push(cause.finding);
+    }
+    [causes, advice, findings].concat()
+}
+
+/// A recovery or a restore replaces the clusters of all sites. Meanwhile their advice would start a second one.
+fn take_recovery(
+    observation: &Observation,
+    advice: &mut Vec<Finding>,
+    findings: &mut Vec<Finding>,
+) -> Option<Finding> {
+    let hub = observation.trusted().find(|hub| hub.status.is_recovering)?;
+    advice.clear();
+    let of_sites = observation
+        .responding()
+        .filter_map(|node| node.site())
+        .flat_map(|site| &site.problems);
+    let of_sites: BTreeSet<_> = of_sites.map(|problem| &problem.text).collect();
+    findings.retain(|finding| finding.origin.is_none() && !of_sites.contains(&finding.text));
+    let text = format!("a recovery or a restore is making {} the home", hub.region);
+    let found = Check::Health.warning(text, "The command that has started it shows its progress.");
+    Some(Finding {
+        consequences: vec!["writes and the other sites wait for it".to_owned()],
+        ..found.about(&hub.name)
+    })
+}
+
+impl Cause {
+    fn new(finding: Finding) -> Self {
+        Self {
+            finding,
+            restated_by: BTreeSet::new(),
+            explains: BTreeSet::new(),
+            is_advised: false,
+        }
+    }
+
+    /// Machines that are lost together are one cause, because a quorum depends on all of them.
+    fn of_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Option<Self> {
+        let observation = installation.observation;
+        let mut cause = Self::new(describe_loss(installation, lost)?);
+        cause
+            .restated_by
+            .extend(lost.iter().map(|one| Origin::Machine(one.name.clone())));
+        let hubs = || lost.iter().filter(|one| one.role == "site");
+        for region in hubs().map(|hub| &hub.region).collect::<BTreeSet<_>>() {
+            let all = observation
+                .machines
+                .iter()
+                .filter(|one| one.role == "site" && one.region == *region && one.has_started)
+                .count();
+            let running = all.saturating_sub(hubs().filter(|hub| hub.region == *region).count());
+            let is_stopped = !has_working_hub(observation, region);
+            if all > 1 && is_stopped && running * 2 <= all {
+                let task = if installation.home == Some(region) {
+                    "serve"
+                } else {
+                    "take over"
+                };
+                cause.add_consequence(format!(
+                    "{region} has {running} of its {all} machines, so it cannot {task}"
+                ));
+                cause.restated_by.insert(Origin::Site(region.clone()));
+            } else if all > 1 {
+                cause.add_consequence(format!("{region} has {running} of its {all} machines"));
+            }
+            cause.restated_by.insert(Origin::HubOf(region.clone()));
+            let is_on_lost = |url: &&str| {
+                observation
+                    .machine_at(region, url)
+                    .is_some_and(|at| hubs().any(|hub| hub.name == at.name))
+            };
+            let members = member_urls(observation, region).filter(is_on_lost);
+            cause
+                .restated_by
+                .extend(members.map(|url| Origin::Member(url.to_owned())));
+            if is_stopped {
+                cause.stop_site(installation, region);
+            }
+        }
+        if explains_arbiter(installation, lost) {
+            cause.explains.insert(Origin::Arbiter);
+        }
+        let mut home_hubs = installation
+            .home_hubs()
+            .filter(|(hub, _)| hub.missing.is_none());
+        let lacks_lease = home_hubs.any(|(_, site)| site.failover.lease_seconds == Some(0.0));
+        if lacks_lease && lost.iter().any(|one| one.in_arbiter) {
+            cause.explains.insert(Origin::Home);
+        }
+        if cause.explains.contains(&Origin::Standbys) && is_moving(installation) {
+            cause.explain_move(installation);
+        }
+        Some(cause)
+    }
+
+    /// The restart of a hub can move the home, and outlasts its silence.
+    fn of_rollout(installation: &Installation<'_>) -> Option<Self> {
+        let rollout = rollout(installation.observation)?;
+        let mut cause = Self::new(describe_rollout(rollout));
+        let machines = installation.observation.machines.iter();
+        for hub in
+            machines.filter(|one| one.role == "site" && rollout.restarting.contains(&one.name))
+        {
+            cause.finding.level = Level::Warning;
+            cause.restated_by.insert(Origin::HubOf(hub.region.clone()));
+            cause.explains.insert(Origin::Arbiter);
+            cause.stop_site(installation, &hub.region);
+            cause.explain_move(installation);
+        }
+        Some(cause)
+    }
+
+    /// Removes a hub's finding about the arbiter. Returns the member that has failed as a cause, or else that finding.
+    fn of_arbiter(installation: &Installation<'_>, findings: &mut Vec<Finding>) -> Option<Self> {
+        let observation = installation.observation;
+        // Without a quorum, every member reports a problem.
+        let has_quorum = !is_arbiter_lost(installation);
+        let candidates = findings.iter().enumerate().filter_map(|(index, finding)| {
+            let hub = observation
+                .node(finding.nodes.first()?)
+                .filter(|node| node.site().is_some())?;
+            let is_own = hub
+                .status
+                .repairs
+                .iter()
+                .any(|own| own.text == finding.text);
+            (finding.origin == Some(Origin::Arbiter)).then_some((
+                is_own != has_quorum,
+                index,
+                is_own,
+            ))
+        });
+        let (_, index, is_own) = candidates.min()?;
+        let witness = observation
+            .trusted()
+            .find_map(|hub| hub.status.unready_witnesses.first());
+        let mut cause = Self::new(match witness.filter(|_| has_quorum && !is_own) {
+            Some(name) => {
+                let fix = "Read the log of that witness, and restart it.";
+                Check::Arbiter
+                    .error("its member of the arbiter does not work", fix)
+                    .about(name)
+            }
+            None => findings.remove(index),
+        });
+        cause.is_advised = has_quorum && (is_own || witness.is_some());
+        cause.explains.insert(Origin::Arbiter);
+        Some(cause)
+    }
+
+    fn explain_move(&mut self, installation: &Installation<'_>) {
+        let sites = installation.sites.iter().chain(&installation.home);
+        self.explains
+            .extend(sites.map(|region| Origin::Site((*region).to_owned())));
+        self.explains.insert(Origin::Home);
+    }
+
+    /// Removes a repair or a failed etcd member from the findings of the hubs, and returns it as a cause.
+    fn take_from(installation: &Installation<'_>, findings: &mut Vec<Finding>) -> Option<Self> {
+        let observation = installation.observation;
+        let candidates = findings.iter().enumerate().filter_map(|(index, finding)| {
+            let hub = observation
+                .node(finding.nodes.first()?)
+                .filter(|node| node.site().is_some())?;
+            // A member's own machine knows best why it has failed.
+            let rank = match &finding.origin {
+                Some(Origin::Repair) => 0,
+                Some(Origin::Member(_))
+                    if hub
+                        .status
+                        .repairs
+                        .iter()
+                        .any(|own| own.text == finding.text) =>
+                {
+                    1
+                }
+                Some(Origin::Member(url))
+                    if member_urls(observation, &hub.region).any(|own| own == url) =>
+                {
+                    2
+                }
+                _ => return None,
+            };
+            Some((rank, index, &hub.region))
+        });
+        let (_, index, region) = candidates.min()?;
+        let mut cause = Self::new(findings.remove(index));
+        if let Some(Origin::Member(url)) = cause.finding.origin.take() {
+            let machine = observation.machine_at(region, &url);
+            cause.finding.nodes = vec![machine.map_or(region, |one| &one.name).clone()];
+            cause.restated_by.insert(Origin::Member(url));
+            // That machine's hub uses no other member.
+            let of_site = Some(Origin::Site(region.clone()));
+            findings.retain(|other| other.nodes != cause.finding.nodes || other.origin != of_site);
+            if !has_working_hub(observation, region) {
+                cause.stop_site(installation, region);
+            }
+        } else {
+            cause.finding.level = Level::Warning;
+            cause.finding.fix = Some("This ends by itself.".to_owned());
+            cause.is_advised = true;
+            cause.stop_site(installation, region);
+        }
+        Some(cause)
+    }
+
+    fn stop_site(&mut self, installation: &Installation<'_>, region: &str) {
+        self.explains.insert(Origin::Site(region.to_owned()));
+        let members = member_urls(installation.observation, region);
+        self.explains
+            .extend(members.map(|url| Origin::Member(url.to_owned())));
+        self.explains.insert(Origin::Standbys);
+        if installation.home.is_none_or(|home| home == region) || installation.needs_standby() {
+            self.explains.insert(Origin::Home);
+        }
+    }
+
+    /// Returns whether `advice` is about this cause. The first that changes something becomes its command.
+    fn take_advice(&mut self, advice: &Finding) -> bool {
+        if !is_among(advice, &self.explains) {
+            return false;
+        }
+        let is_useful = advice.command.as_deref() != Some(DOCTOR) || self.finding.command.is_none();
+        if is_useful && !self.is_advised {
+            self.is_advised = true;
+            self.finding.fix = Some(advice.text.clone());
+            self.finding.command.clone_from(&advice.command);
+            self.finding.run_on.clone_from(&advice.run_on);
+            self.finding.help.clone_from(&advice.help);
+        }
+        true
+    }
+
+    /// Returns whether this cause covers `finding`.
+    fn take_finding(&mut self, observation: &Observation, finding: &Finding) -> bool {
+        if is_among(finding, &self.restated_by)
+            || (is_among(finding, &self.explains) && finding.text == self.finding.text)
+        {
+            return true;
+        }
+        if !is_among(finding, &self.explains) {
+            return false;
+        }
+        // A gateway could put any words here.
+        if let Some(node) = observation
+            .trusted()
+            .find(|node| finding.nodes.contains(&node.name))
+        {
+            let text = finding.text.split(". ").next().unwrap_or_default();
+            let is_about_own_site = finding.origin == Some(Origin::Site(node.region.clone()));
+            self.add_consequence(
+                if node
+                    .status
+                    .repairs
+                    .iter()
+                    .any(|own| own.text == finding.text)
+                {
+                    format!("{}: {text}", node.name)
+                } else if is_about_own_site {
+                    format!("{}: {text}", node.region)
+                } else {
+                    text.to_owned()
+                },
+            );
+        }
+        true
+    }
+
+    fn add_consequence(&mut self, text: String) {
+        let all = &mut self.finding.consequences;
+        if all.len() < CONSEQUENCES_MAX && !all.contains(&text) {
+            all.push(text);
+        }
+    }
+}
+
+/// Whether the home is moving, or has just moved.
+fn is_moving(installation: &Installation<'_>) -> bool {
+    let is_new = installation.home_hubs().any(|(hub, site)| {
+        hub.missing.is_none() && site.stage == Stage::Leading && site.stage_seconds < SETTLE_SECONDS
+    });
+    is_new
+        || matches!(
+            installation.state,
+            HomeState::TakingOver(..) | HomeState::Unconfirmed
+        )
+}
+
+fn explains_arbiter(installation: &Installation<'_>, lost: &[ListedMachine]) -> bool {
+    let seats = |machines: &[ListedMachine]| machines.iter().filter(|one| one.in_arbiter).count();
+    // A lost hub may have given up its seat already, while the next one is still joining.
+    let mut hubs = installation.observation.trusted();
+    let is_unexplained = hubs.all(|hub| hub.status.unready_witnesses.is_empty());
+    let may_have_seat = lost
+        .iter()
+        .any(|one| one.in_arbiter || (one.role == "site" && is_unexplained));
+    may_have_seat
+        && (!is_arbiter_lost(installation)
+            || seats(lost) * 2 >= seats(&installation.observation.machines))
+}
+
+fn is_among(finding: &Finding, origins: &BTreeSet<Origin>) -> bool {
+    finding.level != Level::Ok
+        && finding
+            .origin
+            .as_ref()
+            .is_some_and(|origin| origins.contains(origin))
+}
+
+fn has_working_hub(observation: &Observation, region: &str) -> bool {
+    let nodes = observation
+        .responding()
+        .filter(|node| node.region == region);
+    let mut sites = nodes.filter_map(|node| node.site());
+    sites.any(|site| site.election.is_exclusive && has_quorum(site))
+}
+
+/// The members of a site, as far as its hubs have ever reported them. URLs repeat.
+fn member_urls<'a>(observation: &'a Observation, region: &'a str) -> impl Iterator<Item = &'a str> {
+    let hubs = observation
+        .nodes
+        .iter()
+        .filter(move |node| node.region == region);
+    hubs.filter_map(|hub| Some((hub, hub.site()?)))
+        .flat_map(|(hub, site)| {
+            let own = hub
+                .status
+                .repairs
+                .iter()
+                .filter_map(|problem| match &problem.origin {
+                    Some(Origin::Member(url)) => Some(url.as_str()),
+                    _ => None,
+                });
+            let connected = site.etcd.endpoints.iter().map(|member| &*member.url);
+            connected
+                .chain(site.health.members().map(|(url, _)| url))
+                .chain(own)
+        })
+}
+
+/// Returns the machines that should send a status, and do not.
+fn silent_machines(observation: &Observation) -> Vec<ListedMachine> {
+    let missing = observation
+        .nodes
+        .iter()
+        .filter(|node| node.missing.is_some())
+        .map(|node| {
+            let listed = observation
+                .machines
+                .iter()
+                .find(|one| one.name == node.name);
+            listed.cloned().unwrap_or_else(|| ListedMachine {
+                name: node.name.clone(),
+                region: node.region.clone(),
+                role: if node.site().is_some() {
+                    "site"
+                } else {
+                    "gateway"
+                }
+                .to_owned(),
+                ..ListedMachine::default()
+            })
+        });
+    let unobserved = observation
+        .unobserved()
+        .filter(|(one, runs)| one.has_started && *runs == Some(false));
+    let mut all: Vec<_> = missing
+        .chain(unobserved.map(|(one, _)| one.clone()))
+        .collect();
+    // Gateways are queried through the home's hub, so nothing is known about them without it.
+    all.retain(|one| one.role != "gateway" || observation.incomplete.is_none());
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all
+}
+
+fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Option<Finding> {
+    let observation = installation.observation;
+    let first = lost.iter().min_by_key(|one| one.is_transient)?;
+    let nodes: Vec<_> = lost.iter().map(|one| one.name.clone()).collect();
+    let verb = if lost.len() == 1 { "does" } else { "do" };
+    let mut text = format!("{} {verb} not respond", list(&nodes));
+    if let [name] = &nodes[..]
+        && let Some(reason) = observation
+            .node(name)
+            .and_then(|node| node.missing.as_ref())
+        && reason != NOT_CONNECTED
+    {
+        text += &format!(": {reason}");
+    }
+    let severity = if first.role == "gateway" {
+        Level::Warning
+    } else {
+        Level::Critical
+    };
+    let is_restart = rollout(observation)
+        .is_some_and(|it| nodes.iter().all(|name| it.restarting.contains(name)));
+    let (level, fix, remover) = if is_restart {
+        (
+            Level::Warning,
+            "It has stopped for new settings. Start it if it does not return by itself.",
+            None,
+        )
+    } else if first.is_transient {
+        (
+            Level::Notice,
+            "A gateway with a reusable token is removed by itself after it has stopped.",
+            None,
+        )
+    } else if let Some(hub) = installation
+        .home_hub
+        .filter(|_| installation.is_up() && first.has_started)
+    {
+        (
+            severity,
+            "Start what has stopped, or repair the network path to it. Only if it is lost for good:",
+            Some(hub),
+        )
+    } else {
+        (
+            severity,
+            "Start what has stopped, or repair the network path to it.",
+            None,
+        )
+    };
+    Some(Finding {
+        nodes,
+        names_nodes: true,
+        command: remover.map(|_| format!("meridian remove {}", first.name)),
+        run_on: remover.map(|hub| hub.name.clone()),
+        help: Some(LOST.to_owned()),
+        ..Check::Health.finding(level, text, fix)
+    })
+}
+
+/// Prefers a hub that knows of a restart. One that has just started does not.
+fn rollout(observation: &Observation) -> Option<&Rollout> {
+    let all = observation
+        .trusted()
+        .filter_map(|hub| hub.status.rollout.as_ref());
+    all.max_by_key(|rollout| (!rollout.restarting.is_empty(), rollout.applied))
+}
+
+fn describe_rollout(
+    Rollout {
+        applied,
+        machines,
+        restarting,
+    }: &Rollout,
+) -> Finding {
+    let mut text =
+        format!("a rollout of new settings has reached {applied} of {machines} machines");
+    if !restarting.is_empty() {
+        text += &format!(", and is restarting {}", list(restarting));
+    }
+    Finding {
+        command: Some("meridian config show".to_owned()),
+        ..Check::Health.found(Level::Notice, text)
+    }
+}
+
+fn list(names: &[String]) -> String {
+    match names {
+        _ if names.len() > NAMES_MAX => format!(
+            "{} and {} more",
+            names[..NAMES_MAX].join(", "),
+            names.len() - NAMES_MAX
+        ),
+        [] | [_] => names.concat(),
+        [others @ .., last] => format!("{} and {last}", others.join(", ")),
+    }
+}
