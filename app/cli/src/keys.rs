@@ -183,7 +183,15 @@ impl Target {
                 Line::Progress { done, total } if *done > 0 => {
                     show_note(&format!("{done} of {total} keys"))
                 }
-                Line::Progress { .. } | Line::Key { .. } => {}
+                Line::Progress { .. }
+                | Line::Key { .. }
+                | Line::Current { .. }
+                | Line::Owner { .. }
+                | Line::Lock { .. }
+                | Line::Service { .. }
+                | Line::Query { .. }
+                | Line::Instance(_)
+                | Line::Answer { .. } => {}
                 Line::Failed { why } => bail!("{why}"),
                 Line::End { .. } | Line::Planned { .. } | Line::Done { .. } => last = Some(line),
             }

@@ -1,8 +1,9 @@
-//! `POST /keys` on the admin port: browsing, history and undo. This file decides who may do what (decision 0031).
+//! `POST /keys` on the admin port: browsing, editing, history and undo. This file decides who may do what (decision 0031).
 //!
 //! Only operators get here. One who has the local token is the node's own user, and can read the node's certificate and
 //! passwords anyway. Any other gets what etcd grants to the login in the request, or to a client without one.
 
+mod catalog;
 mod replica;
 mod spaces;
 
@@ -36,6 +37,7 @@ use crate::{config, status::Components};
 
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 1 << 20;
+const LOGGED_KEY_BYTES_MAX: usize = 512;
 
 /// How long a request waits for the home's revision to reach the replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -90,12 +92,18 @@ impl Keys {
             self.node.engine.region(),
             "admin",
         ));
-        let writes = matches!(&request.command, Command::Undo(undo) if undo.confirm.is_some());
+        let writes = matches!(&request.command, Command::Undo(undo) if undo.confirm.is_some())
+            || matches!(request.command, Command::Write(_));
         let verb = match &request.command {
             Command::List { .. } => "list",
             Command::History { .. } => "history",
             Command::Undo(_) if writes => "undo",
             Command::Undo(_) => "plan undo",
+            Command::Get => "get",
+            Command::Write(write) if write.content.is_some() => "put",
+            Command::Write(_) => "delete",
+            Command::Owners => "list owners",
+            Command::Catalog(_) => "read catalog",
         };
         let values = if request.values { " with values" } else { "" };
         let action = format!("{verb} {:?}{values}", request.names).to_lowercase();
@@ -112,7 +120,8 @@ impl Keys {
             |event, outcome: &str| Entry::new(event, &author, (&action, outcome), [&key]).record();
         if writes {
             record(Event::Operator, "Started");
-            tracing::info!(operator = ?author.user, key = ?request.key, "undo started");
+            let key = &request.key[..request.key.floor_char_boundary(LOGGED_KEY_BYTES_MAX)];
+            tracing::info!(operator = ?author.user, ?key, "{verb} started");
         }
         let running = AUTHOR.scope(
             Some(author.clone()),
@@ -220,13 +229,11 @@ impl Keys {
                     .as_deref()
                     .unwrap_or(engine.region())
                     .to_lowercase();
-                Box::new(ConsulKeys(
-                    consul
-                        .as_ref()
-                        .ok_or_else(|| missing("Consul"))?
-                        .store()
-                        .kv(&region),
-                ))
+                let store = consul.as_ref().ok_or_else(|| missing("Consul"))?.store();
+                Box::new(ConsulKeys {
+                    layout: store.kv(&region),
+                    catalog: &store.catalog,
+                })
             }
             Names::Services => Box::new(Services),
             Names::Zookeeper => Box::new(Znodes {
@@ -237,7 +244,10 @@ impl Keys {
         };
 
         // The sources check no permissions, so etcd must allow a read of each range first.
-        let ranges = space.ranges(&selection);
+        let ranges = match request.command {
+            Command::Catalog(_) => catalog::ranges(),
+            _ => space.ranges(&selection),
+        };
         for range in &ranges {
             if !engine.scope().covers(range.span()) {
                 return Err(Error::Denied(format!(
@@ -286,6 +296,15 @@ impl Keys {
             limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
             output,
         };
+        if let (Command::Catalog(view), Names::Services) = (&request.command, request.names) {
+            let store = consul.as_ref().ok_or_else(|| missing("Consul"))?.store();
+            let name = String::from_utf8_lossy(&job.selection.name);
+            let (lines, more) = catalog::read(store, *view, &name, job.limit);
+            for line in lines {
+                job.send(line).await?;
+            }
+            return Ok(Line::End { more });
+        }
         meridian_history::run(&job, &request.command).await
     }
 

@@ -15,7 +15,7 @@ use crate::{
     command::Command,
     journal::Journal,
     jute::{Encode, decode},
-    node::{CONTAINER, Caller, Node, parent_of},
+    node::{CONTAINER, Caller, Node, parent_of, validate_path},
     proto::{Acl, ClientRequest, EventType, Identity, NewNode, Operations, Stat},
     sessions::random_id,
     store::{NODES, Store, Writes},
@@ -52,6 +52,32 @@ impl PastNode {
             data: (!node.null_data).then_some(data),
             node,
         })
+    }
+
+    /// Returns the node `before` with other data, or else a persistent node that anyone may use, as `zkCli` creates it.
+    /// Returns `None` if `path` is not valid.
+    pub fn with_data(path: &str, before: Option<Self>, data: Bytes) -> Option<Self> {
+        validate_path(path).ok()?;
+        let node = match before {
+            Some(before) => before.node,
+            None => Node {
+                acl: acl::resolve(&Acl::world(Acl::ALL), &[]).ok()?,
+                ..Node::default()
+            },
+        };
+        Some(Self {
+            node: Node {
+                null_data: false,
+                ..node
+            },
+            data: Some(data),
+        })
+    }
+
+    /// The id of the session that owns an ephemeral node.
+    pub fn session(&self) -> Option<i64> {
+        self.is_ephemeral()
+            .then_some(self.node.stat.ephemeral_owner)
     }
 
     /// The node's data.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::{
     past::{Past, PastError, Reach, Stamp, Visitor},
-    space::{Edit, Error, Item, Selection, Space, Written, runs},
+    space::{Edit, Error, Item, Ownership, Selection, Space, Written, runs},
 };
 
 /// The prefix of Meridian's own keys.
@@ -153,6 +153,18 @@ impl Space for EtcdKeys {
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
         (self.shows_reserved || !record.key().starts_with(RESERVED))
             .then(|| (record.key().to_vec(), Item::of(record)))
+    }
+
+    /// etcd's locks and elections create the key `NAME/LEASE`. The oldest one wins.
+    fn ownership(&self, name: &[u8], item: &Item) -> Option<Ownership> {
+        let lease = Some(item.lease).filter(|lease| !lease.is_none())?;
+        let lock = name.strip_suffix(format!("/{lease}").as_bytes());
+        Some(Ownership {
+            owner: item.label.clone(),
+            lease,
+            lock: lock.map(|lock| ([lock, b"/"].concat(), item.created.get())),
+            since: item.created,
+        })
     }
 
     fn refusal(&self, Edit { name, .. }: &Edit) -> Option<&'static str> {

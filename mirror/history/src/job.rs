@@ -123,7 +123,8 @@ pub(crate) async fn records(
 }
 
 impl Job<'_> {
-    pub(crate) async fn send(&self, line: Line) -> Result<(), Error> {
+    /// Sends a line. Fails if the client has stopped reading.
+    pub async fn send(&self, line: Line) -> Result<(), Error> {
         let sent = self.output.send_timeout(line, SEND_TIMEOUT).await;
         sent.map_err(|_| Error::Other("the client stopped reading".to_owned()))
     }

@@ -1,12 +1,14 @@
-//! The history of keys, and undo (decision 0031).
+//! Browsing and editing keys, their history, and undo (decision 0031).
 //!
 //! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator. It reads past revisions from a list of [`Past`]
 //! sources, and shows them under the names of a [`Space`]: etcd's keys, Consul's entries or ZooKeeper's nodes.
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
 
+mod edit;
 mod etcd;
 mod job;
 mod look;
+mod owners;
 mod past;
 mod point;
 pub mod protocol;
@@ -18,7 +20,7 @@ pub use job::Job;
 pub use meridian_runtime::audit::Author;
 pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
 pub use point::Point;
-pub use space::{Decoder, Edit, Error, Item, Selection, Space, Written};
+pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
 
 /// Answers a request. Returns its last line, which the caller sends.
 pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {
@@ -28,5 +30,11 @@ pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol:
             look::history(job, since.as_deref(), until.as_deref()).await
         }
         protocol::Command::Undo(request) => undo::run(job, request).await,
+        protocol::Command::Get => edit::get(job).await,
+        protocol::Command::Write(request) => edit::write(job, request).await,
+        protocol::Command::Owners => owners::list(job).await,
+        protocol::Command::Catalog(_) => Err(Error::Other(
+            "names: only services have a catalog".to_owned(),
+        )),
     }
 }

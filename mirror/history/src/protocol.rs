@@ -68,6 +68,69 @@ pub enum Command {
     },
     /// Plans or makes an undo.
     Undo(Undo),
+    /// Reads one key, in order to show or change it.
+    Get,
+    /// Creates, changes or deletes one key.
+    Write(Write),
+    /// Lists the leases or sessions that own keys under the prefix, and the locks there.
+    Owners,
+    /// Reads Consul's catalog. `names` must be [`Names::Services`], and `key` is the name of a service or a query.
+    Catalog(CatalogView),
+}
+
+/// What to read from the catalog.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CatalogView {
+    /// The services and prepared queries whose names start with `key`.
+    Summary,
+    /// The instances of one service in all regions.
+    Service,
+    /// What a prepared query returns in each region.
+    Query,
+}
+
+/// A change of one key, which fails if the key is no longer as the operator has seen it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Write {
+    /// From [`Line::Current`]. `None` if the key must not exist.
+    pub version: Option<String>,
+    /// The new value. `None` deletes the key.
+    pub content: Option<Content>,
+}
+
+/// A whole value as text that a person can edit.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Content {
+    /// The text.
+    pub text: String,
+    /// Whether each line is escaped like a key, because the value has bytes that an editor would hide or change.
+    pub escaped: bool,
+}
+
+/// An instance of a service.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the other names are those of Consul's API")]
+pub struct Instance {
+    pub region: String,
+    pub node: String,
+    pub id: String,
+    /// With the port.
+    pub address: String,
+    pub status: String,
+    /// The names of the first checks that do not pass.
+    pub failing: Vec<String>,
+}
+
+/// How many instances of a service in one region have each status.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names are enough")]
+pub struct Health {
+    pub passing: usize,
+    pub warning: usize,
+    pub critical: usize,
 }
 
 impl Default for Command {
@@ -144,6 +207,46 @@ pub enum Line {
         value: Option<Value>,
     },
     Change(Box<KeyChange>),
+    /// The key that was asked for, if it exists. It has `content` if values were requested and it is small enough.
+    Current {
+        version: String,
+        value: Value,
+        content: Option<Content>,
+    },
+    /// A lease or a session, with the first of its `count` keys. `ttl` has the remaining and the granted seconds.
+    Owner {
+        owner: String,
+        ttl: Option<(i64, i64)>,
+        keys: Vec<String>,
+        count: usize,
+    },
+    /// A lock or an election. `key` is the holder's, which `author` has created at `time`.
+    Lock {
+        name: String,
+        key: String,
+        owner: String,
+        author: Option<Author>,
+        time: Option<String>,
+        waiting: usize,
+    },
+    /// A service with its health in each region that has it.
+    Service {
+        name: String,
+        regions: Vec<(String, Health)>,
+    },
+    /// A prepared query. The name of a `template` is a prefix.
+    Query {
+        name: String,
+        template: bool,
+    },
+    Instance(Instance),
+    /// What a query returns to the clients in `region`: the first of `count` instances, or an error.
+    Answer {
+        region: String,
+        instances: Vec<Instance>,
+        count: usize,
+        error: Option<String>,
+    },
     /// A key that an undo leaves as it is.
     Skipped {
         key: String,
@@ -168,7 +271,7 @@ pub enum Line {
         deletes: usize,
         skipped: usize,
     },
-    /// What an undo has done, and the revisions with which it did so, if they are known.
+    /// What an undo or a write has done, and the revisions with which it did so, if they are known.
     Done {
         changed: usize,
         skipped: usize,

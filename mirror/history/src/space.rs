@@ -61,6 +61,8 @@ pub struct Item {
     pub lease: LeaseId,
     /// A number that changes with each write. For a key, its `mod_revision`.
     pub version: i64,
+    /// The revision that has created it, or zero if that is unknown.
+    pub created: Revision,
     /// What else the space needs to write it.
     pub stored: Bytes,
 }
@@ -84,10 +86,24 @@ impl Item {
             },
             is_owned: !lease.is_none(),
             lease,
+            created: record.fields().create_revision,
             version: record.mod_revision().get(),
             ..Self::default()
         }
     }
+}
+
+/// The lease or session to which an item belongs.
+#[derive(Debug)]
+pub struct Ownership {
+    /// Identifies and describes it.
+    pub owner: String,
+    /// The lease that ends it, if there is one.
+    pub lease: LeaseId,
+    /// The name of the lock that the item holds or waits for, and its position. The lowest holds the lock.
+    pub lock: Option<(Vec<u8>, i64)>,
+    /// The revision in which it has asked for that lock, or zero if that is unknown.
+    pub since: Revision,
 }
 
 /// A change of one name. `None` means that it does not exist.
@@ -174,7 +190,20 @@ pub trait Space: Send + Sync {
         })
     }
 
-    /// Returns why an undo must never make this edit.
+    /// Returns the owner of an item that has one.
+    fn ownership(&self, _name: &[u8], _item: &Item) -> Option<Ownership> {
+        None
+    }
+
+    /// Returns `before` with another value, or else a new item. Fails if the protocol does not allow the name.
+    fn with_value(&self, _name: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
+        Ok(Item {
+            value,
+            ..before.cloned().unwrap_or_default()
+        })
+    }
+
+    /// Returns why an operator must never make this edit.
     fn refusal(&self, _edit: &Edit) -> Option<&'static str> {
         None
     }

@@ -72,6 +72,36 @@ impl Everything {
         Ok(response.json().unwrap_or_default())
     }
 
+    /// Makes a request of the status page, and returns its lines.
+    async fn keys(&self, names: &str, key: &str, command: Value) -> Result<Vec<Value>> {
+        let admin = self.gateway.admin;
+        let body = json!({"names": names, "key": key, "prefix": command == "owners", "values": true, "command": command});
+        let mut request =
+            plain_http::request(admin, Method::POST, "/keys", body.to_string().into())?;
+        request
+            .headers_mut()
+            .insert("authorization", format!("Bearer {TOKEN}").parse()?);
+        let body = plain_http::call(admin, request).await?.body;
+        let lines = str::from_utf8(&body)?.lines().map(serde_json::from_str);
+        Ok(lines.collect::<Result<_, _>>()?)
+    }
+
+    /// Writes `text` over `version`, or deletes the key. Returns the last line.
+    async fn edit(
+        &self,
+        names: &str,
+        key: &str,
+        version: &Value,
+        text: Option<&str>,
+    ) -> Result<Value> {
+        let content = text.map(|text| json!({"text": text, "escaped": false}));
+        let command = json!({"write": {"version": version, "content": content}});
+        self.keys(names, key, command)
+            .await?
+            .pop()
+            .context("no line")
+    }
+
     async fn zookeeper(&self, login: &'static str) -> Result<ZooKeeper> {
         let request = ConnectRequest {
             timeout_ms: 30_000,
@@ -565,4 +595,87 @@ async fn requests_that_need_no_permission_cannot_fill_the_audit_log() -> Result<
         same("records", counts, [20, 20, 0])
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn edit_keeps_the_owner_of_a_key_and_overwrites_nothing_unseen() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
+    let etcd = all.gateway.connect()?;
+    let mut leased = meridian_tests::request::put("owned", "old");
+    leased.lease = etcd.grant(600).await?;
+    etcd.put(leased).await?;
+    let session = all
+        .consul(Method::PUT, "session/create", r#"{"Name": "deploy"}"#)
+        .await?;
+    let session = session["ID"].as_str().context("no id")?;
+    all.consul(
+        Method::PUT,
+        &format!("kv/owned?flags=7&acquire={session}"),
+        "old",
+    )
+    .await?;
+    let mut zookeeper = all.zookeeper("ann:secret").await?;
+    create(&mut zookeeper, "/owned", 0).await?;
+    let holder = create(&mut zookeeper, "/owned/z-lock-", 3).await?;
+    create(&mut zookeeper, "/owned/a-lock-", 3).await?;
+
+    for (names, owned, new) in [
+        ("etcd", "owned", "new"),
+        ("consul", "owned", "new"),
+        ("zookeeper", "/owned", "/new"),
+    ] {
+        let read = async |key| anyhow::Ok(all.keys(names, key, json!("get")).await?.remove(0));
+        let before = read(owned).await?;
+        let writes =
+            ["a", "b", "c"].map(|text| all.edit(names, owned, &before["version"], Some(text)));
+        let results = try_join_all(writes).await?;
+        let winners = results
+            .iter()
+            .zip(["a", "b", "c"])
+            .filter(|(line, _)| line["changed"] == 1);
+        let after = read(owned).await?;
+        same(
+            names,
+            winners.map(|(_, text)| json!(text)).collect::<Vec<_>>(),
+            vec![after["content"]["text"].clone()],
+        )?;
+        ensure!(
+            after["value"]["label"] == before["value"]["label"] && after["value"]["label"] != "",
+            "{after}"
+        );
+
+        for expected in [1, 0] {
+            let line = all.edit(names, new, &Value::Null, Some("first")).await?;
+            ensure!(line["changed"] == expected, "{names}: {line}");
+        }
+        for (version, expected) in [(&before["version"], 0), (&read(new).await?["version"], 1)] {
+            let line = all.edit(names, new, version, None).await?;
+            ensure!(line["changed"] == expected, "{names}: {line}");
+        }
+        same(names, &read(new).await?["line"], &json!("end"))?;
+    }
+    for (names, key) in [
+        ("etcd", "meridian/v1/consul/kv/x"),
+        ("consul", "/x"),
+        ("consul", "\\xff"),
+        ("zookeeper", "/a/../b"),
+        ("zookeeper", "/no/parent"),
+        ("services", "eu/n/x"),
+    ] {
+        let line = all.edit(names, key, &Value::Null, Some("x")).await?;
+        ensure!(
+            line["line"] == "failed" || line["skipped"] == 1,
+            "{key}: {line}"
+        );
+    }
+
+    let lock = all.keys("consul", "", json!("owners")).await?.remove(0);
+    ensure!(
+        lock["name"] == "owned" && lock["owner"].to_string().contains(session),
+        "{lock}"
+    );
+    let lock = all.keys("zookeeper", "/", json!("owners")).await?.remove(0);
+    ensure!(lock["key"] == holder && lock["waiting"] == 1, "{lock}");
+    Ok(())
 }

@@ -3,7 +3,9 @@
 use std::{collections::HashMap, sync::Arc};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use meridian_catalog::{
+    catalog::Catalog,
     kv::{Entry, KvLayout},
     model::ServiceRecord,
 };
@@ -12,7 +14,7 @@ use meridian_gateway_zookeeper::{
     history::{NodeChange, PastNode, PastTree},
 };
 use meridian_history::{
-    Author, Decoder, Edit, Error, Item, Selection, Space, Written, write_guarded,
+    Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Written, write_guarded,
 };
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
@@ -20,8 +22,21 @@ use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
 const SERVICES: &[u8] = b"meridian/v1/consul/service/";
 const AGENTS_REGISTER: &str = "a service is restored by registering it again";
 
+/// What precedes the sequence number in the locks and elections of ZooKeeper's recipes, Curator and Kazoo.
+const LOCK_NAMES: [&str; 6] = [
+    "-lock-",
+    "-latch-",
+    "__lock__",
+    "__rlock__",
+    "__READ__",
+    "__WRIT__",
+];
+
 /// The KV entries that one datacenter sees.
-pub(super) struct ConsulKeys<'a>(pub(super) KvLayout<'a>);
+pub(super) struct ConsulKeys<'a> {
+    pub(super) layout: KvLayout<'a>,
+    pub(super) catalog: &'a Catalog,
+}
 
 #[async_trait]
 impl Space for ConsulKeys<'_> {
@@ -29,18 +44,18 @@ impl Space for ConsulKeys<'_> {
         // A common prefix can end within a character.
         let name = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         if *is_prefix {
-            self.0
+            self.layout
                 .ranges(name)
                 .iter()
                 .map(|prefix| KeyRange::prefix(prefix))
                 .collect()
         } else {
-            vec![KeyRange::single(&self.0.key(name))]
+            vec![KeyRange::single(&self.layout.key(name))]
         }
     }
 
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
-        let name = str::from_utf8(self.0.name(record.key())?).ok()?;
+        let name = str::from_utf8(self.layout.name(record.key())?).ok()?;
         let item = Item::of(record);
         let Entry {
             flags,
@@ -61,7 +76,49 @@ impl Space for ConsulKeys<'_> {
             stored: item.value.clone(),
             ..item.clone()
         };
-        (self.0.key(name) == record.key()).then(|| (name.into(), item))
+        (self.layout.key(name) == record.key()).then(|| (name.into(), item))
+    }
+
+    fn ownership(&self, name: &[u8], item: &Item) -> Option<Ownership> {
+        let id = Entry::decode(&item.stored).session;
+        let session = self.catalog.read(|index| index.session(id).cloned())?;
+        let record = &session.record;
+        Some(Ownership {
+            owner: format!(
+                "session {id} of {}/{} {}",
+                session.region, record.node, record.name
+            )
+            .trim_end()
+            .to_owned(),
+            // Consul lets a session outlive its TTL, so the time of its lease would mislead.
+            lease: LeaseId::NONE,
+            lock: Some((name.to_vec(), 0)),
+            since: Revision::ZERO,
+        })
+    }
+
+    fn with_value(&self, name: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
+        let before = before.cloned().unwrap_or_default();
+        if str::from_utf8(name).is_err() || name.starts_with(b"/") {
+            return Err(Error::Other(
+                "the name of a Consul key must be UTF-8, without a leading slash".to_owned(),
+            ));
+        } else if !before.lease.is_none() {
+            return Err(Error::Other(
+                "an etcd client has put this key on a lease. Edit it as an etcd key".to_owned(),
+            ));
+        }
+        let stored = Entry {
+            value: &value,
+            ..Entry::decode(&before.stored)
+        }
+        .encode()
+        .into();
+        Ok(Item {
+            value,
+            stored,
+            ..before
+        })
     }
 
     /// An entry keeps the lock that it has now.
@@ -84,7 +141,10 @@ impl Space for ConsulKeys<'_> {
                     LeaseId::NONE,
                 )
             });
-            (self.0.key(&String::from_utf8_lossy(&edit.name)), content)
+            (
+                self.layout.key(&String::from_utf8_lossy(&edit.name)),
+                content,
+            )
         };
         write_guarded(cluster, edits, &target).await
     }
@@ -187,7 +247,38 @@ impl Space for Znodes {
         })
     }
 
+    fn ownership(&self, path: &[u8], item: &Item) -> Option<Ownership> {
+        let session = past_node(item)?.session()?;
+        let (parent, name) = str::from_utf8(path).ok()?.rsplit_once('/')?;
+        let sequence = name
+            .split_at_checked(name.len().saturating_sub(10))
+            .and_then(|(start, digits)| {
+                let is_lock = LOCK_NAMES
+                    .iter()
+                    .any(|name| format!("-{start}").ends_with(name));
+                digits.parse::<i64>().ok().filter(|_| is_lock)
+            });
+        Some(Ownership {
+            owner: format!("session {session:#x}"),
+            lease: LeaseId::NONE,
+            lock: sequence.map(|number| (format!("{parent}/").into(), number)),
+            since: Revision::ZERO,
+        })
+    }
+
+    fn with_value(&self, path: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
+        let node = str::from_utf8(path)
+            .ok()
+            .and_then(|path| PastNode::with_data(path, before.and_then(past_node), value));
+        let invalid =
+            || Error::Other("the name is not a ZooKeeper path, such as /app/config".to_owned());
+        Ok(node_item(&node.ok_or_else(invalid)?))
+    }
+
     fn refusal(&self, edit: &Edit) -> Option<&'static str> {
+        if edit.name == b"/zookeeper" || edit.name == b"/zookeeper/config" {
+            return Some("belongs to ZooKeeper itself");
+        }
         let is_ephemeral = edit
             .before
             .iter()
@@ -215,16 +306,12 @@ impl Space for Znodes {
                 )
                 .await?;
         }
-        let node = |item: &Option<Item>| {
-            item.clone()
-                .and_then(|item| PastNode::from_parts(item.stored, item.value))
-        };
         let changes: Vec<_> = edits
             .iter()
             .map(|edit| NodeChange {
                 path: String::from_utf8_lossy(&edit.name).into_owned(),
-                before: node(&edit.before),
-                after: node(&edit.after),
+                before: edit.before.as_ref().and_then(past_node),
+                after: edit.after.as_ref().and_then(past_node),
             })
             .collect();
         let (done, revisions) = self
@@ -244,6 +331,10 @@ impl Space for Znodes {
     }
 }
 
+fn past_node(item: &Item) -> Option<PastNode> {
+    PastNode::from_parts(item.stored.clone(), item.value.clone())
+}
+
 fn node_item(node: &PastNode) -> Item {
     let owner = if node.is_ephemeral() {
         "ephemeral "
@@ -259,6 +350,7 @@ fn node_item(node: &PastNode) -> Item {
         is_owned: node.is_ephemeral(),
         lease: LeaseId::NONE,
         version: node.version(),
+        created: Revision::ZERO,
         stored: node.metadata(),
     }
 }

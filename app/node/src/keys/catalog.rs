@@ -1,0 +1,188 @@
+//! Shows an operator the services of all regions, and what prepared queries return.
+
+use std::collections::BTreeMap;
+
+use meridian_catalog::{
+    acl::Authorizer,
+    catalog::{CatalogIndex, Instance},
+    keys::PREFIX,
+    lookup::{self, QueryOptions},
+    model::Status,
+    store::Store,
+};
+use meridian_history::protocol::{self, CatalogView, Health, Line};
+use meridian_keyspace::KeyRange;
+use meridian_runtime::escape;
+
+/// The limit for the instances in one answer, and for the checks of one instance.
+const DETAILS_MAX: usize = 10;
+
+/// The etcd keys that the operator must be allowed to read.
+pub(super) fn ranges() -> Vec<KeyRange> {
+    let range = |kind| KeyRange::prefix(format!("{PREFIX}{kind}/").as_bytes());
+    ["service", "node", "check", "query"].map(range).into()
+}
+
+/// Returns up to `limit` lines of each kind, and whether there are more.
+pub(super) fn read(
+    store: &Store,
+    view: CatalogView,
+    name: &str,
+    limit: usize,
+) -> (Vec<Line>, bool) {
+    let regions = Vec::from_iter(store.known_regions());
+    let stale = regions.iter().filter_map(|region| {
+        let seconds = store.regions.stale_age(region)?.as_secs();
+        let text = format!("The data of {} is at least {seconds} s old.", text(region));
+        Some(Line::Note { text })
+    });
+    let mut kinds: Vec<Vec<Line>> = vec![stale.collect()];
+    match view {
+        CatalogView::Summary => {
+            let prefix = name.to_lowercase();
+            kinds.push(services(store, &regions, &prefix, limit + 1));
+            kinds.push(
+                store
+                    .catalog
+                    .read(|index| queries(index, &regions, &prefix, limit + 1)),
+            );
+        }
+        CatalogView::Service => {
+            let of = |region: &String| {
+                store
+                    .catalog
+                    .read(|index| index.region(region).instances(name).0)
+                    .to_vec()
+            };
+            let mut all: Vec<_> = regions.iter().flat_map(of).collect();
+            all.sort_by_key(|instance| std::cmp::Reverse(instance.status));
+            kinds.push(
+                all.iter()
+                    .take(limit + 1)
+                    .map(|one| Line::Instance(describe(one)))
+                    .collect(),
+            );
+        }
+        CatalogView::Query => kinds.push(
+            regions
+                .iter()
+                .take(limit + 1)
+                .map(|region| answer(store, region, name))
+                .collect(),
+        ),
+    }
+    let more = kinds.iter().any(|lines| lines.len() > limit);
+    let lines = kinds
+        .into_iter()
+        .flat_map(|lines| lines.into_iter().take(limit));
+    (lines.collect(), more)
+}
+
+fn services(store: &Store, regions: &[String], prefix: &str, limit: usize) -> Vec<Line> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for region in regions {
+        let found: Vec<_> = store.catalog.read(|index| {
+            let services = index.region(region).services.iter();
+            let selected = services.filter(|(name, entry)| {
+                name.as_str().starts_with(prefix) && !entry.instances.is_empty()
+            });
+            selected
+                .take(limit)
+                .map(|(name, entry)| (name.clone(), entry.instances.clone()))
+                .collect()
+        });
+        for (name, instances) in found {
+            let count = |status| instances.iter().filter(|one| one.status == status).count();
+            let health = Health {
+                passing: count(Status::Passing),
+                warning: count(Status::Warning),
+                critical: count(Status::Critical),
+            };
+            all.entry(name).or_default().push((text(region), health));
+        }
+    }
+    let lines = all.into_iter().map(|(name, regions)| Line::Service {
+        name: text(name.as_str()),
+        regions,
+    });
+    lines.take(limit).collect()
+}
+
+fn queries(index: &CatalogIndex, regions: &[String], prefix: &str, limit: usize) -> Vec<Line> {
+    let scopes = regions
+        .iter()
+        .map(|region| Some(region.as_str()))
+        .chain([None]);
+    let all = scopes
+        .filter_map(|scope| index.queries.of(scope))
+        .flat_map(|set| set.all());
+    let names = all.map(|query| match &query.definition {
+        it if it.name.is_empty() && !it.is_template() => (it.id.clone(), false),
+        it => (it.name.to_lowercase(), it.is_template()),
+    });
+    let names: BTreeMap<_, _> = names.filter(|(name, _)| name.starts_with(prefix)).collect();
+    names
+        .into_iter()
+        .take(limit)
+        .map(|(name, template)| Line::Query {
+            name: text(&name),
+            template,
+        })
+        .collect()
+}
+
+/// Every gateway has the records and the round-trip times of all regions, so it can compute their answers.
+fn answer(store: &Store, region: &str, name: &str) -> Line {
+    let query = store
+        .catalog
+        .read(|index| index.queries.resolve(region, name));
+    let error = query.as_ref().err().map(ToString::to_string);
+    let options = QueryOptions {
+        region,
+        ..QueryOptions::default()
+    };
+    let result = query.map(|query| {
+        lookup::execute(
+            &store.catalog,
+            &store.regions,
+            &Authorizer::unrestricted(),
+            &query,
+            options,
+        )
+    });
+    let instances = result.unwrap_or_default().instances;
+    Line::Answer {
+        region: text(region),
+        count: instances.len(),
+        instances: instances
+            .iter()
+            .take(DETAILS_MAX)
+            .map(|one| describe(one))
+            .collect(),
+        error,
+    }
+}
+
+fn describe(instance: &Instance) -> protocol::Instance {
+    let service = &instance.service.record;
+    let failing = instance
+        .checks
+        .iter()
+        .filter(|check| check.record.status != Status::Passing);
+    protocol::Instance {
+        region: text(&instance.service.region),
+        node: text(&instance.node.record.node),
+        id: text(&service.id),
+        address: text(&format!("{}:{}", instance.address(), service.port)),
+        status: instance.status.as_str().to_owned(),
+        failing: failing
+            .take(DETAILS_MAX)
+            .map(|check| text(&check.record.name))
+            .collect(),
+    }
+}
+
+/// Clients choose all names.
+fn text(name: &str) -> String {
+    escape(name.as_bytes())
+}
