@@ -3,66 +3,19 @@
 // The tests share one installation and run in order.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { readFileSync, writeFileSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
-import { after, afterEach, test } from "node:test";
-import { chromium } from "playwright-core";
-import { admin, call, meridian, signal, start, token } from "./installation.mjs";
+import { after, test } from "node:test";
+import { MARKUP, browser, checkLayout, enter, fitsWidth, open, press, screenshot, see } from "./browser.mjs";
+import { admin, call, meridian, run, signal, start, token } from "./installation.mjs";
 
 const HEALTHY = "Yes, automatically and without losing a write";
-const MARKUP = "<img src=x onerror=alert(1)>";
 
-const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--disable-gpu"] });
-const stopTraffic = start();
-const errors = [];
+after(start(["us/hub-1", "eu/hub-1", "eu/hub-2", "ap/hub-1", "ap/hub-2", "ap/hub-3", "us/gateway", "eu/gateway", "ap/gateway"]));
 
-after(() => Promise.all([stopTraffic(), browser.close()]));
-afterEach(async () => {
-  await Promise.all(browser.contexts().map((context) => context.close()));
-  assert.deepEqual(errors.splice(0), []);
-});
-
-/** Opens a node's page. Script errors, policy violations and requests to other origins fail the test. */
-async function open(node, options) {
-  const page = await browser.newPage({ viewport: { width: 1200, height: 900 }, ...options });
-  page.setDefaultTimeout(90_000);
-  page.on("pageerror", (error) => errors.push(error.stack));
-  page.on("console", (message) => message.text().includes("Content Security Policy") && errors.push(message.text()));
-  page.on("request", (request) => request.isNavigationRequest() || request.url().startsWith(page.url()) || errors.push(request.url()));
-  for (const deadline = Date.now() + 60_000; !(await fetch(admin(node)).catch(() => false));) {
-    assert(Date.now() < deadline, `${node} has not started`);
-    await page.waitForTimeout(200);
-  }
-  await page.goto(admin(node));
-  return page;
-}
-
-const press = (scope, name) => scope.getByRole("button", { name }).click();
 const region = (page, name) => page.getByLabel(`Region ${name}`);
 const top = (node) => JSON.parse(meridian("status", "--admin", admin(node), "--output", "json")).overview;
-const fitsWidth = (page) => page.evaluate(() => document.documentElement.scrollWidth <= document.documentElement.clientWidth);
-
-async function see(page, selector, hasText) {
-  await page.locator(selector, { hasText }).first().waitFor().catch(async () =>
-    assert.fail(`${selector} does not show ${hasText}:\n${await page.innerText("body")}`));
-}
-
-async function enter(page, label, text) {
-  await page.getByLabel(label).and(page.locator(":focus")).waitFor();
-  await page.keyboard.press("ControlOrMeta+A");
-  await page.keyboard.insertText(text);
-  await page.keyboard.press("Enter");
-}
-
-/** Writes an image for the docs: of one element, or of the page down to the element `until`. */
-async function screenshot(target, name, until) {
-  if (!process.env.SCREENSHOTS) return;
-  const bottom = until && await target.locator(until).first().evaluate((element) => element.getBoundingClientRect().bottom + scrollY);
-  const input = await target.screenshot(until && { fullPage: true, clip: { x: 0, y: 0, width: target.viewportSize().width, height: bottom + 9 } });
-  writeFileSync(`${process.env.SCREENSHOTS}/status-${name}.png`, execFileSync("pngquant", ["--nofs", "128", "-"], { input }));
-}
 
 test("a gateway shows all regions and hubs, as does meridian status", async () => {
   const page = await open("ap/gateway");
@@ -70,6 +23,10 @@ test("a gateway shows all regions and hubs, as does meridian status", async () =
   await see(page, ".region.standby", "in sync");
   await see(page, "#nodes", "waiting hub");
   await see(page, "#charts > :nth-child(3) .u-legend", /[1-9][\d.]*\/s/);
+  await see(page, "#charts > div", /Latency.*\d ms/);
+  await see(page, "#charts > div", /Errors.*\d\/s/);
+  await see(page, ".home .etcd", /hub-1 \(leader\).*of 8 GiB.*Free disk\d/);
+  await see(page, "#facts", "Backup");
   assert.equal(await page.locator(".link.ok").count(), 2);
   assert.equal(top("ap/gateway").home_hub, "us/hub-1");
   assert.match(meridian("status", "--details", "--admin", admin("ap/gateway")), /^us +home .* Accepts writes$/m);
@@ -115,13 +72,14 @@ test("an operator browses hostile keys, sees who deleted them, and undoes that",
     await route.fulfill({ response });
   });
 
-  await press(page, "Keys");
+  await press(page, "Data");
   await enter(page, "Operator token", token);
   await press(page, "shop/");
   await see(page, "#key-content", "shop/\\x1b[2J\\x0a\\xe2\\x80\\xaetxt.exe");
   assert.doesNotMatch(await page.innerText("#key-content"), /meridian/);
   for (const name of ["shop/\\xff\\x00", "shop/\\\\x41", `shop/${MARKUP}`]) {
     await press(page, name);
+    await press(page, "Its history");
     await see(page, "#key-content tbody", /Revision \d+.*put.*127\.[\d.]+ · ap · etcd/);
     await page.getByLabel("Prefix").fill("shop/");
     await press(page, "Browse");
@@ -151,7 +109,7 @@ test("an operator browses hostile keys, sees who deleted them, and undoes that",
   await press(page, "Browse");
   await see(page, "#keys-outcome.critical", "reserved");
   await page.getByLabel("Names").selectOption("services");
-  await see(page, "#key-content", "There are none");
+  await see(page, "#keys-outcome.critical", "does not serve Consul");
 });
 
 test("healthy sites need no attention", async () => {
@@ -159,6 +117,23 @@ test("healthy sites need no attention", async () => {
   await see(page, "h1", HEALTHY);
   await page.locator("#attention").waitFor({ state: "hidden" });
   await screenshot(page, "page", "#charts");
+  await checkLayout(page, "healthy");
+});
+
+test("stopped machines are one item, with its consequences and one command", async () => {
+  const page = await open("us/hub-1");
+  const only = "#attention > ul > li:only-child";
+  signal("ap/hub-3");
+  await see(page, only, /^ap\/hub-3 does not respond.*ap has 2 of its 3 machines.*meridian remove ap\/hub-3/);
+  await checkLayout(page, "one-machine");
+  signal("ap/hub-1");
+  await see(page, only, /^ap\/hub-1 and ap\/hub-3 do not respond.*the arbiter.*meridian recover --dry-run.*on ap\/hub-2/);
+  await see(page, "#facts .critical", "Lacks a member");
+  assert.equal(await page.locator("#attention .command").count(), 1);
+  await screenshot(page, "cause", "#attention");
+  await checkLayout(page, "majority");
+  ["ap/hub-1", "ap/hub-3"].forEach(run);
+  await page.locator("#attention").waitFor({ state: "hidden" });
 });
 
 test("the page fits a phone, and follows the color scheme", async () => {
@@ -228,8 +203,9 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   await see(page, "h1", "The home is unavailable");
   await see(page, ".region.standby", "take over at revision");
   await screenshot(page, "outage", "#regions");
+  await checkLayout(page, "outage");
   signal("arbiter", "SIGCONT");
-  await see(page, "#moves", /failover\s*eu → (ap|us)/);
+  await see(page, "#moves", /2\s*failover\s*eu → (ap|us)/);
   await see(page, "h1", HEALTHY);
   signal("ap/gateway");
   await see(page, "h1", "this node does not respond");

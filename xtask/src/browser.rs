@@ -37,6 +37,12 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             "MERIDIAN",
             build::optimized(workspace, "release", "meridian")?,
         )
-        .args(["--test-reporter=spec", "tests/browser/page.test.mjs"]),
+        .args([
+            "--test",
+            "--test-concurrency=1",
+            "--test-reporter=spec",
+            "tests/browser/data.test.mjs",
+            "tests/browser/page.test.mjs",
+        ]),
     )
 }

@@ -1,4 +1,4 @@
-// Browses keys, shows their history and undoes changes, through POST /keys. It uses the functions of page.js.
+// Browses keys, leases and history, and undoes changes, through POST /keys. It uses the other scripts' functions.
 //
 // Clients choose the keys and values. The node escapes them, and they enter the page only as text nodes.
 "use strict";
@@ -12,7 +12,7 @@ let view = null;
 async function askKeys(extra = {}) {
   const [asked, user] = [view, $("etcd-user").value];
   const body = JSON.stringify({ ...view, ...extra, limit: PAGE_ROWS, login: user ? [user, $("etcd-password").value] : null });
-  const lines = { key: [], change: [], skipped: [], note: [] };
+  const lines = { key: [], change: [], skipped: [], note: [], current: [], owner: [], lock: [], service: [], query: [], instance: [], answer: [] };
   showKeysOutcome("notice", "Working…");
   try {
     for await (const line of jsonLines(await request("keys", { method: "POST", body }))) {
@@ -21,12 +21,14 @@ async function askKeys(extra = {}) {
       else if (line.line !== "progress") lines.last = line;
       else if (view === asked) showKeysOutcome("notice", `${line.done} of ${line.total} keys…`);
     }
-    if (!lines.last) throw new Error("The connection ended early. An undo can be repeated.");
+    if (!lines.last) throw new Error("The connection ended early. The history shows whether a change was made.");
     if (view !== asked) return;
     showKeysOutcome("ok", "");
     return lines;
   } catch (error) {
-    if (view === asked) showKeysOutcome("critical", error.message);
+    if (view !== asked) return;
+    showKeysOutcome("critical", error.message.replace(" (--user)", ""));
+    $("etcd-login").open ||= error.message.includes("(--user)");
   }
 }
 
@@ -47,32 +49,77 @@ function valueCell(value) {
 const describeAuthor = ({ user, address, region, protocol } = {}) => [user, address, region, protocol].filter(Boolean).join(" · ");
 const listSkipped = (lines) => lines.skipped.length > 0 && table(["Skipped", "Why"], lines.skipped.map(({ key, reason }) => [h("code", key), reason]));
 
+/** The views that have a URL. None of them writes or shows a value, because anyone can send an operator a link. */
+const VIEWS = new Map([
+  ["list", { prefix: true, command: { list: { after: "" } } }],
+  ["key", { prefix: false, command: "get" }],
+  ["history", { prefix: false, command: { history: {} } }],
+  ["changes", { prefix: true, command: { history: {} } }],
+  ["owners", { prefix: true, command: "owners" }],
+  ["catalog", { prefix: true, command: { catalog: "summary" } }],
+  ["service", { prefix: false, command: { catalog: "service" } }],
+  ["query", { prefix: true, command: { catalog: "query" } }],
+]);
+
+const fragment = (kind, key) => `#${$("key-names").value}/${kind}/${encodeURIComponent(key.toWellFormed()).replaceAll("%2F", "/")}`;
+const viewLink = (kind, key, label = h("code", key)) => h("a", { href: fragment(kind, key) }, label);
+const more = ({ last }) => last.more && h("p.muted", "There are more. Enter a longer prefix to see them.");
+
+function openView(kind, key) {
+  history.pushState(null, "", fragment(kind, key));
+  return showKeys({ key, ...VIEWS.get(kind) });
+}
+
+/** Shows the view in the URL, or closes the dialog if there is none. */
+async function followUrl() {
+  const [, names, kind, encoded] = location.hash.match(/^#(etcd|consul|services|zookeeper)\/(\w+)\/(.*)$/) ?? [];
+  if (!VIEWS.has(kind)) return $("keys").close();
+  if (!$("keys").open && !(await logIn())) return;
+  $("key-names").value = names;
+  $("keys").showModal();
+  // Unlike decodeURIComponent, this accepts a stray percent sign.
+  const key = new URLSearchParams(`key=${encoded.replace(/[+&]/g, encodeURIComponent)}`).get("key");
+  showKeys({ key, ...VIEWS.get(kind) });
+}
+
+function showContent(title, ...content) {
+  $("key-content").replaceChildren(h("div", h("div.row", title), h("div.scroll", ...content)));
+}
+
 /** Opens a view. Values are always hidden at first. */
 async function showKeys(next) {
   view = { names: $("key-names").value, values: false, ...next };
   $("key-prefix").value = view.key;
+  $("key-owners").hidden = $("key-new").hidden = view.names === "services";
   $("key-content").replaceChildren();
   const lines = await askKeys();
   if (!lines) return;
   const { key, prefix, values, command } = view;
-  const [title, ...content] = command.list ? listing(lines) : command.history ? changes(lines) : undoPlan(lines);
-  $("key-content").replaceChildren(h("div",
-    h("div.row", h("h3", title, h("code", key + (prefix ? "*" : ""))),
-      link(values ? "Hide values" : "Show values", () => showKeys({ ...view, values: !values }))),
-    lines.note.map((note) => h("p.muted", note.text)),
-    h("div.scroll", content)));
+  const kind = command.catalog ?? (typeof command === "string" ? command : Object.keys(command)[0]);
+  const withValues = { list: listing, get: keyDetails, history: changes, undo: undoPlan }[kind];
+  const [title, ...content] = (withValues ?? { owners, summary: catalogSummary, service: serviceInstances, query: queryAnswers }[kind])(lines);
+  showContent([h("h3", title, h("code", key + (prefix && kind !== "query" ? "*" : ""))),
+    withValues && link(values ? "Hide values" : "Show values", () => showKeys({ ...view, values: !values }))],
+  lines.note.map((note) => h("p.muted", note.text)), content);
 }
 
-const browse = (key, after = "") => showKeys({ key, prefix: true, command: { list: { after } } });
-const showHistory = (key, prefix) => showKeys({ key, prefix, command: { history: {} } });
+const browse = (key) => openView($("key-names").value === "services" ? "catalog" : "list", key);
+const parentOf = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
 
 function listing({ key: entries, last }) {
-  const rows = entries.map(({ key, count, value }) => [
-    link(h("code", key), () => (value ? showHistory(key, false) : browse(key)), ".link-like"),
-    value ? valueCell(value) : h("small.muted", `${count} below`)]);
-  const parent = view.key.replace(/[^/]*\/?$/, "");
+  const rows = entries.map(({ key, count, value }) => [viewLink(value ? "key" : "list", key), value ? valueCell(value) : h("small.muted", `${count} below`)]);
+  const nextPage = () => showKeys({ ...view, command: { list: { after: entries.at(-1).key } } });
   return ["Keys ", rows.length ? table(["Name", "Value"], rows) : h("p", "There are none. The history shows deleted ones."),
-    h("div.row", view.key && link("Up", () => browse(parent)), last.more && link("Next page", () => browse(view.key, entries.at(-1).key)))];
+    h("div.row", view.key && viewLink("list", parentOf(view.key), "Up"), last.more && link("Next page", nextPage))];
+}
+
+function owners(lines) {
+  const locks = lines.lock.map(({ name, key, owner, author, time, waiting }) => [h("code", name),
+    [viewLink("key", key, owner), h("div.muted", describeAuthor(author ?? {}))], time && date(Date.parse(time) / 1000), waiting]);
+  const leases = lines.owner.map(({ owner, ttl, keys, count }) => [owner, ttl && `${ttl[0]} of ${ttl[1]} s`,
+    [keys.map((key) => h("div", viewLink("key", key))), count > keys.length && h("small.muted", `and ${count - keys.length} more`)]]);
+  return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock or election", "Held by", "Requested", view.names === "zookeeper" ? "Waiting or sharing it" : "Waiting"], locks),
+    leases.length ? table(["Lease or session", "Time left", "Keys"], leases) : h("p", "No key here has a lease or a session.")];
 }
 
 function changes({ change: all }) {
@@ -80,7 +127,7 @@ function changes({ change: all }) {
   const undo = (how) => () => showKeys({ key, prefix, command: { undo: how } });
   const rows = all.reverse().map((change) => [
     [h("div", `Revision ${change.revision}`), h("small.muted", change.time ? date(Date.parse(change.time) / 1000) : "time unknown")],
-    [h("div", `${change.operation} `, h("code", change.key)), h("small.muted", describeAuthor(change.author ?? {}))],
+    [h("div", `${change.operation} `, viewLink("key", change.key)), h("small.muted", describeAuthor(change.author ?? {}))],
     valueCell(change.before), valueCell(change.after),
     view.names !== "services" && h("div.buttons",
       link("Revert…", undo({ revisions: `${change.revision}` })), link("Return to before…", undo({ to: `${change.revision - 1}` })))]);
@@ -110,11 +157,29 @@ $("key-form").onsubmit = (event) => {
   browse($("key-prefix").value);
 };
 $("key-names").onchange = () => browse($("key-names").value === "zookeeper" ? "/" : "");
-$("key-history").onclick = () => showHistory($("key-prefix").value, true);
+$("key-history").onclick = () => openView("changes", $("key-names").value === "services" ? "" : $("key-prefix").value);
+$("key-owners").onclick = () => openView("owners", $("key-prefix").value);
+$("key-new").onclick = () => createKey($("key-prefix").value);
+// An open editor keeps its text, and uses the login with its next request.
+$("key-retry").onclick = () => ($("key-content").hasChildNodes() ? showKeysOutcome("ok", "") : showKeys(view));
+$("etcd-login").onkeydown = (event) => {
+  if (event.key !== "Enter" || !event.target.matches("input")) return;
+  event.preventDefault();
+  $("key-retry").click();
+};
+// A link to the current URL causes no event, although a plan or an editor may have replaced its view.
+$("key-content").onclick = ({ target }) => {
+  if (target.closest("a")?.hash === location.hash) followUrl();
+};
+$("keys").onkeydown = (event) => {
+  if (event.key === "Escape" && $("key-content").querySelector("textarea, ins")) event.preventDefault();
+};
 $("keys").onclose = () => {
+  $("key-form").inert = $("key-content").inert = false;
   view = null;
   $("key-content").replaceChildren();
   $("etcd-password").value = "";
+  history.replaceState(null, "", location.pathname);
 };
 
 ACTIONS.keys = async () => {
@@ -122,3 +187,6 @@ ACTIONS.keys = async () => {
   $("keys").showModal();
   browse($("key-prefix").value);
 };
+
+addEventListener("hashchange", followUrl);
+followUrl();

@@ -58,6 +58,7 @@ const date = (unix) => new Date(unix * 1000).toLocaleString([], { ...TIME, year:
 const UNITS = {
   milliseconds: [[6e4, " min"], [1e3, " s"], [1, " ms"]],
   per_second: [[1e6, "M/s"], [1e3, "k/s"], [1, "/s"]],
+  bytes: [[2 ** 30, " GiB"], [2 ** 20, " MiB"], [2 ** 10, " KiB"], [1, " B"]],
   bytes_per_second: [[1e6, " MB/s"], [1e3, " kB/s"], [1, " B/s"]],
 };
 
@@ -78,17 +79,27 @@ function showVerdict({ level, title, detail }, facts = []) {
     h(`div.${level}`, h("dt", label), h("dd", h("strong", value), h("small.muted", detail)))));
 }
 
-function findingItem({ level, text, nodes, fix, command: line, run_on, help }) {
+function findingItem({ level, text, nodes, names_nodes, consequences, fix, command: line, run_on, help }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
   const [file, section] = (help ?? "operations.md#Find what to fix").split("#");
   const href = `docs/${file}#:~:text=${encodeURIComponent(`# ${section}`)}`;
   return h("li",
-    h(`p.status.${level}`, { title: level }, names && h("strong", `${names}: `), withCode(text)),
-    h("div.row", fix && h("small", withCode(fix)), run_on && h("small.muted", `On ${run_on}`), line && command(line),
+    h(`p.status.${level}`, { title: level }, names_nodes ? h("strong", text) : [names && h("strong", `${names}: `), withCode(text)]),
+    consequences.length > 0 && h("ul.consequences", consequences.map((one) => h("li", withCode(one)))),
+    h("div.row", fix && h("small", withCode(fix)), line && command(line), line && run_on && h("small.muted", `on ${run_on}`),
       h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${section}` }, "Help")));
 }
 
-function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, nodes }) {
+function etcdFields({ members, database_bytes, quota_bytes, free_disk_bytes }) {
+  const size = [database_bytes, quota_bytes].filter((bytes) => bytes != null).map((bytes) => amount(bytes, "bytes")).join(" of ");
+  return h("dl.etcd",
+    field("etcd members", members.map(({ name, is_healthy, is_leader, version }) =>
+      h(`span.status.${is_healthy ? "ok" : "critical"}`, { title: is_healthy ? `etcd ${version}` : "unhealthy" }, name, is_leader && " (leader)"))),
+    field("Database", database_bytes && size),
+    field("Free disk", amount(free_disk_bytes, "bytes")));
+}
+
+function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, etcd, nodes }) {
   const count = (all) => {
     if (all.some((node) => node.level === "unknown")) return "unknown";
     return all.length ? `${all.filter((node) => node.responds).length} of ${all.length} up` : null;
@@ -103,7 +114,8 @@ function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, 
       field("Gateways", count(nodes.filter((node) => node.is_gateway))),
       field("Verified", standby?.last_verification),
       field(`If ${name} is lost`, if_lost),
-      field("Staleness", amount(staleness_ms))));
+      field("Staleness", amount(staleness_ms))),
+    etcd && etcdFields(etcd));
 }
 
 function linkLabel({ level, rtt_ms, bytes_per_second }) {
@@ -112,19 +124,19 @@ function linkLabel({ level, rtt_ms, bytes_per_second }) {
 }
 
 function render() {
-  const { verdict, key_figures, attention, regions, moves } = overview;
+  const { verdict, key_figures, backup, attention, regions, moves } = overview;
   $("content").hidden = false;
   $("content").className = "";
   fill($("observer"), `Seen from ${overview.node} at ${clock(overview.generated_unix)}`);
-  showVerdict(verdict, key_figures);
+  showVerdict(verdict, key_figures.concat(backup ?? []));
   fill($("attention"), attention.length > 0 && [h("h2", "Needs attention"), h("ul.card", attention.map(findingItem))]);
   fill($("regions"),
     regions.filter((region) => !region.link).map(regionCard),
     h("ul", regions.filter((region) => region.link).map((region) => h("li", linkLabel(region.link), regionCard(region)))));
   fill($("moves"), moves.length === 0 ? h("p.muted", "The home has never moved.") : table(
-    ["Move", "Regions", "Time", "Epoch", "Result"],
-    moves.map((move) => [h(`div.status.${move.level}`, move.kind), `${move.from ?? ""} → ${move.to}`,
-      move.at_unix && date(move.at_unix), move.epoch, move.result])));
+    ["Move", "Kind", "Regions", "Time", "Result"],
+    moves.map((move) => [move.number, h(`div.status.${move.level}`, move.kind), `${move.from ?? ""} → ${move.to}`,
+      move.at_unix && date(move.at_unix), move.result])));
   fill($("nodes"), table(
     ["Node", "State", "Role", "Revision", "Staleness", "Connections", "Version"],
     regions.flatMap((region) => region.nodes).map((node) => [node.page ? h("a", { href: node.page }, node.name) : node.name,
@@ -163,7 +175,8 @@ function drawCharts() {
       label: region,
       stroke: COLORS.at(regions.indexOf(region) % COLORS.length),
       width: 1.5,
-      points: { show: false },
+      // Without them, a value between two gaps would be invisible.
+      points: { show: true, size: 2 },
       // Without a cursor the legend has the newest value. The last interval may not have one yet.
       value: (plot, value, series, at) => amount(at == null ? plot.data[series]?.at(-1) ?? plot.data[series]?.at(-2) : value, chart.unit) ?? "–",
     }))],
