@@ -134,6 +134,10 @@ impl Cause {
         }
         if explains_arbiter(installation, lost) {
             cause.explains.insert(Origin::Arbiter);
+            // A newly elected hub learns only from the arbiter which standby is in sync.
+            if is_arbiter_lost(installation) {
+                cause.explains.insert(Origin::Standbys);
+            }
         }
         let mut home_hubs = installation
             .home_hubs()
