@@ -54,6 +54,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// enough for requests and responses in transit, with one retransmission.
 const QUIET_ROUND_TRIPS: u32 = 4;
 const QUIET_MIN: Duration = Duration::from_millis(200);
+const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct HubServer {
     local: Arc<LocalNode>,
@@ -455,11 +456,14 @@ impl HubServer {
         let started = || self.open_calls.started.load(Ordering::Relaxed);
         let finished = || self.open_calls.finished.load(Ordering::Relaxed);
         let drained = async {
-            loop {
-                let before = finished();
-                sleep(quiet).await;
-                if started() == before {
-                    return;
+            let mut before = finished();
+            let mut quiet_for = Duration::ZERO;
+            while quiet_for < quiet {
+                sleep(QUIET_POLL_INTERVAL).await;
+                quiet_for += QUIET_POLL_INTERVAL;
+                if started() != before {
+                    before = finished();
+                    quiet_for = Duration::ZERO;
                 }
             }
         };
