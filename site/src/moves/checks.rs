@@ -280,6 +280,9 @@ pub(crate) async fn failover(
             }
             None => format!("{home} does not respond or has no quorum"),
         });
+        report.add_check(format!(
+            "a machine of {home} that still runs may have newer data. `meridian recover --dry-run` compares all copies"
+        ));
         if cx.arbiter.status().home_renews {
             report.add_check(format!(
                 "warning: {home} has renewed its lease at the arbiter in the last {:.0?}, so it may still accept writes",
