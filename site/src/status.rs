@@ -206,6 +206,7 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     let of_cluster = |text| Origin::Site(site.region.clone()).problem(text);
     let mut problems = Vec::from_iter(site.problem.clone().map(of_cluster));
     problems.extend(local_problems(cx, site).into_iter().map(Problem::new));
+    problems.extend(storage_problems(site));
     problems.extend(cx.arbiter.problems());
     problems.extend(site.health.users_problem.clone().map(of_cluster));
     if site.stage != Stage::Leading {
@@ -231,12 +232,26 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     problems
 }
 
+fn storage_problems(site: &SiteStatus) -> impl Iterator<Item = Problem> {
+    let SiteStatus { health, region, .. } = site;
+    let of_writes = health
+        .write_problem(region)
+        .filter(|_| site.stage == Stage::Leading);
+    let of_writes = of_writes.map(|text| Problem {
+        text,
+        origin: health.is_out_of_space().then_some(Origin::Space),
+    });
+    let of_quota = health.quota_warning(region, None);
+    let of_quota =
+        of_quota.map(|text| Origin::Space.problem(format!("{text}. {}", health.space_advice())));
+    of_writes.into_iter().chain(of_quota)
+}
+
 /// The problems that no failure elsewhere explains.
 fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
     let mut problems = Vec::new();
     problems.extend(cx.continuity.lock().problems());
     problems.extend(cx.failover_problem.lock().clone());
-    problems.extend(site.health.quota_warning(&site.region, None));
     if site.stage == Stage::Following {
         let is_outdated = site
             .record
@@ -262,7 +277,6 @@ fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
     if site.stage != Stage::Leading {
         return problems;
     }
-    problems.extend(site.health.write_problem(&site.region));
     for (region, standby) in &*cx.standby_health.lock() {
         problems.extend(site.health.settings_warning(region, standby));
     }

@@ -204,6 +204,11 @@ impl SiteHealth {
             .map(|refusal| refusal.reason)
     }
 
+    /// Whether the quota stops the writes of clients.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.is_full || self.has_alarm("NOSPACE") || self.responding().any(MemberHealth::is_full)
+    }
+
     /// Returns a warning if a member is close to its quota, or would be with the data of `home`.
     pub(crate) fn quota_warning(
         &self,
@@ -346,7 +351,7 @@ impl SiteHealth {
             .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
     }
 
-    fn space_advice(&self) -> &'static str {
+    pub(crate) fn space_advice(&self) -> &'static str {
         match self.space_quota {
             Some(_) => FREE_MANAGED_SPACE,
             None => FREE_SPACE,
@@ -368,7 +373,7 @@ impl SiteHealth {
             (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| {
                 let needed = needed >> 20;
                 let quota = quota >> 20;
-                format!("{region}'s etcd needs {needed} MiB and has a quota of {quota} MiB")
+                format!("{region}'s etcd is short of space: it needs {needed} MiB of a quota of {quota} MiB")
             })
         })
     }

@@ -29,6 +29,10 @@ pub enum Origin {
     Machine(String),
     /// The member of a site's cluster at this URL does not work.
     Member(String),
+    /// The data is close to the quota of the sites' databases, or has reached it.
+    Space,
+    /// New settings do not work on the machine with this `region/name`.
+    SettingsOf(String),
     /// The reporting machine is repairing or restoring its site, which needs no operator.
     Repair,
 }

@@ -49,6 +49,8 @@ pub(super) fn group(
         .next()
         .or_else(|| Cause::take_from(installation, &mut findings))
         .or_else(|| Cause::of_arbiter(installation, &mut findings))
+        .or_else(|| Cause::of_space(observation, &mut findings))
+        .or_else(|| Cause::of_settings(&mut findings))
     {
         advice.retain(|advice| !cause.take_advice(advice));
         findings.retain(|finding| !cause.take_finding(observation, finding));
@@ -204,6 +206,29 @@ impl Cause {
         });
         cause.is_advised = has_quorum && (is_own || witness.is_some());
         cause.explains.insert(Origin::Arbiter);
+        Some(cause)
+    }
+
+    /// Removes the first finding of a hub about the quota. All sites have the same data, so they fill up together.
+    fn of_space(observation: &Observation, findings: &mut Vec<Finding>) -> Option<Self> {
+        let index = findings.iter().position(|finding| {
+            finding.origin == Some(Origin::Space)
+                && observation
+                    .trusted()
+                    .any(|hub| finding.nodes.contains(&hub.name))
+        })?;
+        let mut cause = Self::new(findings.remove(index));
+        cause.explains.insert(Origin::Space);
+        Some(cause)
+    }
+
+    /// Removes the finding of a machine on which new settings have failed. The others only wait for it.
+    fn of_settings(findings: &mut Vec<Finding>) -> Option<Self> {
+        let index = findings.iter().position(|finding| {
+            matches!(&finding.origin, Some(Origin::SettingsOf(name)) if finding.nodes.contains(name))
+        })?;
+        let mut cause = Self::new(findings.remove(index));
+        cause.restated_by.extend(cause.finding.origin.take());
         Some(cause)
     }
 

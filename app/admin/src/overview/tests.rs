@@ -899,3 +899,25 @@ fn no_second_recovery_is_advised_during_a_restore() {
     let expected = "eu/hub: a recovery or a restore is making eu the home > writes and the other sites wait for it";
     assert_eq!(items(&hubs), [expected]);
 }
+
+#[test]
+fn sites_that_are_short_of_space_are_one_item() {
+    let mut hubs = Hubs::installed();
+    for at in [US, EU, AP] {
+        let text = format!("{} is full. Delete keys", REGIONS[at]);
+        hubs.site(at).problems.push(Origin::Space.problem(text));
+    }
+    let attention = hubs.assess().attention;
+    assert_eq!(attention.len(), 1);
+    assert_eq!(attention[0].consequences.len(), 2);
+}
+
+#[test]
+fn stopped_rollout_names_the_machine_on_which_the_settings_have_failed() {
+    let mut hubs = Hubs::installed();
+    for (at, text) in [(US, "waits"), (EU, "the port is in use"), (AP, "waits")] {
+        let problem = Origin::SettingsOf("eu/hub".into()).problem(text);
+        hubs.node(at).repairs.push(problem);
+    }
+    assert_eq!(items(&hubs), ["eu/hub: the port is in use"]);
+}

@@ -24,7 +24,7 @@ use crate::{
     settings::{
         Digest, SharedSettings, Values,
         applied::Applied,
-        progress::{MachineReport, RolloutProgress},
+        progress::{MachineReport, RolloutProgress, TurnRefusal},
     },
 };
 
@@ -49,6 +49,7 @@ impl Driver {
             planner: Planner::new(Instant::now()),
             last_check: None,
             is_waiting: false,
+            has_failed: false,
             digest: 0,
             enforced: 0,
             must_restart: must_restart.clone(),
@@ -85,6 +86,8 @@ struct Rollout {
     last_check: Option<Check>,
     /// Whether the machine waits for its turn.
     is_waiting: bool,
+    /// Whether the settings do not work on this machine.
+    has_failed: bool,
     must_restart: Arc<Notify>,
 }
 
@@ -107,8 +110,13 @@ impl Duty for Rollout {
     }
 
     fn origin(&self) -> Option<Origin> {
-        let missing = self.planner.missing_machine().filter(|_| self.is_waiting);
-        missing.map(|id| Origin::Machine(id.to_owned()))
+        match self.planner.refusal() {
+            _ if self.has_failed => Some(Origin::SettingsOf(self.driver.local.me.id().to_string())),
+            _ if !self.is_waiting => None,
+            TurnRefusal::Unreachable(id) => Some(Origin::Machine(id.clone())),
+            TurnRefusal::FailedOn(id) => Some(Origin::SettingsOf(id.clone())),
+            _ => None,
+        }
     }
 
     async fn observe(&mut self) -> Result<Facts> {
@@ -151,6 +159,7 @@ impl Duty for Rollout {
     fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
         let (progress, next) = self.planner.next(facts, now);
         self.is_waiting = matches!(progress, RolloutProgress::Waiting(_));
+        self.has_failed = matches!(progress, RolloutProgress::Failed(_));
         self.driver.exchange.publish(self.report(progress, facts));
         next
     }

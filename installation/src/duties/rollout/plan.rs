@@ -175,12 +175,9 @@ impl Planner {
         self.is_login_unconfirmed
     }
 
-    /// The silent machine for which this one has last had to wait.
-    pub(crate) fn missing_machine(&self) -> Option<&str> {
-        match &self.refusal {
-            TurnRefusal::Unreachable(id) => Some(id),
-            _ => None,
-        }
+    /// Why this machine has last had to wait for its turn.
+    pub(crate) fn refusal(&self) -> &TurnRefusal {
+        &self.refusal
     }
 
     pub(crate) fn may_ask_for_turn(&self, facts: &Facts) -> bool {
