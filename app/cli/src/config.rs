@@ -341,6 +341,7 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
         ensure!(
             failed.is_empty(),
             "the rollout has stopped, and these machines keep their previous settings:{failed}\n\
+             The change is stored. If the cause is an earlier change, new quotas apply nevertheless.\n\
              Correct the cause and repeat the command, or take the change back with `meridian config set KEY=VALUE` or `meridian config unset KEY`"
         );
         let pending = list(|progress| {
@@ -397,6 +398,10 @@ fn show_caveats(summary: &Summary) {
         show_warning(
             "with --unsafe-no-fsync, a loss of power loses acknowledged writes, and can damage etcd's data",
         );
+    }
+    let mut unset = summary.changes.iter().filter(|change| change.new.is_none());
+    if unset.any(|change| change.name == "archive.url") {
+        show_warning("without archive.url, the installation makes no backups");
     }
     for name in summary.allowing_plaintext() {
         if summary.changes.iter().any(|change| change.name == name) {
