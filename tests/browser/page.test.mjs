@@ -129,6 +129,7 @@ test("stopped machines are one item, with its consequences and one command", asy
   signal("ap/hub-1");
   await see(page, only, /^ap\/hub-1 and ap\/hub-3 do not respond.*the arbiter.*meridian recover --dry-run.*on ap\/hub-2/);
   await see(page, "#facts .critical", "Lacks a member");
+  await see(page, "h1", /the arbiter lacks a member/);
   assert.equal(await page.locator("#attention .command").count(), 1);
   await screenshot(page, "cause", "#attention");
   await checkLayout(page, "majority");
