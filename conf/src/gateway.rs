@@ -4,13 +4,10 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use crate::{
     address::Endpoint,
-    consul::Consul,
-    listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
+    listener::{Listener, Port, ServerTls, check_advertised},
+    protocol::{Protocols, protocol_tables},
     section::{Read, Section, tables},
-    values::{
-        address, boolean, check_name, duration, endpoint, file, list, number, string, timeout,
-    },
-    zookeeper::ZooKeeper,
+    values::{boolean, check_name, duration, endpoint, file, list, number, string, timeout},
 };
 
 const MIB: u64 = 1 << 20;
@@ -18,26 +15,24 @@ const MIB: u64 = 1 << 20;
 tables! {
     /// The gateway role.
     pub struct Gateway checked by check {
-        /// Enables the etcd frontend: gRPC and JSON on one port. Only a gateway with `[gateway.zookeeper]` needs this table for that.
-        etcd: Option<Etcd> = table_unless("zookeeper", Etcd::read),
-        /// Enables the Consul frontend: HTTP and DNS.
-        consul: Option<Box<Consul>> = optional_table(|section| Consul::read(section).map(Box::new)),
-        /// Enables the ZooKeeper frontend.
-        zookeeper: Option<Box<ZooKeeper>> = optional_table(|section| ZooKeeper::read(section).map(Box::new)),
+        /// Enables the etcd frontend: gRPC and JSON on one port. It is on without this table too, unless the description of another protocol's table says otherwise.
+        etcd: Option<Etcd> = table_unless(replacing_etcd(), Etcd::read),
+        /// The other protocols.
+        protocols: Protocols = flatten(Protocols::read),
         /// The in-memory copy of the keyspace.
         replica: Replica = table(Replica::read),
         /// Local authorization, for a home with authentication enabled.
         auth: GatewayAuth = table(GatewayAuth::read),
         /// Limits on clients, shared by all frontends.
         limits: Box<Limits> = table(Limits::read),
-        /// The password of the installation's built-in etcd user for Consul and ZooKeeper.
+        /// The password of the installation's built-in etcd user for those protocols.
         frontend_password_file: Option<PathBuf> = optional(file()),
     }
 
     /// The etcd frontend.
     pub struct Etcd checked by check {
         /// Listen address. Port 0 selects a free port.
-        listen: SocketAddr = or("127.0.0.1:2379", address()),
+        port: Port = port("listen", "127.0.0.1:2379"),
         /// This gateway's client URLs in the member list. Defaults to `listen`.
         advertise: Advertise = optional(list(endpoint())),
         /// Other gateways for the member list. Gateways linked to the same hub need no entry.
@@ -47,12 +42,6 @@ tables! {
         max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),
         /// Interval between progress notifications on idle watches that request them.
         progress_notify_interval: Duration = or("5s", duration("100ms", "1day")),
-        /// TLS for etcd clients.
-        tls: Option<ServerTls> = optional_table(server_tls),
-        /// Allows a non-loopback address without TLS.
-        allow_plaintext: bool = or(false, boolean()),
-        /// Restrictions on web browsers.
-        browsers: Browsers = flatten(Browsers::read),
     }
 
     /// The in-memory copy of the keyspace.
@@ -82,7 +71,7 @@ tables! {
         streams: Limit = table(limit(1)),
         /// Calls that stay open at the home: locks, elections and relayed streams.
         home_streams: Limit = table(limit(1)),
-        /// Watches and Consul blocking queries.
+        /// Watches and blocking queries.
         watches: Limit = table(limit(1)),
         /// Bytes of requests that are partly received or in progress.
         request_bytes: Limit = table(limit(16 * MIB)),
@@ -160,47 +149,50 @@ impl Advertise {
 
 impl Etcd {
     fn check(&self, section: &mut Section<'_>) {
-        check_advertised(section, self.listen, self.advertise != Advertise::Listener);
+        check_advertised(
+            section,
+            self.port.listen,
+            self.advertise != Advertise::Listener,
+        );
     }
 }
 
+fn replacing_etcd() -> impl Iterator<Item = &'static str> {
+    let tables = protocol_tables().iter().filter(|table| table.replaces_etcd);
+    tables.map(|table| table.name())
+}
+
 impl Gateway {
+    /// The frontends share the engine's single etcd login.
     fn check(&self, section: &mut Section<'_>) {
-        // Both frontends share the engine's single etcd login.
-        if let (Some(consul), Some(zookeeper)) = (&self.consul, &self.zookeeper)
-            && consul.login != zookeeper.login
-        {
+        let mut all = self.protocols.iter();
+        let Some(first) = all.next() else { return };
+        for other in all.filter(|other| other.login() != first.login()) {
+            let [first, other] = [first, other].map(|it| &it.port().table);
             section.report(
-                "zookeeper.user",
-                "differs from gateway.consul.user; set the same user and password_file in both",
+                &format!("{}.user", other.trim_start_matches("gateway.")),
+                format!("differs from {first}.user; set the same user and password_file in both"),
             );
         }
     }
 
+    /// Returns the main port of each protocol.
+    pub fn main_ports(&self) -> impl Iterator<Item = &Port> {
+        let etcd = self.etcd.iter().map(|etcd| &etcd.port);
+        etcd.chain(self.protocols.iter().map(|it| it.port()))
+    }
+
     /// Returns the TCP addresses of the frontends, each with its key.
-    pub fn ports(&self) -> Vec<(&'static str, SocketAddr)> {
-        self.listeners()
-            .into_iter()
-            .filter_map(|(key, address, _)| Some((key, address?)))
-            .collect()
+    pub fn ports(&self) -> Vec<(String, SocketAddr)> {
+        let all = self.listeners().into_iter();
+        all.filter_map(|it| Some((it.key, it.address?))).collect()
     }
 
     pub(crate) fn listeners(&self) -> Vec<Listener> {
-        let fix = "add [gateway.etcd.tls], or set gateway.etcd.allow_plaintext = true";
-        let mut listeners: Vec<_> = self
-            .etcd
-            .iter()
-            .map(|etcd| {
-                let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
-                ("gateway.etcd.listen", Some(etcd.listen), restriction)
-            })
-            .collect();
-        listeners.extend(self.consul.iter().flat_map(|consul| consul.listeners()));
-        listeners.extend(
-            self.zookeeper
-                .iter()
-                .flat_map(|zookeeper| zookeeper.listeners()),
-        );
-        listeners
+        let others = self.protocols.iter().flat_map(|it| it.other_listeners());
+        self.main_ports()
+            .map(Port::listener)
+            .chain(others)
+            .collect()
     }
 }

@@ -90,7 +90,7 @@ pub fn parse_toml(text: &str, path: &Path) -> Result<Table, LoadError> {
 }
 
 /// Overrides the values in `into`, table by table.
-pub(crate) fn merge(into: &mut Table, from: Table) {
+pub fn merge(into: &mut Table, from: Table) {
     for (key, value) in from {
         match (into.get_mut(&key), value) {
             (Some(Value::Table(into)), Value::Table(from)) => merge(into, from),

@@ -9,7 +9,6 @@
 mod archive;
 mod audit;
 mod cluster;
-mod consul;
 mod etcd;
 mod gateway;
 mod input;
@@ -18,20 +17,19 @@ mod listener;
 mod local_reads;
 mod mirror;
 mod node;
+mod protocol;
 mod quota;
 mod scope;
 mod section;
 mod setting;
-mod values;
-mod zookeeper;
+pub mod values;
 
 pub use archive::*;
 pub use audit::Audit;
 pub use cluster::*;
-pub use consul::*;
 pub use etcd::*;
 pub use gateway::*;
-pub use input::{Environment, Inherited, LoadError, NodeKind, parse_toml};
+pub use input::{Environment, Inherited, LoadError, NodeKind, merge, parse_toml};
 pub use link::*;
 pub use listener::*;
 pub use local_reads::LocalReads;
@@ -39,11 +37,11 @@ use meridian_runtime::address;
 pub use meridian_runtime::address::{AddressError, Endpoint, HostPort, Scheme};
 pub use mirror::*;
 pub use node::*;
+pub use protocol::{
+    ProtocolSettings, ProtocolTable, Protocols, protocol_tables, register_protocols,
+};
 pub use quota::Quota;
 pub use scope::{Scope, is_within};
+pub use section::{Key, Read, Section};
 pub use setting::{Setting, flatten, insert, overrides};
 pub use values::{HIDDEN, Kind, Secret, check_name};
-pub use zookeeper::{PREFIX as ZOOKEEPER_PREFIX, ZooKeeper, ZooKeeperSasl};
-
-#[cfg(test)]
-mod tests;

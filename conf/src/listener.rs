@@ -9,8 +9,8 @@ use std::{
 use crate::{
     address::is_word,
     cluster::FilePair,
-    section::{Section, tables},
-    values::{Parser, address, file, list, one_of, string, string_if},
+    section::{Key, Section, tables},
+    values::{Parser, address, boolean, file, list, one_of, string, string_if},
 };
 
 tables! {
@@ -51,6 +51,58 @@ tables! {
         allowed_origins: Vec<String> = or_empty(list(string("SCHEME://HOST[:PORT] or *", origin))),
         /// Additional names accepted in the `Host` header. With TLS, the default is to accept all.
         allowed_hosts: Vec<String> = or_empty(list(string("NAME, *.DOMAIN or *", host_pattern))),
+    }
+}
+
+/// The settings that the port of every protocol has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Port {
+    /// The path of its table.
+    pub table: String,
+    /// The path of the key that has `listen`.
+    pub key: String,
+    /// Its address.
+    pub listen: SocketAddr,
+    /// Its certificates.
+    pub tls: Option<ServerTls>,
+    /// Whether it may be reachable from other machines without TLS.
+    pub allow_plaintext: bool,
+    /// Restrictions on web browsers.
+    pub browsers: Browsers,
+}
+
+/// The reference describes these only for the first [`Port`].
+pub(crate) const PORT_KEYS: [&str; 3] = ["allow_plaintext", "allowed_origins", "allowed_hosts"];
+
+impl Key<'_, '_> {
+    /// Reads a [`Port`] from the enclosing table. Its address has the key `name`.
+    pub fn port(self, name: &str, default: &str) -> Option<Port> {
+        let section = self.section;
+        let listen = section.key(name, self.doc).or(default, address());
+        let tls = section
+            .key("tls", "TLS for clients.")
+            .optional_table(server_tls);
+        let doc = "Allows non-loopback addresses without TLS.";
+        let allow_plaintext = section.key("allow_plaintext", doc).or(false, boolean());
+        let browsers = Browsers::read(section);
+        Some(Port {
+            table: section.path("").trim_end_matches('.').to_owned(),
+            key: section.path(name),
+            listen: listen?,
+            tls: tls?,
+            allow_plaintext: allow_plaintext?,
+            browsers: browsers?,
+        })
+    }
+}
+
+impl Port {
+    /// Describes it for the checks of all listeners.
+    pub fn listener(&self) -> Listener {
+        let table = &self.table;
+        let fix = format!("add [{table}.tls], or set {table}.allow_plaintext = true");
+        let is_restricted = self.tls.is_none() && !self.allow_plaintext;
+        Listener::new(&self.key, Some(self.listen), is_restricted.then_some(&fix))
     }
 }
 
@@ -122,7 +174,7 @@ impl Admin {
 }
 
 /// Reads and checks the TLS settings of a client port.
-pub(crate) fn server_tls(section: &mut Section<'_>) -> Option<ServerTls> {
+pub fn server_tls(section: &mut Section<'_>) -> Option<ServerTls> {
     server_tls_with(section, ClientAuth::Required)
 }
 
@@ -170,30 +222,53 @@ fn host_pattern(text: &str) -> Option<String> {
 }
 
 /// Requires the key `advertise` if `listen` is a wildcard address.
-pub(crate) fn check_advertised(section: &mut Section<'_>, listen: SocketAddr, is_set: bool) {
+pub fn check_advertised(section: &mut Section<'_>, listen: SocketAddr, is_set: bool) {
     if listen.ip().is_unspecified() && !is_set {
         section.report("advertise", format!("is missing, and other machines cannot connect to {listen}; set the address that they use"));
     }
 }
 
-/// A TCP listener: its configuration key, its address, and the fix to suggest if that address is not
-/// loopback. The fix is `None` if any address is allowed.
-pub(crate) type Listener = (&'static str, Option<SocketAddr>, Option<&'static str>);
+/// A TCP listener.
+#[derive(Clone, Debug)]
+pub struct Listener {
+    /// The path of its key.
+    pub key: String,
+    /// `None` if it is disabled.
+    pub address: Option<SocketAddr>,
+    /// The fix to suggest if that is not a loopback address. `None` allows any address.
+    pub restriction: Option<String>,
+}
+
+impl Listener {
+    /// Describes a listener.
+    pub fn new(key: &str, address: Option<SocketAddr>, restriction: Option<&str>) -> Self {
+        Self {
+            key: key.to_owned(),
+            address,
+            restriction: restriction.map(str::to_owned),
+        }
+    }
+}
 
 /// Checks that no listeners share a port, and that none exposes plaintext by accident.
 pub(crate) fn check_listeners(root: &mut Section<'_>, listeners: Vec<Listener>) {
     let mut taken = Vec::new();
-    for (key, address, restriction) in listeners {
+    for Listener {
+        key,
+        address,
+        restriction,
+    } in listeners
+    {
         let Some(address) = address else { continue };
         if let Some((other, at)) = taken.iter().find(|(_, at)| conflict(*at, address)) {
             root.report(
-                key,
+                &key,
                 format!("{address} is taken by {other} ({at}); change one of the ports"),
             );
         }
         if let Some(fix) = restriction.filter(|_| !address.ip().to_canonical().is_loopback()) {
             root.report(
-                key,
+                &key,
                 format!("{address} is reachable from other machines and has no TLS; {fix}"),
             );
         }

@@ -7,7 +7,7 @@ use crate::{
     values::{duration, list, string_if},
 };
 
-/// A hub supports one more, which it needs for Consul's ACLs.
+/// A hub supports one more, which a protocol may need for its permissions.
 const PREFIXES_MAX: usize = 31;
 
 tables! {

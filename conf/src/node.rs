@@ -1,6 +1,7 @@
 //! The top level of a configuration: loading it, and which tables may be combined.
 
 use std::{
+    any::Any,
     fs, io,
     path::{Path, PathBuf},
     time::Duration,
@@ -15,9 +16,10 @@ use crate::{
     gateway::Gateway,
     input::{Environment, Inherited, LoadError, NodeKind},
     link::{Hub, Link},
-    listener::{Admin, check_listeners},
+    listener::{Admin, Listener, PORT_KEYS, check_listeners},
     local_reads::LocalReads,
     mirror::{Mirror, Move},
+    protocol::{ProtocolSettings, scope_of},
     quota::{Quota, read_quotas},
     scope::Scope,
     section::{Fallback, KeyInfo, Read, Reader, Section, TableInfo, defaults, tables},
@@ -63,6 +65,19 @@ pub struct Conf {
     pub tracing: Option<Tracing>,
     /// The configuration as TOML, with defaults and overrides applied and secrets hidden.
     pub effective: String,
+}
+
+impl Conf {
+    /// Returns the settings of the protocols that the node serves besides etcd's.
+    pub fn protocols(&self) -> impl Iterator<Item = &dyn ProtocolSettings> {
+        self.gateway.iter().flat_map(|it| it.protocols.iter())
+    }
+
+    /// Returns those of one protocol, if the node serves it.
+    pub fn protocol<T: ProtocolSettings>(&self) -> Option<&T> {
+        self.protocols()
+            .find_map(|it| (it as &dyn Any).downcast_ref())
+    }
 }
 
 tables! {
@@ -190,9 +205,9 @@ pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, 
 pub(crate) fn documented() -> Vec<TableInfo> {
     let mut tables = Reader::describe(read_root).split_off(1);
     for TableInfo { path, keys, .. } in &mut tables {
-        keys.retain(|key| Scope::of(&format!("{path}.{}", key.name)) != Scope::Internal);
+        keys.retain(|key| scope_of(&format!("{path}.{}", key.name)) != Scope::Internal);
     }
-    tables.retain(|table| !table.keys.is_empty() || Scope::of(&table.path) != Scope::Internal);
+    tables.retain(|table| !table.keys.is_empty() || scope_of(&table.path) != Scope::Internal);
     tables
 }
 
@@ -201,10 +216,26 @@ pub fn reference() -> String {
     let mut text = String::new();
     // The first table with each list of keys.
     let mut described = std::collections::BTreeMap::new();
-    for TableInfo { path, doc, keys } in documented() {
+    let mut first_port = None;
+    for TableInfo {
+        path,
+        doc,
+        mut keys,
+    } in documented()
+    {
         let level = if path.contains('.') { "###" } else { "##" };
         text += &format!("\n{level} `[{path}]`\n\n{}\n", doc.trim());
-        let is_own = |key: &KeyInfo| Scope::of(&format!("{path}.{}", key.name)) == Scope::Machine;
+        if keys.iter().any(|key| key.name == PORT_KEYS[0]) {
+            let first = first_port.get_or_insert_with(|| path.clone());
+            if *first != path {
+                keys.retain(|key| !PORT_KEYS.contains(&&*key.name));
+                text += &format!(
+                    "As in `[{first}]`, it also has the keys `{}`.\n",
+                    PORT_KEYS.join("`, `")
+                );
+            }
+        }
+        let is_own = |key: &KeyInfo| scope_of(&format!("{path}.{}", key.name)) == Scope::Machine;
         let is_own_table = !keys.is_empty() && keys.iter().all(is_own);
         if is_own_table {
             text += "It belongs in the machine's own file.\n";
@@ -313,8 +344,12 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     }) = &admin
     {
         let fix = "add [admin.tls], or listen on 127.0.0.1 or on \"unix:PATH\"";
-        listeners.push(("admin.listen", listen.tcp(), tls.is_none().then_some(fix)));
-        listeners.push(("admin.metrics_listen", *metrics_listen, None));
+        listeners.push(Listener::new(
+            "admin.listen",
+            listen.tcp(),
+            tls.is_none().then_some(fix),
+        ));
+        listeners.push(Listener::new("admin.metrics_listen", *metrics_listen, None));
     }
     check_listeners(root, listeners);
 

@@ -13,7 +13,7 @@ const QUOTAS_MAX: usize = 1000;
 tables! {
     /// The quota of one prefix or user.
     pub struct Quota checked by check {
-        /// Covers the etcd keys, Consul KV entries and znodes that start with this.
+        /// Covers the etcd keys, and the names in every other protocol, that start with this.
         prefix: Option<String> = optional(string_if("a prefix that is not empty", |text| !text.is_empty())),
         /// Covers the writes of this etcd user, and the keys that it may write.
         user: Option<String> = optional(string_if("a user name", |text| !text.is_empty())),

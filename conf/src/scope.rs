@@ -19,24 +19,12 @@ const SCOPES: &[(&str, Scope)] = &[
     ("archive", Scope::Installation),
     ("audit.file_bytes", Scope::Internal),
     ("etcd.binary", Scope::Machine),
-    ("gateway.consul.address", Scope::Machine),
-    ("gateway.consul.advertise", Scope::Machine),
-    ("gateway.consul.agent", Scope::Machine),
-    ("gateway.consul.enable_local_script_checks", Scope::Machine),
-    ("gateway.consul.global_prefixes", Scope::Installation),
-    ("gateway.consul.kv_prefix", Scope::Installation),
-    ("gateway.consul.service_files", Scope::Machine),
-    ("gateway.consul.wan_address", Scope::Machine),
     ("gateway.etcd.advertise", Scope::Machine),
     ("gateway.etcd.listen", Scope::Machine),
     ("gateway.etcd.peers", Scope::Machine),
     ("gateway.frontend_password_file", Scope::Internal),
     ("gateway.replica.history_revisions", Scope::Internal),
     ("gateway.replica.ready_staleness", Scope::Internal),
-    (
-        "gateway.zookeeper.container_check_interval",
-        Scope::Internal,
-    ),
     ("home.password_file", Scope::Installation),
     ("home.user", Scope::Installation),
     ("home", Scope::Machine),
@@ -60,8 +48,8 @@ const SCOPES: &[(&str, Scope)] = &[
 ];
 
 impl Scope {
-    /// Returns the scope of a key such as `move.durability`.
-    pub fn of(key: &str) -> Self {
+    /// Returns the scope of a key such as `move.durability`, unless a protocol gives it another.
+    pub(crate) fn of(key: &str) -> Self {
         let found = SCOPES.iter().find(|(path, _)| is_within(key, path));
         found.map_or(Self::Region, |(_, scope)| *scope)
     }

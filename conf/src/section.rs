@@ -16,21 +16,23 @@ use crate::{
 ///
 /// In each field, the expression after `=` calls a method of [`Key`]. `checked by METHOD` validates the
 /// struct once all of its fields are valid.
+#[macro_export]
 macro_rules! tables {
     ($(
         $(#[$attribute:meta])*
-        pub struct $name:ident $(checked by $check:ident)? {
+        $visibility:vis struct $name:ident $(checked by $check:ident)? {
             $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $method:ident $arguments:tt, )+
         }
     )+) => {$(
         $(#[$attribute])*
         #[derive(Clone, Debug, PartialEq, Eq)]
-        pub struct $name {
+        $visibility struct $name {
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
         impl $name {
-            pub(crate) fn read(section: &mut $crate::section::Section<'_>) -> Option<Self> {
+            /// Reads the table. Returns `None` if it has reported a problem.
+            $visibility fn read(section: &mut $crate::Section<'_>) -> Option<Self> {
                 let ($($field,)+) = ($(
                     section.key(stringify!($field), concat!($($doc),+)).$method $arguments,
                 )+);
@@ -154,12 +156,12 @@ pub(crate) fn defaults<T>(read: impl Read<T>) -> T {
 }
 
 /// A function that reads a `T` from a section.
-pub(crate) trait Read<T>: FnOnce(&mut Section<'_>) -> Option<T> {}
+pub trait Read<T>: FnOnce(&mut Section<'_>) -> Option<T> {}
 
 impl<T, F: FnOnce(&mut Section<'_>) -> Option<T>> Read<T> for F {}
 
 /// A table that is being read.
-pub(crate) struct Section<'r> {
+pub struct Section<'r> {
     reader: &'r mut Reader,
     /// Position in [`Reader::tables`].
     index: usize,
@@ -168,7 +170,8 @@ pub(crate) struct Section<'r> {
 }
 
 impl<'r> Section<'r> {
-    pub(crate) fn key<'s>(&'s mut self, name: &'s str, doc: &'static str) -> Key<'s, 'r> {
+    /// Declares a key of this table, with its description.
+    pub fn key<'s>(&'s mut self, name: &'s str, doc: &'static str) -> Key<'s, 'r> {
         Key {
             section: self,
             name,
@@ -197,7 +200,7 @@ impl<'r> Section<'r> {
     }
 
     /// Reports a problem. `message` has the form "problem; fix".
-    pub(crate) fn report(&mut self, key: &str, message: impl AsRef<str>) {
+    pub fn report(&mut self, key: &str, message: impl AsRef<str>) {
         let path = self.path(key);
         let mut line = format!("{path}: {}", message.as_ref());
         let prefix = format!("{}.", path.split('[').next().unwrap_or(&path));
@@ -223,26 +226,30 @@ impl<'r> Section<'r> {
 }
 
 /// A key that is about to be read.
-pub(crate) struct Key<'s, 'r> {
-    section: &'s mut Section<'r>,
+pub struct Key<'s, 'r> {
+    pub(crate) section: &'s mut Section<'r>,
     name: &'s str,
-    doc: &'static str,
+    pub(crate) doc: &'static str,
 }
 
 impl Key<'_, '_> {
-    pub(crate) fn required<T>(self, parser: Parser<T>) -> Option<T> {
+    /// Reads a value that must be set.
+    pub fn required<T>(self, parser: Parser<T>) -> Option<T> {
         self.value(Fallback::Error, parser)?
     }
 
-    pub(crate) fn optional<T>(self, parser: Parser<T>) -> Option<Option<T>> {
+    /// Reads a value that may be absent.
+    pub fn optional<T>(self, parser: Parser<T>) -> Option<Option<T>> {
         self.value(Fallback::Nothing, parser)
     }
 
-    pub(crate) fn or<T>(self, default: impl ToString, parser: Parser<T>) -> Option<T> {
+    /// Reads a value, or `default` in the syntax of an environment variable.
+    pub fn or<T>(self, default: impl ToString, parser: Parser<T>) -> Option<T> {
         self.value(Fallback::Text(default.to_string()), parser)?
     }
 
-    pub(crate) fn or_empty<T>(self, list: Parser<Vec<T>>) -> Option<Vec<T>> {
+    /// Reads a list that may be absent.
+    pub fn or_empty<T>(self, list: Parser<Vec<T>>) -> Option<Vec<T>> {
         self.optional(list).map(Option::unwrap_or_default)
     }
 
@@ -252,7 +259,7 @@ impl Key<'_, '_> {
     }
 
     /// Reads a nested table. An absent table is read as an empty one.
-    pub(crate) fn table<T>(mut self, read: impl Read<T>) -> Option<T> {
+    pub fn table<T>(mut self, read: impl Read<T>) -> Option<T> {
         let path = self.section.path(self.name);
         let table = match self.take() {
             None => Table::new(),
@@ -266,7 +273,8 @@ impl Key<'_, '_> {
         self.section.reader.read(path, self.doc, table, read)
     }
 
-    pub(crate) fn optional_table<T>(mut self, read: impl Read<T>) -> Option<Option<T>> {
+    /// Reads a nested table that may be absent.
+    pub fn optional_table<T>(mut self, read: impl Read<T>) -> Option<Option<T>> {
         if self.section.peek(self.name).is_some() || self.section.reader.visits_all {
             return self.table(read).map(Some);
         }
@@ -274,9 +282,13 @@ impl Key<'_, '_> {
         Some(None)
     }
 
-    /// Reads a table that is optional only if the table `other`, which must be read later, is present.
-    pub(crate) fn table_unless<T>(self, other: &str, read: impl Read<T>) -> Option<Option<T>> {
-        if self.section.peek(other).is_some() {
+    /// Reads a table that is optional only if one of the tables `others`, which must be read later, is present.
+    pub(crate) fn table_unless<T>(
+        self,
+        mut others: impl Iterator<Item = &'static str>,
+        read: impl Read<T>,
+    ) -> Option<Option<T>> {
+        if others.any(|other| self.section.peek(other).is_some()) {
             self.optional_table(read)
         } else {
             self.table(read).map(Some)
@@ -284,12 +296,12 @@ impl Key<'_, '_> {
     }
 
     /// Reads keys of the enclosing table.
-    pub(crate) fn flatten<T>(self, read: impl Read<T>) -> Option<T> {
+    pub fn flatten<T>(self, read: impl Read<T>) -> Option<T> {
         read(self.section)
     }
 
     /// Reads keys of the enclosing table that must be set together or not at all.
-    pub(crate) fn all_or_none<T>(self, read: impl Read<T>) -> Option<Option<T>> {
+    pub fn all_or_none<T>(self, read: impl Read<T>) -> Option<Option<T>> {
         let section = self.section;
         let unread = section.unread.len();
         let problems = section.reader.problems.len();

@@ -8,6 +8,7 @@ use crate::{
     address::is_word,
     input::LoadError,
     node::{documented, read_file, read_root},
+    protocol::scope_of,
     scope::{Scope, is_within},
     section::{Reader, suggest},
     values::{HIDDEN, Kind},
@@ -20,7 +21,7 @@ static ALL: LazyLock<BTreeMap<String, Setting>> = LazyLock::new(|| {
         for key in table.keys {
             let path = format!("{}.{}", table.path, key.name);
             let setting = Setting {
-                scope: Scope::of(&path),
+                scope: scope_of(&path),
                 kind: key.kind,
                 is_list: key.is_list,
                 default: key.value,
@@ -194,9 +195,6 @@ mod tests {
         for assignment in [
             "quotas.team.keys=1",
             "quotas.team.prefix=1",
-            "gateway.consul.http=:8500",
-            "gateway.consul.allow_open=true",
-            "gateway.consul.tokens=12345678",
             "etcd.flags=--max-txn-ops=256,--snapshot-count=10",
             "etcd.flags=['--feature-gates=A=true,B=true']",
         ] {

@@ -54,7 +54,8 @@ impl RawValue<'_> {
 /// Each error has the index of the list entry that it refers to, if any.
 type ParseResult<T> = Result<T, Vec<(Option<usize>, String)>>;
 
-pub(crate) struct Parser<T> {
+/// Checks a value, and converts it.
+pub struct Parser<T> {
     /// Describes the valid values, for error messages and the reference.
     pub(crate) expected: String,
     pub(crate) kind: Kind,
@@ -99,7 +100,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// A string that `parse` accepts.
-pub(crate) fn string<T>(
+pub fn string<T>(
     expected: impl Into<String>,
     parse: impl Fn(&str) -> Option<T> + 'static,
 ) -> Parser<T> {
@@ -109,7 +110,8 @@ pub(crate) fn string<T>(
     })
 }
 
-pub(crate) fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<String> {
+/// A string for which `is_valid` is true.
+pub fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<String> {
     string(expected, move |text| {
         is_valid(text).then(|| text.to_owned())
     })
@@ -117,7 +119,7 @@ pub(crate) fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<St
 
 /// A non-empty list without duplicates. A single value is a list of one. In environment variables,
 /// commas separate the entries.
-pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
+pub fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
     let expected = format!("a list, each entry {}", entry.expected);
     let parse = move |raw: RawValue<'_>| {
         let mut values = match raw.value.clone() {
@@ -154,7 +156,8 @@ pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
     }
 }
 
-pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
+/// One of these words.
+pub fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
     let names: Vec<_> = choices.iter().map(|(name, _)| quoted(name)).collect();
     string(names.join(" or "), move |text| {
         Some(choices.iter().find(|(name, _)| *name == text)?.1)
@@ -171,11 +174,13 @@ pub fn check_name(text: &str) -> Result<(), String> {
     }
 }
 
-pub(crate) fn name() -> Parser<String> {
+/// A name that passes [`check_name`].
+pub fn name() -> Parser<String> {
     string_if(NAME, |text| check_name(text).is_ok())
 }
 
-pub(crate) fn address() -> Parser<SocketAddr> {
+/// `IP:PORT`.
+pub fn address() -> Parser<SocketAddr> {
     string("IP:PORT", |text| text.parse().ok()).of_kind(Kind::Address)
 }
 
@@ -195,7 +200,8 @@ fn from_str<T: std::str::FromStr<Err: fmt::Display> + 'static>(expected: &str) -
     })
 }
 
-pub(crate) fn boolean() -> Parser<bool> {
+/// True or false.
+pub fn boolean() -> Parser<bool> {
     Parser::new("true or false", |raw| {
         if raw.is_untyped
             && let Ok(parsed) = raw.text()?.parse()
@@ -207,7 +213,8 @@ pub(crate) fn boolean() -> Parser<bool> {
     .of_kind(Kind::Literal)
 }
 
-pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
+/// An integer.
+pub fn number(range: RangeInclusive<u64>) -> Parser<u64> {
     let expected = format!("an integer from {} to {}", range.start(), range.end());
     Parser::new(expected, move |raw| {
         if raw.is_untyped
@@ -224,7 +231,8 @@ pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
     .of_kind(Kind::Literal)
 }
 
-pub(crate) fn duration(min: &'static str, max: &'static str) -> Parser<Duration> {
+/// A duration such as "10s".
+pub fn duration(min: &'static str, max: &'static str) -> Parser<Duration> {
     string(format!("a duration from {min:?} to {max:?}"), move |text| {
         let [min, value, max] = [min, text, max].map(|text| humantime::parse_duration(text).ok());
         (min?..=max?).contains(&value?).then_some(value?)
@@ -236,11 +244,12 @@ pub(crate) fn timeout() -> Parser<Duration> {
 }
 
 /// A path that need not exist.
-pub(crate) fn path() -> Parser<PathBuf> {
+pub fn path() -> Parser<PathBuf> {
     Parser::new("a path", resolve).of_kind(Kind::Path)
 }
 
-pub(crate) fn file() -> Parser<PathBuf> {
+/// A file that can be read. An installation copies it to its machines.
+pub fn file() -> Parser<PathBuf> {
     Parser::new("the path of a readable file", |raw| {
         let path = resolve(raw)?;
         match File::open(&path).and_then(|file| file.metadata()) {
@@ -278,7 +287,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-pub(crate) fn secret() -> Parser<Secret> {
+/// A string that is never shown.
+pub fn secret() -> Parser<Secret> {
     Parser::new("8 or more ASCII characters without spaces", |raw| {
         let text = raw.text()?.to_owned();
         *raw.value = HIDDEN.into();

@@ -11,27 +11,22 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_catalog::{
-    CatalogConfig, CatalogParts,
-    catalog::Catalog,
-    keys::KV_PREFIX,
-    regions::{Regions, RegionsConfig, StalePolicy},
-    rtt::NoRttSource,
-};
+use meridian_catalog::rtt::NoRttSource;
 use meridian_embedded::EmbeddedHome;
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
+use meridian_frontend::{Frontend, Protocol, Shared};
 use meridian_gateway_consul::{
+    Consul,
     dns::{Transport, Zone, ZoneConfig},
-    {self as consul},
 };
-use meridian_gateway_etcd as etcd;
+use meridian_gateway_etcd::Etcd;
 use meridian_home::{Call, Home};
 use meridian_runtime::{TaskGroup, limits::Limiter};
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     runtime::Runtime,
     signal::unix::{SignalKind, signal},
     time::timeout,
@@ -44,6 +39,12 @@ const INPUT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The gateway is replaced after this many inputs, which bounds the data that they leave in it.
 const INPUTS_PER_GATEWAY: u32 = 2_000;
+
+const CONFIGURATION: &str = "
+node = { name = 'gateway', region = 'us' }
+home.endpoints = 'http://127.0.0.1:1'
+gateway.etcd.listen = '127.0.0.1:0'
+gateway.consul = { http = '127.0.0.1:0', discovery_max_stale = '10s', global_prefixes = 'global/' }";
 
 type FuzzResult<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -181,7 +182,7 @@ struct Gateway {
     consul: SocketAddr,
     zone: Zone,
     tasks: TaskGroup,
-    _frontends: (etcd::FrontendHandle, consul::FrontendHandle),
+    _frontends: [Arc<dyn Frontend>; 2],
 }
 
 impl Gateway {
@@ -190,66 +191,34 @@ impl Gateway {
         drop(signal(SignalKind::pipe())?);
         let tasks = TaskGroup::root("fuzz");
         let home = EmbeddedHome::start(&tasks);
-        let catalog = Catalog::new(KV_PREFIX.as_bytes(), None);
+        meridian_conf::register_protocols(Consul.table());
+        let conf = meridian_conf::parse(CONFIGURATION, "fuzz".as_ref(), Default::default())?;
+        let etcd = Etcd.open(&conf)?.ok_or("etcd is not configured")?;
+        let consul = Consul.open(&conf)?.ok_or("Consul is not configured")?;
+        let mut setup = consul.catalog.ok_or("there is no catalog")?;
+        // No network is allowed, so generated health checks send no traffic.
+        setup.config.checks = Default::default();
+        let catalog = setup.catalog.clone();
         let log = home.clone();
         let config = EngineConfig::new("gateway", "us");
         let engine =
             Engine::start_with_derived(config, home.clone(), log, vec![catalog.clone()], &tasks);
         engine.wait_for_mode_change(Mode::Starting).await;
 
-        let limiter = Limiter::new(Default::default());
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let etcd = listener.local_addr()?;
-        let config = etcd::FrontendConfig {
-            limiter: limiter.clone(),
-            listener,
-            tls: None,
-            browsers: Default::default(),
-            advertise: Vec::new(),
-            api: Default::default(),
+        let running = meridian_catalog::start(setup, &engine, Arc::new(NoRttSource), None, &tasks);
+        let shared = Shared {
+            engine: &engine,
+            limiter: &Limiter::new(Default::default()),
+            catalog: Some(&running),
+            peers: Arc::new(Vec::new),
+            metrics: None,
+            tasks: &tasks,
         };
-        let etcd_frontend = etcd::serve(config, engine.clone(), &tasks);
-
-        let config = RegionsConfig {
-            staleness_max: Duration::from_secs(30),
-            policy: StalePolicy::Last,
-        };
-        let regions = Regions::new(config, "us", || Some(Duration::ZERO));
-        let zone = Zone::new(
-            ZoneConfig::new("us", "gateway"),
-            catalog.clone(),
-            regions.clone(),
-            || true,
-        )?;
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let settings = consul::Settings {
-            listen: listener.local_addr()?,
-            tls: None,
-            browsers: Default::default(),
-            domain: "consul".to_owned(),
-            discovery_max_stale: Duration::from_secs(10),
-            acl: Default::default(),
-            trusted_proxies: Vec::new(),
-            service_files: Vec::new(),
-            runs_scripts: false,
-            value_bytes_max: 512 << 10,
-        };
-        let config = consul::FrontendConfig {
-            limiter,
-            listener,
-            dns: None,
-            settings,
-        };
-        let parts = CatalogParts {
-            engine,
-            catalog,
-            regions,
-            config: catalog_config(),
-            rtt: Arc::new(NoRttSource),
-            neighbours: None,
-        };
-        let consul_frontend = consul::serve(config, parts, &tasks);
-        let consul = meridian_engine::Frontend::status(&consul_frontend).ports["http"];
+        let frontends = [(etcd.start)(&shared)?, (consul.start)(&shared)?];
+        let etcd = frontends[0].status().ports["listen"];
+        let consul = frontends[1].status().ports["http"];
+        let regions = running.store.regions.clone();
+        let zone = Zone::new(ZoneConfig::new("us", "gateway"), catalog, regions, || true)?;
         for seed in [
             &include_bytes!("../corpus/consul-http/catalog-register")[..],
             include_bytes!("../corpus/consul-http/query-create"),
@@ -272,7 +241,7 @@ impl Gateway {
             consul,
             zone,
             tasks,
-            _frontends: (etcd_frontend, consul_frontend),
+            _frontends: frontends,
         })
     }
 
@@ -283,20 +252,5 @@ impl Gateway {
                 (self.zone).answer(packet, Ipv4Addr::LOCALHOST.into(), transport, &mut response);
             assert!(response.len() <= limit, "{} bytes", response.len());
         }
-    }
-}
-
-fn catalog_config() -> CatalogConfig {
-    CatalogConfig {
-        kv_prefix: KV_PREFIX.into(),
-        global_prefixes: Some(["global/".to_owned()].into()),
-        wan_address: None,
-        agent: "gateway".to_owned(),
-        address: "127.0.0.1".to_owned(),
-        node_meta: Default::default(),
-        advertise: "127.0.0.1:8500".to_owned(),
-        client_nodes: Default::default(),
-        // No network is allowed, so generated health checks send no traffic.
-        checks: Default::default(),
     }
 }

@@ -409,7 +409,7 @@ impl Driver {
         cached.as_ref().map(|it| it.text.clone())
     }
 
-    /// Returns the key prefixes of the Consul and ZooKeeper frontends in all regions, if this machine is a hub.
+    /// Returns the key prefixes of the frontends in all regions, if this machine is a hub.
     pub fn frontend_prefixes(&self) -> BTreeSet<String> {
         self.exchange.current().frontend_prefixes()
     }

@@ -12,21 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Error, Result, ensure};
 use aws_lc_rs::digest::{Context, SHA256};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use meridian_conf::{HIDDEN, Kind, Scope, Setting, is_within};
+use meridian_conf::{HIDDEN, Kind, Scope, Setting, is_within, protocol_tables};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
 pub(crate) use self::secrets::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS};
 use crate::record::{Machine, Record, Role, removal::FUTURE_MS_MAX};
 
-const CONSUL: &str = "gateway.consul";
-const ZOOKEEPER: &str = "gateway.zookeeper";
-const FRONTENDS: [&str; 2] = [CONSUL, ZOOKEEPER];
-
-/// What a gateway that is restricted to prefixes does not receive. With the keys, it could pose as the other gateways.
-const NOT_OF_TENANTS: [&str; 6] = [
-    CONSUL,
-    ZOOKEEPER,
+/// What a gateway that is restricted to prefixes does not receive, besides the protocols' tables. With the keys,
+/// it could pose as the other gateways.
+const NOT_OF_TENANTS: [&str; 4] = [
     "gateway.etcd.tls.cert",
     "gateway.etcd.tls.key",
     "tracing.tls.cert",
@@ -341,13 +336,14 @@ impl SharedSettings {
         let mut prefixes = BTreeSet::new();
         for (name, value) in self.present() {
             let key = split_name(name).1;
-            if is_within(key, CONSUL) {
-                prefixes.insert(meridian_conf::CONSUL_PREFIX.to_owned());
-            } else if is_within(key, ZOOKEEPER) {
-                prefixes.insert(meridian_conf::ZOOKEEPER_PREFIX.to_owned());
-            }
-            if ["gateway.consul.kv_prefix", "gateway.zookeeper.prefix"].contains(&key) {
-                prefixes.extend(value.as_str().map(str::to_owned));
+            for table in protocol_tables() {
+                let Some(relative) = table.relative(key) else {
+                    continue;
+                };
+                prefixes.insert(table.prefix.to_owned());
+                if table.prefix_key == Some(relative) {
+                    prefixes.extend(value.as_str().map(str::to_owned));
+                }
             }
         }
         prefixes
@@ -378,7 +374,7 @@ impl SharedSettings {
             .present()
             .filter(|(name, _)| machine.role == Role::Site || uses(machine, name));
         let present: BTreeSet<_> = names.map(|(name, _)| split_name(name)).collect();
-        let needs_login = FRONTENDS.iter().any(|table| {
+        let needs_login = protocol_tables().iter().map(|it| it.path).any(|table| {
             let user = format!("{table}.user");
             let has_user = |region| {
                 present
@@ -403,11 +399,16 @@ fn uses(machine: &Machine, name: &str) -> bool {
     let (region, key) = split_name(name);
     let is_for_role = match machine.role {
         Role::Site => key != "link.neighbours",
-        Role::Gateway if is_restricted(machine) && is_within_any(key, &NOT_OF_TENANTS) => false,
+        Role::Gateway if is_restricted(machine) && !is_for_tenants(key) => false,
         Role::Gateway => is_within_any(key, &OF_GATEWAYS),
         Role::Witness => is_within_any(key, &OF_WITNESSES),
     };
     is_for_role && region.is_none_or(|region| region == machine.region)
+}
+
+fn is_for_tenants(key: &str) -> bool {
+    let mut tables = protocol_tables().iter();
+    !is_within_any(key, &NOT_OF_TENANTS) && !tables.any(|table| is_within(key, table.path))
 }
 
 pub(crate) fn is_restricted(machine: &Machine) -> bool {
@@ -429,4 +430,4 @@ fn digest_of<'a>(entries: impl Iterator<Item = (&'a String, &'a Entry)>) -> Dige
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -79,6 +79,7 @@ fn simulate_with_log<T>(
     seed: u64,
     script: impl AsyncFnOnce(&World) -> Result<T>,
 ) -> (Result<T>, String) {
+    crate::settings::tests::register_protocol();
     simulation::run(seed, async {
         let log = RunLog::start();
         let _logging = tracing::subscriber::set_default(log.clone());

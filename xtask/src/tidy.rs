@@ -30,6 +30,15 @@ const NOT_IN_PLANS: &[&str] = &["await", "tracing", "elapsed", "unix_ms", "block
 const LINUX_ONLY: &[&str] = &["target_os", "\"/proc", "\"/sys"];
 const MAY_NEED_LINUX: &[&str] = &["crates/runtime/src/os.rs", "bench/", "xtask/"];
 
+/// Code that must not name a protocol. The installation's cluster is an etcd, so that name is allowed.
+const NEUTRAL: &[&str] = &[
+    "conf/",
+    "crates/",
+    "gateway/engine/",
+    "gateway/frontend/",
+    "installation/",
+];
+
 const VAGUE_NAMES: &[&str] = &["util", "common", "helper", "misc", "manager"];
 
 /// Split in two so that this file passes its own check.
@@ -40,6 +49,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let sources = read_sources(workspace)?;
     let mut problems = dependencies::check(workspace)?;
     problems.extend(cycles::check(&sources)?);
+    problems.extend(check_neutral(&sources));
     problems.extend(
         sources
             .iter()
@@ -84,6 +94,27 @@ fn has_sources(directory: &Path) -> bool {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let is_cache = directory.join("CACHEDIR.TAG").exists();
     !(name.starts_with('.') || name == "node_modules" || name == "target" || is_cache)
+}
+
+/// A protocol is a folder with `gateway/NAME/src/settings.rs`.
+fn check_neutral(sources: &BTreeMap<String, String>) -> Vec<String> {
+    let folders = sources
+        .keys()
+        .filter_map(|path| path.strip_prefix("gateway/"));
+    let protocols: Vec<_> = folders
+        .filter_map(|path| path.strip_suffix("/src/settings.rs"))
+        .collect();
+    let neutral = sources
+        .iter()
+        .filter(|(path, _)| NEUTRAL.iter().any(|prefix| path.starts_with(prefix)));
+    let problems = neutral.filter_map(|(path, text)| {
+        let text = text.to_lowercase().replace("consult", "");
+        let name = protocols.iter().find(|name| text.contains(**name))?;
+        Some(format!(
+            "{path}: move what is specific to {name} to gateway/{name}"
+        ))
+    });
+    problems.collect()
 }
 
 fn check_source(path: &str, text: &str) -> Vec<String> {

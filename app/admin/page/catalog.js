@@ -1,4 +1,4 @@
-// Shows Consul's services and prepared queries. It uses the functions of keys.js.
+// Shows the services and prepared queries. It uses the functions of keys.js.
 "use strict";
 
 const HEALTH_LEVELS = { passing: "ok", warning: "warning", critical: "critical" };

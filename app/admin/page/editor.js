@@ -101,7 +101,7 @@ function reviewChange(current, content) {
   showContent(h("h3", `${verb} `, h("code", view.key)),
     current?.value.label && h("p.muted", content ? `It keeps: ${current.value.label}.`
       : `It has: ${current.value.label}. This page cannot bring back a key that had a lease or a lock.`),
-    !current && view.names === "zookeeper" && h("p.muted", "Every client may read and change the new node."),
+    !current && protocols.get(view.names)?.creation_note && h("p.muted", protocols.get(view.names).creation_note),
     difference(current?.content?.text ?? current?.value.text, content?.text),
     h("div.row", confirm, content && link("Back", () => editKey(current, content)), link("Cancel", followUrl)));
 }

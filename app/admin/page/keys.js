@@ -8,6 +8,16 @@ const PAGE_ROWS = 200;
 /** What is shown, with `command` as in a request. */
 let view = null;
 
+/** How to present the names of each protocol other than etcd. */
+const protocols = new Map();
+
+async function loadProtocols() {
+  for (const [name, presentation] of await get("names.json").catch(() => [])) {
+    if (!protocols.has(name)) $("key-names").add(new Option(presentation.label, name));
+    protocols.set(name, presentation);
+  }
+}
+
 /** Sends a request for `view`. Returns its lines by kind, or nothing if it failed or another view is open by then. */
 async function askKeys(extra = {}) {
   const [asked, user] = [view, $("etcd-user").value];
@@ -72,10 +82,12 @@ function openView(kind, key) {
 
 /** Shows the view in the URL, or closes the dialog if there is none. */
 async function followUrl() {
-  const [, names, kind, encoded] = location.hash.match(/^#(etcd|consul|services|zookeeper)\/(\w+)\/(.*)$/) ?? [];
+  const [, names, kind, encoded] = location.hash.match(/^#(\w+)\/(\w+)\/(.*)$/) ?? [];
   if (!VIEWS.has(kind)) return $("keys").close();
   if (!$("keys").open && !(await logIn())) return;
+  if (protocols.size === 0) await loadProtocols();
   $("key-names").value = names;
+  if ($("key-names").value !== names) return $("keys").close();
   $("keys").showModal();
   // Unlike decodeURIComponent, this accepts a stray percent sign.
   const key = new URLSearchParams(`key=${encoded.replace(/[+&]/g, encodeURIComponent)}`).get("key");
@@ -118,7 +130,7 @@ function owners(lines) {
     [viewLink("key", key, owner), h("div.muted", describeAuthor(author ?? {}))], time && date(Date.parse(time) / 1000), waiting]);
   const leases = lines.owner.map(({ owner, ttl, keys, count }) => [owner, ttl && `${ttl[0]} of ${ttl[1]} s`,
     [keys.map((key) => h("div", viewLink("key", key))), count > keys.length && h("small.muted", `and ${count - keys.length} more`)]]);
-  return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock or election", "Held by", "Requested", view.names === "zookeeper" ? "Waiting or sharing it" : "Waiting"], locks),
+  return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock or election", "Held by", "Requested", protocols.get(view.names)?.has_shared_locks ? "Waiting or sharing it" : "Waiting"], locks),
     leases.length ? table(["Lease or session", "Time left", "Keys"], leases) : h("p", "No key here has a lease or a session.")];
 }
 
@@ -156,7 +168,7 @@ $("key-form").onsubmit = (event) => {
   event.preventDefault();
   browse($("key-prefix").value);
 };
-$("key-names").onchange = () => browse($("key-names").value === "zookeeper" ? "/" : "");
+$("key-names").onchange = () => browse(protocols.get($("key-names").value)?.root ?? "");
 $("key-history").onclick = () => openView("changes", $("key-names").value === "services" ? "" : $("key-prefix").value);
 $("key-owners").onclick = () => openView("owners", $("key-prefix").value);
 $("key-new").onclick = () => createKey($("key-prefix").value);

@@ -2,6 +2,7 @@
 //!
 //! Each region has an embedded cluster, a hub, and a gateway that survives the loss of those two.
 
+mod examples;
 mod failover;
 mod links;
 mod live;
@@ -13,6 +14,7 @@ use std::{io::Write, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use examples::examples;
 use live::StatusDisplay;
 use meridian_admin::{client::AdminClient, server::local};
 use meridian_conf::LogFormat;
@@ -35,7 +37,7 @@ const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
-Each region serves etcd, Consul and ZooKeeper clients. The data is deleted at exit.
+Each region serves the clients of every protocol. The data is deleted at exit.
 
 Examples:
   meridian dev
@@ -170,24 +172,17 @@ fn welcome(
     demo: &Demo,
     is_found: bool,
 ) -> String {
+    let others =
+        || examples().flat_map(|(table, it)| it.ports.iter().map(|port| (table.name(), port)));
     let rows = regions.iter().map(|region| {
-        [
-            format!("  {}", region.name),
-            region.port("etcd", "listen").to_string(),
-            region.admin.to_string(),
-            region.port("consul", "http").to_string(),
-            region.port("consul", "dns").to_string(),
-            region.port("zookeeper", "listen").to_string(),
-        ]
+        let mut addresses = vec![region.port("etcd", "listen"), region.admin];
+        addresses.extend(others().map(|(protocol, port)| region.port(protocol, port.key)));
+        let mut row = vec![format!("  {}", region.name)];
+        row.extend(addresses.iter().map(ToString::to_string));
+        row
     });
-    let header = [
-        "  region",
-        "etcd",
-        "admin",
-        "Consul HTTP",
-        "Consul DNS",
-        "ZooKeeper",
-    ];
+    let mut header = vec!["  region", "etcd", "admin"];
+    header.extend(others().map(|(_, port)| port.title));
     let ports = table(header, rows).join("\n");
     let ports = console::strip_ansi_codes(&ports);
     let rtt = humantime::format_duration(rtt);
@@ -199,7 +194,14 @@ fn welcome(
     };
     let hub = demo.sites[0].admin_address;
     let [us, eu, _] = regions.map(|region| region.port("etcd", "listen"));
-    let consul = regions[1].port("consul", "http");
+    let commands = examples().filter_map(|(table, it)| {
+        let address = regions[1].port(table.name(), it.ports[0].key).to_string();
+        Some(format!(
+            "\n  {}",
+            it.command?.replace("{address}", &address)
+        ))
+    });
+    let commands: String = commands.collect();
     format!(
         r#"Three sites, a simulated round trip of {rtt} apart, with automatic failover. us is the home.
 For development only: the data is deleted at exit.
@@ -211,8 +213,7 @@ Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):
 
   etcdctl --endpoints={us} put greeting hello
   etcdctl --endpoints={eu} get greeting --consistency=s
-  curl -s http://{eu}/v3/kv/range -d '{{"key":"Z3JlZXRpbmc="}}'
-  curl -s -X PUT http://{consul}/v1/kv/greeting -d hello
+  curl -s http://{eu}/v3/kv/range -d '{{"key":"Z3JlZXRpbmc="}}'{commands}
   meridian status{option}
   meridian history greeting{option}
   meridian move switchover --to eu --admin {hub}

@@ -1,4 +1,4 @@
-//! `meridian generate`: shell completions, man pages and ZooKeeper's digests.
+//! `meridian generate`: shell completions, man pages and what the protocols generate.
 
 use std::{fs, path::PathBuf};
 
@@ -6,7 +6,10 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use clap_complete::Shell;
 
-use crate::command::{Exit, show};
+use crate::{
+    command::{Exit, show},
+    protocols::{Generate, Supplied},
+};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -20,11 +23,8 @@ pub(crate) enum Command {
         /// Output directory
         dir: PathBuf,
     },
-    /// Print gateway.zookeeper.super_digest for a login
-    ZookeeperDigest {
-        /// File that contains USER:PASSWORD
-        file: PathBuf,
-    },
+    #[command(flatten)]
+    Supplied(Supplied<Generate>),
 }
 
 pub(crate) fn execute(command: Command, mut root: clap::Command) -> Result<Exit> {
@@ -34,7 +34,7 @@ pub(crate) fn execute(command: Command, mut root: clap::Command) -> Result<Exit>
             clap_complete::generate(shell, &mut root, "meridian", &mut script);
             show(String::from_utf8(script)?.trim_end());
         }
-        Command::ZookeeperDigest { file } => crate::import::zookeeper::show_digest(&file)?,
+        Command::Supplied(command) => return command.execute(),
         Command::Man { dir } => fs::create_dir_all(&dir)
             .and_then(|()| clap_mangen::generate_to(root, &dir))
             .with_context(|| format!("cannot write to {}", dir.display()))?,

@@ -11,7 +11,10 @@ use meridian_history::protocol::{
 use meridian_runtime::escape;
 use similar::TextDiff;
 
-use crate::command::{Exit, is_json, report, show_note};
+use crate::{
+    command::{Exit, is_json, report, show_note},
+    protocols::{Flags, KeyNames},
+};
 
 /// After this long, a diff is no longer the shortest one.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
@@ -19,7 +22,7 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Args)]
 #[command(
     group = ArgGroup::new("keys").args(["key", "prefix"]).required(true).multiple(true),
-    after_help = "Examples:\n  meridian history app/config\n  meridian history --prefix app/ --since 10m\n  meridian history --zookeeper /brokers/ids/1"
+    after_help = "Examples:\n  meridian history app/config\n  meridian history --prefix app/ --since 10m"
 )]
 pub(crate) struct HistoryOptions {
     /// Start at this revision, time (2026-05-04T12:30:00Z) or duration ago (10m)
@@ -66,20 +69,16 @@ pub(crate) struct UndoOptions {
 struct Target {
     /// One key
     key: Option<OsString>,
-    /// All keys with this prefix, or with KEY as their prefix. In ZooKeeper, a node and its descendants
+    /// All keys with this prefix, or with KEY as their prefix
     #[arg(long, num_args = 0..=1)]
     prefix: Option<Option<OsString>>,
-    /// Use the names of Consul's KV store
-    #[arg(long, conflicts_with = "zookeeper")]
-    consul: bool,
-    /// Consul datacenter [default: the node's region]
-    #[arg(long, value_name = "NAME", requires = "consul")]
+    #[command(flatten)]
+    protocol: Flags<KeyNames>,
+    /// The datacenter of the names [default: the node's region]
+    #[arg(long, value_name = "NAME", requires = "regional")]
     datacenter: Option<String>,
-    /// Use ZooKeeper's paths
-    #[arg(long)]
-    zookeeper: bool,
     /// Include Meridian's own keys, under meridian/. Only for the node's user on its machine
-    #[arg(long, conflicts_with_all = ["consul", "zookeeper"])]
+    #[arg(long, conflicts_with = "protocol")]
     include_reserved: bool,
     /// Show sizes instead of values
     #[arg(long)]
@@ -126,11 +125,10 @@ impl Target {
         });
         Ok(HistoryRequest {
             command,
-            names: match (self.consul, self.zookeeper) {
-                (true, _) => Names::Consul,
-                (_, true) => Names::Zookeeper,
-                _ => Names::Etcd,
-            },
+            names: self
+                .protocol
+                .chosen()
+                .map_or(Names::Etcd, |name| Names::Protocol(name.to_owned())),
             datacenter: self.datacenter.clone(),
             key: escape(key),
             prefix: self.prefix.is_some() || self.key.is_none(),
@@ -343,12 +341,11 @@ fn command_line(
         (request.prefix && !(request.key.is_empty() && point.starts_with("--revision")))
             .then(|| format!("--prefix={}", quote(&request.key))),
         Some(point.to_owned()),
-        target.consul.then(|| "--consul".to_owned()),
+        target.protocol.chosen().map(|name| format!("--{name}")),
         target
             .datacenter
             .as_ref()
             .map(|name| format!("--datacenter {}", quote(&escape(name.as_bytes())))),
-        target.zookeeper.then(|| "--zookeeper".to_owned()),
         include_leased.then(|| "--include-leased".to_owned()),
         target
             .include_reserved

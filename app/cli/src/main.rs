@@ -6,13 +6,13 @@ mod config;
 mod dev;
 mod doctor;
 mod generate;
-mod import;
 mod keys;
 mod logging;
 mod lost_writes;
 mod mirror;
 mod moving;
 mod pod;
+mod protocols;
 mod recover;
 mod restore;
 mod run;
@@ -96,10 +96,10 @@ enum Command {
     LostWrites(lost_writes::Options),
     /// Restore etcd's data from an archive, at any revision or time
     Restore(restore::Options),
-    /// Import data from Consul or ZooKeeper
+    /// Import data from the servers of another protocol
     #[command(subcommand)]
-    Import(import::Command),
-    /// Generate shell completions, man pages or a ZooKeeper digest
+    Import(protocols::Supplied<protocols::Import>),
+    /// Generate shell completions, man pages or the value of a setting
     #[command(subcommand)]
     Generate(generate::Command),
 }
@@ -111,6 +111,7 @@ fn main() -> ExitCode {
     }
     meridian_runtime::os::disable_huge_pages();
     meridian_runtime::tls::install_provider();
+    meridian_node::register_protocols();
     let Arguments {
         command,
         output,
@@ -138,7 +139,7 @@ fn main() -> ExitCode {
         Command::Recover(options) => recover::execute(&options),
         Command::Restore(options) => restore::execute(&options),
         Command::Generate(command) => generate::execute(command, Arguments::command()),
-        Command::Import(command) => block_on(async |_| import::run(&command).await),
+        Command::Import(command) => command.execute(),
         Command::LostWrites(options) => block_on(async |_| lost_writes::run(&options).await),
     };
     let exit = exit.unwrap_or_else(|error| {

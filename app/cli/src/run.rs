@@ -42,7 +42,7 @@ Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=12
 MERIDIAN_LOG overrides the log level.
 
 SIGTERM or SIGINT hands the node's work over to other machines and stops it; a second signal stops it at once. \
-SIGHUP reloads certificates, passwords and Consul service files, so closing the terminal does not stop it."
+SIGHUP reloads certificates, passwords and service files, so closing the terminal does not stop it."
 )]
 pub(crate) struct Options {
     #[command(flatten)]

@@ -54,6 +54,7 @@ Any other node reads them from one TOML file. See [conf/examples](../../conf/exa
 - Relative paths start at the file's directory.
 - A required key is required only if its table is used.
 ";
+    meridian_node::register_protocols();
     assert_current(
         "configuration.md",
         "Configuration reference",

@@ -11,6 +11,7 @@ use meridian_engine::{
     quota::{Amounts, Content, QuotaConfig},
 };
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
+use meridian_frontend::login::builtin_frontend_login;
 use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
 use meridian_installation::LinkLayout;
 use meridian_keyspace::{HistoryLimits, KeyRange, KeyScope};
@@ -23,7 +24,7 @@ use meridian_runtime::{
 };
 use parking_lot::Mutex;
 
-use crate::NodeSpec;
+use crate::{NodeSpec, protocols::PROTOCOLS};
 
 /// The name of whichever cluster is the home, for [`read_login`].
 pub(super) const THE_HOME: &str = "the home";
@@ -120,24 +121,11 @@ pub(super) fn engine_config(spec: &NodeSpec) -> EngineConfig {
 }
 
 pub(super) fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
-    let gateway = conf.gateway.as_ref();
-    let consul = gateway
-        .and_then(|gateway| gateway.consul.as_ref())
-        .map_or(meridian_conf::KV_PREFIX, |consul| &consul.kv_prefix);
-    let zookeeper = gateway
-        .and_then(|gateway| gateway.zookeeper.as_ref())
-        .map_or(meridian_conf::ZOOKEEPER_PREFIX, |zookeeper| {
-            &zookeeper.prefix
-        });
     let ranges = |prefix: &String| {
         let name = prefix.strip_prefix('/').unwrap_or(prefix);
-        let keys = |prefix: &str| (KeyRange::prefix(prefix.as_bytes()), Content::Keys);
-        let mut ranges = vec![keys(&format!("{consul}{name}"))];
-        ranges.extend(meridian_gateway_zookeeper::quota::ranges(
-            zookeeper,
-            &format!("/{name}"),
-        ));
-        let own = keys(prefix);
+        let of_protocols = PROTOCOLS.iter().flat_map(|it| it.quota_ranges(conf, name));
+        let mut ranges: Vec<_> = of_protocols.collect();
+        let own = (KeyRange::prefix(prefix.as_bytes()), Content::Keys);
         ranges.retain(|(range, _)| !range.span().overlaps(&own.0.span()));
         ranges.push(own);
         ranges
@@ -215,28 +203,6 @@ pub fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let mirror_login = conf.mirror.as_ref().and_then(|mirror| mirror.home.as_ref());
     let node_login = || conf.home.as_ref().and_then(|home| home.login.as_ref());
     read_login(mirror_login.or_else(node_login), THE_HOME).context("cannot log in at the home")
-}
-
-/// The login in `[home]`, unless it is the built-in one.
-pub(super) fn operators_login(conf: &Conf) -> Option<&Login> {
-    conf.home
-        .as_ref()?
-        .login
-        .as_ref()
-        .filter(|login| login.user != HUB_USER)
-}
-
-fn builtin_frontend_login(conf: &Conf) -> Option<Login> {
-    Some(Login {
-        user: FRONTEND_USER.to_owned(),
-        password_file: conf.gateway.as_ref()?.frontend_password_file.clone()?,
-    })
-}
-
-/// The login of frontends without one of their own. They share it, so Consul's clients must not get it by accident.
-pub(super) fn default_frontend_login(conf: &Conf) -> Option<Login> {
-    let consul = conf.gateway.as_ref()?.consul.as_ref();
-    builtin_frontend_login(conf).filter(|_| consul.is_none_or(|it| it.requires_token()))
 }
 
 /// The logins on which the nodes of an installation depend.

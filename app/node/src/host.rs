@@ -269,7 +269,7 @@ pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
         let bound = match key.as_str() {
             "hub.listen" | "link.listen" => udp(),
             "--port" => tcp(),
-            "gateway.consul.dns" => tcp().and(udp()),
+            key if key.ends_with(".dns") => tcp().and(udp()),
             key if key.ends_with(".http") || key.ends_with("listen") => tcp(),
             _ => return None,
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
+use meridian_frontend::login::operators_login;
 use meridian_installation::{
     Directory, Driver, Layout, LocalRecord, Record, RecordFollower, SiteHub, etcd::MemberOptions,
 };
@@ -12,7 +13,7 @@ use meridian_site::Site;
 
 use crate::{
     Node, NodeSpec,
-    config::{operators_login, own_logins, remote_config},
+    config::{own_logins, remote_config},
     home_client::HomeClient,
     site,
     status::Components,

@@ -5,7 +5,7 @@
 
 mod catalog;
 mod replica;
-mod spaces;
+mod services;
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,10 +13,9 @@ use anyhow::Result;
 use meridian_admin::server::{KeysAction, Operator};
 use meridian_conf::Conf;
 use meridian_engine::{Admission, Level, Mode, Reader};
-use meridian_gateway_consul::FrontendHandle as Consul;
-use meridian_gateway_zookeeper::FrontendHandle as ZooKeeper;
+use meridian_frontend::SpaceRequest;
 use meridian_history::{
-    Author, Error, EtcdKeys, EtcdPast, Job, Past, RESERVED, Selection, Space, Stamps,
+    Author, Error, EtcdKeys, EtcdPast, Job, Past, Prefixed, RESERVED, Selection, Space, Stamps,
     protocol::{Command, HistoryRequest, Line, Names},
 };
 use meridian_home::cluster::{Cluster, Credentials, RangeRead};
@@ -27,13 +26,17 @@ use meridian_runtime::{
     unescape,
 };
 pub(crate) use replica::ReplicaPast;
-use spaces::{ConsulKeys, Services, Znodes};
+use services::Services;
 use tokio::{
     sync::{Mutex, mpsc},
     time::{Instant, sleep},
 };
 
-use crate::{config, status::Components};
+use crate::{
+    config,
+    protocols::{PROTOCOLS, key_names},
+    status::Components,
+};
 
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 1 << 20;
@@ -46,6 +49,7 @@ const NEEDS_LOGIN: &str =
     "etcd's authentication is on, so this needs an etcd user with the permission (--user)";
 
 struct Keys {
+    conf: Arc<Conf>,
     node: Arc<Components>,
     /// Held during an undo, which has several states of its keys in memory.
     undoing: Mutex<()>,
@@ -59,6 +63,7 @@ struct Keys {
 pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> Result<KeysAction> {
     let engine = &node.engine;
     let keys = Arc::new(Keys {
+        conf: Arc::new(conf.clone()),
         node: node.clone(),
         undoing: Mutex::new(()),
         own: match config::home_login(conf)? {
@@ -106,7 +111,13 @@ impl Keys {
             Command::Catalog(_) => "read catalog",
         };
         let values = if request.values { " with values" } else { "" };
-        let action = format!("{verb} {:?}{values}", request.names).to_lowercase();
+        let names = match &request.names {
+            Names::Etcd => "etcd",
+            Names::Services => "services",
+            Names::Protocol(name) if key_names().any(|(known, _)| known == name) => name,
+            Names::Protocol(_) => "unknown",
+        };
+        let action = format!("{verb} {names}{values}");
         let key = [
             unescape(&request.key),
             if request.prefix {
@@ -203,46 +214,30 @@ impl Keys {
             && !request.reserved
             && selection.name.starts_with(RESERVED)
         {
-            return Err(Error::Denied("the keys under meridian/ are reserved; use --consul, --zookeeper or --include-reserved".to_owned()));
+            let flags: Vec<_> = key_names().map(|(name, _)| format!("--{name}")).collect();
+            return Err(Error::Denied(format!(
+                "the keys under meridian/ are reserved; use {} or --include-reserved",
+                flags.join(", ")
+            )));
         } else if selection.name.is_empty() && !selection.is_prefix {
             return Err(Error::Other(
                 "the key is empty; give a key or a prefix".to_owned(),
             ));
         }
 
-        let consul = self.node.frontend::<Consul>();
-        let zookeeper = self.node.frontend::<ZooKeeper>();
-        let missing = |name| {
-            Error::Other(format!(
-                "this node does not serve {name} clients; use the admin port of a gateway that does"
-            ))
-        };
-        let space: Box<dyn Space + '_> = match request.names {
-            Names::Etcd => Box::new(EtcdKeys {
-                shows_reserved: request.reserved,
-                journal: zookeeper.map(|frontend| frontend.prefix().into()),
-                replica: engine.replica(),
-            }),
-            Names::Consul => {
-                let region = request
-                    .datacenter
-                    .as_deref()
-                    .unwrap_or(engine.region())
-                    .to_lowercase();
-                let store = consul.as_ref().ok_or_else(|| missing("Consul"))?.store();
-                Box::new(ConsulKeys {
-                    layout: store.kv(&region),
-                    catalog: &store.catalog,
-                })
-            }
+        let datacenter = request.datacenter.as_deref().unwrap_or(engine.region());
+        let space: Box<dyn Space + '_> = match &request.names {
+            Names::Etcd => Box::new(self.etcd_keys(request.reserved)),
             Names::Services => Box::new(Services),
-            Names::Zookeeper => Box::new(Znodes {
-                frontend: zookeeper.ok_or_else(|| missing("ZooKeeper"))?,
-                author: author.clone(),
-                checks_login: !is_node,
-            }),
+            Names::Protocol(name) => self.space_of(
+                name,
+                &SpaceRequest {
+                    datacenter: &datacenter.to_lowercase(),
+                    author,
+                    checks_login: !is_node,
+                },
+            )?,
         };
-
         // The sources check no permissions, so etcd must allow a read of each range first.
         let ranges = match request.command {
             Command::Catalog(_) => catalog::ranges(),
@@ -296,8 +291,11 @@ impl Keys {
             limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
             output,
         };
-        if let (Command::Catalog(view), Names::Services) = (&request.command, request.names) {
-            let store = consul.as_ref().ok_or_else(|| missing("Consul"))?.store();
+        if let (Command::Catalog(view), Names::Services) = (&request.command, &request.names) {
+            let catalog = self.node.catalog.as_ref();
+            let store = &catalog
+                .ok_or_else(|| not_served("service discovery"))?
+                .store;
             let name = String::from_utf8_lossy(&job.selection.name);
             let (lines, more) = catalog::read(store, *view, &name, job.limit);
             for line in lines {
@@ -306,6 +304,40 @@ impl Keys {
             return Ok(Line::End { more });
         }
         meridian_history::run(&job, &request.command).await
+    }
+
+    fn etcd_keys(&self, shows_reserved: bool) -> EtcdKeys {
+        let conf = self.conf.clone();
+        let engine = self.node.engine.clone();
+        let claim = move |key: &[u8]| {
+            PROTOCOLS
+                .iter()
+                .filter_map(|it| it.claim(&conf, &engine, key))
+                .max()
+        };
+        EtcdKeys {
+            shows_reserved,
+            claim: Box::new(claim),
+        }
+    }
+
+    /// Returns the names of the protocol whose table is called `name`.
+    fn space_of(
+        &self,
+        name: &str,
+        request: &SpaceRequest<'_>,
+    ) -> Result<Box<dyn Space + '_>, Error> {
+        let mut known = PROTOCOLS
+            .iter()
+            .filter_map(|it| Some((it.name(), it.table()?)));
+        let (title, table) = known
+            .find(|(_, table)| table.name() == name)
+            .ok_or_else(|| Error::Other("names: is not a known protocol".to_owned()))?;
+        let running = self.node.frontends.iter().find(|(own, _)| *own == title);
+        let (_, frontend) = running.ok_or_else(|| not_served(title))?;
+        Ok(frontend
+            .space(request)
+            .unwrap_or_else(|| Box::new(Prefixed(table.prefix.as_bytes()))))
     }
 
     /// Waits until the replica has every acknowledged write, and returns its revision.
@@ -329,4 +361,10 @@ impl Keys {
             }
         }
     }
+}
+
+fn not_served(name: &str) -> Error {
+    Error::Other(format!(
+        "this node does not serve {name} clients; use the admin port of a gateway that does"
+    ))
 }

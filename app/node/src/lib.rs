@@ -5,8 +5,8 @@
 
 mod archive;
 mod audit;
+mod catalog;
 mod config;
-mod frontends;
 mod history;
 mod home_client;
 pub mod host;
@@ -17,6 +17,7 @@ mod local_reads;
 pub mod metrics;
 mod mirror;
 mod moves;
+mod protocols;
 mod settings;
 mod shutdown;
 mod site;
@@ -39,7 +40,6 @@ use anyhow::{Context, Result, ensure};
 pub use archive::archive_owner;
 use config::{engine_config, key_scope, link_config, node_name, remote_config, remote_tls};
 pub use config::{home_login, trust};
-use frontends::{Opened, PROTOCOLS, Shared};
 pub use home_client::{HomeClient, peer_client};
 use meridian_admin::{
     NodeStatus,
@@ -47,8 +47,9 @@ use meridian_admin::{
 };
 use meridian_conf::{ClientTls, Cluster, Scheme};
 use meridian_delegate::NodeConfig;
-use meridian_engine::{Engine, EngineConfig};
+use meridian_engine::{DerivedState, Engine, EngineConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_frontend::{Opened, Peer, Shared, port};
 use meridian_home::load::Destination;
 use meridian_installation::Driver;
 use meridian_keyspace::Revision;
@@ -60,6 +61,7 @@ use meridian_runtime::{
 };
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
+pub use protocols::{PROTOCOLS, key_names, register_protocols};
 pub use settings::ConfiguredNode;
 pub use shutdown::{StopReason, all_ended};
 pub use site::space_quota;
@@ -91,8 +93,8 @@ impl Ports {
         let mut frontends = Vec::new();
         let mut problems = Vec::new();
         for protocol in PROTOCOLS {
-            match (protocol.open)(spec) {
-                Ok(opened) => frontends.extend(opened.map(|opened| (protocol.name, opened))),
+            match protocol.open(&spec.conf) {
+                Ok(opened) => frontends.extend(opened.map(|opened| (protocol.name(), opened))),
                 Err(error) => problems.push(format!("{error:#}")),
             }
         }
@@ -128,7 +130,7 @@ pub fn file_problems(spec: &NodeSpec) -> Vec<String> {
         .as_ref()
         .and_then(|tracing| traces::load_tls(tracing).err());
     let files = [
-        listener::tls_problem("admin.tls", spec.conf.admin.tls.as_ref()),
+        port::tls_problem("admin.tls", spec.conf.admin.tls.as_ref()),
         listener::token_problem(&spec.conf.admin),
         tls("home", home).or_else(|| config::certificate_problem(&spec.conf)),
         login("home", home),
@@ -142,11 +144,14 @@ pub fn file_problems(spec: &NodeSpec) -> Vec<String> {
             .and_then(|table| Some(format!("archive: {}", archive::open(spec, table).err()?))),
     ];
     let scope = scope.unwrap_or_default();
-    let frontends = PROTOCOLS
-        .into_iter()
-        .flat_map(|protocol| (protocol.check)(&spec.conf, &scope));
+    let logins = spec
+        .conf
+        .protocols()
+        .filter_map(|it| config::login_problem(&it.port().table, it.login()));
     let mirror = spec.conf.mirror.iter().flat_map(standby::problems);
-    frontends
+    protocols::problems(&spec.conf, &scope)
+        .into_iter()
+        .chain(logins)
         .chain(files.into_iter().flatten())
         .chain(mirror)
         .collect()
@@ -236,7 +241,7 @@ impl Node {
 
     fn start_with(
         spec: &NodeSpec,
-        ports: Ports,
+        mut ports: Ports,
         (upstream, mirror, driver): (Upstream, Option<MirrorPlan>, Option<Arc<Driver>>),
         metrics: Metrics,
         root: &TaskGroup,
@@ -247,9 +252,15 @@ impl Node {
         let engine_tasks = root.child("gateway");
         let mirror_tasks = root.child("mirror");
         let client_urls = ports.client_urls();
+        let catalog = ports
+            .frontends
+            .iter_mut()
+            .find_map(|(_, opened)| opened.catalog.take());
         let opened = ports.frontends.iter().map(|(_, opened)| opened);
+        let login = opened.clone().rev().find_map(|it| it.login.as_ref());
         let config = EngineConfig {
-            credentials: opened.clone().rev().find_map(|opened| opened.login.clone()),
+            credentials: config::read_login(login, config::THE_HOME)
+                .context("cannot read the frontends' login")?,
             scope: key_scope(spec)?,
             trust: upstream.trust(),
             destination: upstream
@@ -258,7 +269,12 @@ impl Node {
                 .map_or(Destination::Etcd, |_| Destination::Hub),
             ..engine_config(spec)
         };
-        let derived = opened.filter_map(|opened| opened.derived.clone()).collect();
+        let index = catalog
+            .iter()
+            .map(|setup| setup.catalog.clone() as Arc<dyn DerivedState>);
+        let derived = index
+            .chain(opened.filter_map(|it| it.derived.clone()))
+            .collect();
         let engine = Engine::start_with_derived(
             config,
             upstream.home.clone(),
@@ -272,11 +288,23 @@ impl Node {
             "history and client limits derived from the node's memory"
         );
         let limiter = Limiter::new(config::client_limits(spec).fit_to_process());
+        let catalog = catalog.map(|setup| catalog::start(setup, spec, &engine, &upstream, root));
+        let links = upstream.links.clone();
+        let peers = move || {
+            let gateways = links.iter().flat_map(|links| links.region_gateways());
+            gateways
+                .map(|it| Peer {
+                    name: it.name,
+                    urls: it.urls,
+                })
+                .collect()
+        };
         let shared = Shared {
             engine: &engine,
             limiter: &limiter,
-            upstream: &upstream,
-            metrics: &metrics,
+            catalog: catalog.as_ref(),
+            peers: Arc::new(peers),
+            metrics: Some(&metrics),
             tasks: root,
         };
         let frontends = ports
@@ -288,6 +316,7 @@ impl Node {
             frontends: frontends.collect::<Result<_>>()?,
             mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
             archiver: archive::start(spec, &upstream, &engine, driver.clone(), &mirror_tasks)?,
+            catalog,
             driver,
             engine,
             limiter,

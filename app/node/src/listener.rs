@@ -1,54 +1,14 @@
-//! Builds the security settings of listeners from the configuration.
+//! Builds the admin port from the configuration.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
 use meridian_admin::{
     server as admin,
     server::{Access, Listener, local::Socket},
 };
-use meridian_conf::{Admin, AdminAddress, Browsers, ClientAuth, FilePair, ServerTls};
-use meridian_runtime::{
-    accept::{self},
-    browser::BrowserPolicy,
-    tls::{
-        Identity, Protocol, ReloadableServer, Reloading, TlsError, {self},
-    },
-};
-use tokio::net::TcpListener;
-
-pub(super) fn tls(
-    files: Option<&ServerTls>,
-    protocol: Protocol,
-) -> Result<Option<Arc<ReloadableServer>>, TlsError> {
-    let Some(files) = files.cloned() else {
-        return Ok(None);
-    };
-    let FilePair { cert, key } = files.identity;
-    let clients = files.client_ca.map(|ca| tls::ClientAuth {
-        ca,
-        crl: files.client_crl,
-        required: files.client_auth != Some(ClientAuth::Optional),
-    });
-    let server = ReloadableServer::new(Identity { cert, key }, clients, protocol)?;
-    Ok(Some(Arc::new(server)))
-}
-
-pub(super) fn browsers(browsers: &Browsers, tls: Option<&ServerTls>) -> BrowserPolicy {
-    let Browsers {
-        allowed_origins: origins,
-        allowed_hosts: mut hosts,
-    } = browsers.clone();
-    // With TLS the browser's own certificate check prevents DNS rebinding.
-    if hosts.is_empty() && tls.is_some() {
-        hosts.push("*".to_owned());
-    }
-    BrowserPolicy { origins, hosts }
-}
-
-/// Binds a port. An error names the configuration's `key`.
-pub(super) fn bind(key: &str, address: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
-    accept::bind(address).map_err(|error| anyhow::anyhow!("{key}: {error}"))
-}
+use meridian_conf::{Admin, AdminAddress};
+use meridian_frontend::port::{bind, browsers, tls};
+use meridian_runtime::tls::{Protocol, Reloading, TlsError};
 
 pub(super) fn bind_admin(admin: &Admin) -> anyhow::Result<admin::Ports> {
     let address = &admin.listen;
@@ -79,11 +39,6 @@ pub(super) fn admin_access(admin: &Admin) -> Result<Access, TlsError> {
 fn tokens(file: &Path) -> Result<Reloading<Vec<String>>, TlsError> {
     let file = file.to_owned();
     Reloading::new(vec![file.clone()], move || admin::read_tokens(&file))
-}
-
-/// Checks the certificates in the configuration's table `key`.
-pub(super) fn tls_problem(key: &str, files: Option<&ServerTls>) -> Option<String> {
-    Some(format!("{key}: {}", tls(files, Protocol::Http).err()?))
 }
 
 /// Checks the admin port's token file.

@@ -6,14 +6,13 @@ use meridian_home::Floors;
 use meridian_site::{LocalReads, Site};
 use tokio::{sync::watch, time::timeout};
 
+use crate::protocols::PROTOCOLS;
+
 /// Longer than a hub takes to notice a new setting.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a gateway needs beyond a round trip: the time between two probes, and some jitter.
 const MARGIN_MS: u32 = 30;
-
-/// Consul's records. Its reads are local only if the ACLs are covered too, so that a revocation applies at once.
-const CONSUL: &str = "meridian/v1/consul/";
 
 /// Never returns.
 pub(crate) async fn maintain(
@@ -40,9 +39,9 @@ pub(crate) async fn maintain(
 
 fn setting(table: meridian_conf::LocalReads, current: &LocalReads, site: &Site) -> LocalReads {
     let mut prefixes = table.prefixes;
-    let acls = format!("{CONSUL}acl/");
-    if prefixes.iter().any(|prefix| prefix.starts_with(CONSUL)) && !prefixes.contains(&acls) {
-        prefixes.push(acls);
+    for protocol in PROTOCOLS {
+        let needed = prefixes.iter().find_map(|it| protocol.local_reads_need(it));
+        prefixes.extend(needed.filter(|needed| !prefixes.contains(needed)));
     }
     let farthest = site
         .link_status()

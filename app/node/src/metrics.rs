@@ -16,7 +16,7 @@ use meridian_runtime::{
 pub(crate) use node::publish_health;
 pub(crate) use site::count_failovers;
 
-use crate::frontends::PROTOCOLS;
+use crate::protocols::PROTOCOLS;
 
 /// Returns all metrics, by section of the reference.
 pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
@@ -48,10 +48,12 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
         section("Replica", &[meridian_engine::METRICS]),
         section("Service catalog", &[meridian_catalog::METRICS]),
     ];
-    all.extend(
-        PROTOCOLS
-            .map(|protocol| section(&format!("{} frontend", protocol.name), &[protocol.metrics])),
-    );
+    all.extend(PROTOCOLS.iter().map(|protocol| {
+        section(
+            &format!("{} frontend", protocol.name()),
+            &[protocol.metrics()],
+        )
+    }));
     all.extend([
         section("Hubs, links and the log", &[meridian_delegate::METRICS]),
         section("Calls to etcd", &[meridian_etcd_client::METRICS]),

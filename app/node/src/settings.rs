@@ -13,7 +13,7 @@ use meridian_conf::{Conf, Inherited, LoadError};
 use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
 
-use crate::{NodeSpec, archive, audit, config, listener, status::Components};
+use crate::{NodeSpec, archive, audit, config, status::Components};
 
 /// The node that a configuration file describes.
 pub struct ConfiguredNode {
@@ -50,7 +50,7 @@ impl ConfiguredNode {
         let open = running.map(client_ports).unwrap_or_default();
         for (key, address) in client_ports(conf) {
             if open.iter().all(|(_, own)| own.port() != address.port()) {
-                listener::bind(key, address)?;
+                meridian_frontend::port::bind(&key, address)?;
             }
         }
         if let Some(table) = &conf.audit
@@ -141,7 +141,7 @@ impl LocalNode for ConfiguredNode {
     }
 }
 
-fn client_ports(conf: &Conf) -> Vec<(&'static str, SocketAddr)> {
+fn client_ports(conf: &Conf) -> Vec<(String, SocketAddr)> {
     conf.gateway
         .as_ref()
         .map(|gateway| gateway.ports())

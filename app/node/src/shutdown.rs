@@ -64,17 +64,13 @@ pub(crate) async fn hand_over_and_drain(
         .site_size
         .lock()
         .filter(|_| reason == StopReason::Signal);
-    let drains = node
-        .frontends
-        .iter()
-        .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(limit).await));
     let first = async {
         match machine {
             Some((site, _)) => may_be_surplus(site, size).await || site.hand_over(deadline()).await,
             None => false,
         }
     };
-    let (drained, site_continues) = tokio::join!(join_all(drains), first);
+    let (is_drained, site_continues) = tokio::join!(drain(node, limit), first);
     // Another machine of the site may have begun to stop meanwhile.
     if let Some((site, driver)) = machine.filter(|_| site_continues)
         && !(is_surplus(site, size, end).await && leave(site, driver, deadline()).await)
@@ -85,7 +81,26 @@ pub(crate) async fn hand_over_and_drain(
     if let Some(site) = site {
         site.drain(deadline() - Instant::now()).await;
     }
-    !drained.contains(&false)
+    is_drained
+}
+
+/// Stops the frontends, and the catalog after their last request. Returns whether all tasks have ended.
+async fn drain(node: &Components, limit: Duration) -> bool {
+    if let Some(catalog) = &node.catalog {
+        catalog.store.draining.cancel();
+    }
+    let drains = node
+        .frontends
+        .iter()
+        .map(async |(name, frontend)| all_ended(name, &frontend.server().drain(limit).await));
+    let mut ended = join_all(drains).await;
+    if let Some(catalog) = &node.catalog {
+        ended.push(all_ended(
+            "catalog",
+            &catalog.tasks.clone().stop(limit).await,
+        ));
+    }
+    !ended.contains(&false)
 }
 
 /// Whether the site keeps `size` running machines without this one.

@@ -100,3 +100,6 @@ impl NodeSpec {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,6 @@
 //! Builds a node's status document, collects those of all nodes, and provides both to the admin port.
 
 use std::{
-    any::Any,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,7 +19,8 @@ use meridian_admin::{
     server::{Action, Documents, KeysAction, Routes},
 };
 use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
-use meridian_engine::{Engine, Frontend};
+use meridian_engine::Engine;
+use meridian_frontend::Frontend;
 use meridian_home::cluster::FRONTEND_USER;
 use meridian_installation::{Driver, Health, Record, RolloutProgress};
 use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
@@ -28,7 +28,7 @@ use meridian_site::{RecordStatus, SiteStatus, Takeover};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::timeout};
 
-use crate::{Upstream, metrics::Publisher, mirror::RunningMirror};
+use crate::{Upstream, metrics::Publisher, mirror::RunningMirror, protocols::key_names};
 
 /// All viewers share one collection for this long.
 const CACHE_TIME: Duration = Duration::from_secs(1);
@@ -47,6 +47,7 @@ pub(crate) struct Components {
     pub(crate) limiter: Arc<Limiter>,
     pub(crate) upstream: Upstream,
     pub(crate) frontends: Vec<(&'static str, Arc<dyn Frontend>)>,
+    pub(crate) catalog: Option<meridian_catalog::CatalogHandle>,
     pub(crate) mirror: Option<RunningMirror>,
     pub(crate) archiver: Option<Arc<meridian_archive::Archiver>>,
     pub(crate) driver: Option<Arc<Driver>>,
@@ -67,12 +68,6 @@ pub(crate) struct Components {
 }
 
 impl Components {
-    pub(crate) fn frontend<T: Frontend>(&self) -> Option<Arc<T>> {
-        let mut all = (self.frontends.iter())
-            .map(|(_, frontend)| frontend.clone() as Arc<dyn Any + Send + Sync>);
-        all.find_map(|frontend| frontend.downcast().ok())
-    }
-
     /// Returns why the next machine must not be stopped yet.
     pub(crate) fn not_ready(&self) -> Option<String> {
         if self.is_stopping.load(Ordering::Relaxed) {
@@ -348,6 +343,7 @@ impl Components {
             .boxed()
         };
         Routes {
+            key_names: key_names().collect(),
             not_ready: Box::new(move || ready.not_ready()),
             not_serving: Box::new(move || serving.not_serving()),
             not_available: Box::new(move || available.not_available()),

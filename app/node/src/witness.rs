@@ -136,6 +136,7 @@ impl State {
     fn routes(self: &Arc<Self>, metrics: Metrics) -> Routes {
         let [probed, available, scraped, own, observer] = std::array::from_fn(|_| self.clone());
         Routes {
+            key_names: Vec::new(),
             not_ready: Box::new(move || probed.not_ready()),
             not_serving: Box::new(|| Some("a witness serves no clients".to_owned())),
             not_available: Box::new(move || available.not_ready()),

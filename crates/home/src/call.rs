@@ -306,6 +306,12 @@ impl CallError {
         (self.outcome, self.code) == (Outcome::NotSent, Code::ResourceExhausted)
     }
 
+    /// Whether the request exceeds etcd's limit, or that of its gRPC server. Neither has a code of its own.
+    pub fn is_too_large(&self) -> bool {
+        self.message == EtcdError::REQUEST_TOO_LARGE.message()
+            || self.code == Code::ResourceExhausted && self.message.contains("larger than max")
+    }
+
     /// Whether the home returned `error`.
     pub fn is(&self, error: EtcdError) -> bool {
         self.outcome == Outcome::Rejected && self.message == error.message()

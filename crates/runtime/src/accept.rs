@@ -55,7 +55,7 @@ impl BindError {
 
 static BOUND_ADDRESSES: parking_lot::Mutex<Vec<SocketAddr>> = parking_lot::Mutex::new(Vec::new());
 
-/// Returns every address that this process has opened with [`bind`]. Consul health checks must not
+/// Returns every address that this process has opened with [`bind`]. Health checks must not
 /// connect to them.
 pub fn bound_addresses() -> Vec<SocketAddr> {
     BOUND_ADDRESSES.lock().clone()

@@ -60,7 +60,7 @@ pub struct Author {
     /// The region of the gateway that the client used.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub region: String,
-    /// `etcd`, `consul`, `zookeeper` or `admin`.
+    /// The name of the client's protocol, or `admin`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub protocol: String,
 }

@@ -82,7 +82,7 @@ pub enum Resource {
     Streams,
     /// Calls that stay open at the home, such as a wait for a lock.
     HomeStreams,
-    /// etcd watches and Consul blocking queries.
+    /// Watches and blocking queries.
     Watches,
     /// Bytes of requests that are partly received or in progress.
     RequestBytes,

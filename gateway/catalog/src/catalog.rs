@@ -1,15 +1,14 @@
-//! An in-memory index of the Consul records in the replica.
+//! An in-memory index of the catalog's records in the replica.
 //!
 //! The engine updates it before a revision counts as applied, so it is never behind a read that the engine has
 //! admitted.
 
 mod change;
 mod index;
-mod kv;
 mod pending;
 mod region;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use meridian_engine::DerivedState;
 use meridian_keyspace::{Change, SharedKeyspace};
@@ -17,28 +16,44 @@ use parking_lot::RwLock;
 
 use crate::keys;
 pub use change::{Topic, Waiter};
-pub use index::CatalogIndex;
+pub use index::{CatalogIndex, Extension};
 pub(crate) use pending::RecordChange;
-pub use region::{Instance, Instances, NodeEntry, RegionIndex};
+pub use region::{Instance, Instances, NodeEntry, RegionIndex, insert_or_remove};
 
 /// The index, and the blocking queries that wait for it to change.
 pub struct Catalog {
     index: RwLock<CatalogIndex>,
     waiters: change::Waiters,
-    kv_prefix: Vec<u8>,
+    /// It has no records, so its settings can be read without the lock.
+    pub(crate) extension: Option<Box<dyn Extension>>,
     untranslated_region: Option<String>,
 }
 
 impl Catalog {
-    /// Creates an empty catalog whose global KV entries are stored under `kv_prefix`. With `untranslated_region`, the
-    /// nodes and services of all other regions appear with their WAN addresses.
-    pub fn new(kv_prefix: &[u8], untranslated_region: Option<String>) -> Arc<Self> {
+    /// Creates an empty catalog. With `untranslated_region`, the nodes and services of all other regions appear with
+    /// their WAN addresses.
+    pub fn new(
+        extension: Option<Box<dyn Extension>>,
+        untranslated_region: Option<String>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            index: RwLock::default(),
+            index: CatalogIndex::new(Weak::new(), None, extension.as_deref()).into(),
             waiters: change::Waiters::default(),
-            kv_prefix: kv_prefix.to_vec(),
+            extension,
             untranslated_region,
         })
+    }
+
+    pub(crate) fn record_bytes_max(&self, key: &[u8]) -> usize {
+        match &self.extension {
+            Some(extension) if !keys::is_own(key) => extension.record_bytes_max(key),
+            Some(_) | None => keys::record_bytes_max(key),
+        }
+    }
+
+    fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
+        let other = self.extension.as_deref().map(Extension::prefix);
+        [keys::PREFIX.as_bytes()].into_iter().chain(other)
     }
 
     /// Whether other regions appear with their WAN addresses.
@@ -74,13 +89,13 @@ impl Catalog {
 
 impl DerivedState for Catalog {
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>) {
-        let mut index = CatalogIndex::new(keyspace, self.untranslated_region.clone());
-        let mut load = |prefix: &[u8]| {
-            keys::scan(keyspace, prefix, |record| {
-                index.apply(record, &self.kv_prefix)
-            })
-        };
-        let revision = load(keys::PREFIX.as_bytes()).max(load(&self.kv_prefix));
+        let mut index = CatalogIndex::new(
+            Arc::downgrade(keyspace),
+            self.untranslated_region.clone(),
+            self.extension.as_deref(),
+        );
+        let load = |prefix| keys::scan(keyspace, prefix, |record| index.apply(record));
+        let revision = self.prefixes().map(load).fold(0, u64::max);
         self.index.write().replace_with(index, revision);
     }
 
@@ -89,18 +104,14 @@ impl DerivedState for Catalog {
     }
 
     fn apply(&self, change: &Arc<Change>) {
-        let is_consul = |key: &[u8]| {
-            key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix)
-        };
+        let is_indexed = |key: &[u8]| self.prefixes().any(|prefix| key.starts_with(prefix));
         let mut events = change
             .events
             .iter()
-            .filter(|event| is_consul(event.record.key()))
+            .filter(|event| is_indexed(event.record.key()))
             .peekable();
         if events.peek().is_some() {
-            self.update(|index| {
-                events.for_each(|event| index.apply(&event.record, &self.kv_prefix))
-            });
+            self.update(|index| events.for_each(|event| index.apply(&event.record)));
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     metrics,
     model::{CheckRecord, Status, or_default},
     nodes::{ALIVE, SERF_HEALTH, UNREACHABLE},
-    store::Store,
+    store::{Internal, Store},
 };
 use limits::Slot;
 use probe::ProbeResult;
@@ -225,7 +225,7 @@ fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String)
 }
 
 async fn deregister(store: Arc<Store>, node: String, service: String) {
-    let deletion = store.write_catalog(&store.region, |draft| {
+    let deletion = store.write_catalog(&Internal, &store.region, |draft| {
         Ok(store
             .node(&node)
             .delete_agent_service(draft, &store.catalog, &service))

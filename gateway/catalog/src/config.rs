@@ -1,17 +1,12 @@
 //! The catalog's configuration.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
 /// The settings of a gateway's catalog.
 #[derive(Clone, Debug)]
 pub struct CatalogConfig {
-    /// The etcd key prefix of global KV entries.
-    pub kv_prefix: Vec<u8>,
-    /// The prefixes of the KV entries that all datacenters share. `None` leaves the recorded list as it is.
-    pub global_prefixes: Option<Arc<[String]>>,
-
     /// The catalog node of this gateway's machine.
     pub agent: String,
     /// The address of that node.

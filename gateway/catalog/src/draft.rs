@@ -16,7 +16,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     catalog::{Catalog, RecordChange},
-    error::{Result, api_error, ensure},
+    error::{Error, Result, SizeError, ensure},
     keys,
     model::{Indexes, to_json},
     stamp::{Stamp, WriteKind},
@@ -125,10 +125,10 @@ impl Draft {
     }
 
     /// Runs a read-only `plan` at one revision, because no guards will validate its reads.
-    pub fn read_snapshot<T>(
+    pub fn read_snapshot<T, E: From<Error>>(
         keyspace: &Arc<SharedKeyspace>,
-        mut plan: impl FnMut(&mut Draft) -> Result<T>,
-    ) -> Result<T> {
+        mut plan: impl FnMut(&mut Draft) -> Result<T, E>,
+    ) -> Result<T, E> {
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let mut draft = Self::new(Arc::clone(keyspace));
             draft.is_snapshot = true;
@@ -137,10 +137,7 @@ impl Draft {
                 return output;
             }
         }
-        Err(api_error!(
-            SERVICE_UNAVAILABLE,
-            "meridian: the transaction's revision was compacted during the read; retry"
-        ))
+        Err(Error::Compacted.into())
     }
 
     /// Reads a key, including this draft's own writes.
@@ -170,7 +167,7 @@ impl Draft {
         self.get(key).is_some()
     }
 
-    /// Consul's check-and-set condition: the key has this modify index, or it is missing and `index` is zero.
+    /// A check-and-set condition: the key has this modify index, or it is missing and `index` is zero.
     pub fn has_index(&mut self, key: &[u8], index: u64) -> bool {
         self.get(key).map(|stored| stored.indexes.modify) == (index != 0).then_some(index)
     }
@@ -273,7 +270,9 @@ impl Draft {
         let mut growth = Write::default();
         for (key, write) in &self.writes {
             let value = write.as_ref().map(|(value, _)| value);
-            value.map_or(Ok(()), |value| check_size(key, value))?;
+            value.map_or(Ok(()), |value| {
+                check_size(key, value, keys::record_bytes_max(key))
+            })?;
             let stamp = self.last_stamp(key).next(kind);
             let stored = self.stored(key);
             let before = stored.as_ref().map(|stored| stored.value.len());
@@ -321,7 +320,7 @@ impl Draft {
     }
 
     /// Builds the transaction. Fails if etcd would reject it, or the catalog would ignore a record as too large.
-    pub(crate) fn into_transaction(self, kv_prefix: &[u8]) -> Result<(Vec<Guard>, Vec<WriteOp>)> {
+    pub(crate) fn into_transaction(self, catalog: &Catalog) -> Result<(Vec<Guard>, Vec<WriteOp>)> {
         let guards = self.guards();
         let mut ops = Vec::new();
         for (key, write) in &self.writes {
@@ -333,9 +332,7 @@ impl Draft {
                 }
                 continue;
             };
-            if !key.starts_with(kv_prefix) && keys::kind(&key) != b"dc" {
-                check_size(&key, &value)?;
-            }
+            check_size(&key, &value, catalog.record_bytes_max(&key))?;
             let new_stamp = || {
                 keys::is_catalog_record(&key)
                     .then(|| self.last_stamp(&key).next(WriteKind::Registration))
@@ -350,12 +347,7 @@ impl Draft {
             ops.push(WriteOp::DeleteRange { key, end });
         }
         let count = guards.len().max(ops.len());
-        ensure!(
-            count <= TXN_OPS_MAX,
-            PAYLOAD_TOO_LARGE,
-            "Transaction contains too many operations ({count} > {TXN_OPS_MAX}: etcd's --max-txn-ops limits \
-             the keys that one transaction reads or writes)"
-        );
+        ensure!(count <= TXN_OPS_MAX, SizeError::Operations(count));
         Ok((guards, ops))
     }
 
@@ -411,13 +403,8 @@ impl Draft {
     }
 }
 
-fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
-    let limit = keys::record_bytes_max(key);
-    ensure!(
-        key.len() + value.len() <= limit,
-        PAYLOAD_TOO_LARGE,
-        "Request body too large, max size: {limit} bytes."
-    );
+fn check_size(key: &[u8], value: &[u8], limit: usize) -> Result<()> {
+    ensure!(key.len() + value.len() <= limit, SizeError::Record(limit));
     Ok(())
 }
 
@@ -431,7 +418,7 @@ fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
 mod tests {
     use serde_json::json;
 
-    use super::Draft;
+    use super::{Draft, Result};
     use crate::testing::Fixture;
 
     #[test]
@@ -441,7 +428,7 @@ mod tests {
             let fixture = Fixture::new();
             let keys = [b"kv/a", b"kv/b"];
             fixture.write(&keys.map(|key| (key.to_vec(), Some(json!(1)))));
-            let found = Draft::read_snapshot(&fixture.keyspace, |draft| {
+            let found: Result<_> = Draft::read_snapshot(&fixture.keyspace, |draft| {
                 let has_first = draft.exists(b"kv/a");
                 if has_first {
                     fixture.write(&keys.map(|key| (key.to_vec(), None)));
@@ -451,7 +438,7 @@ mod tests {
                 }
                 Ok((has_first, draft.exists(b"kv/b"), draft.list(b"kv/").len()))
             });
-            assert_eq!(found, Ok(expected));
+            assert_eq!(found.unwrap(), expected);
         }
     }
 }

@@ -1,77 +1,92 @@
-//! Errors, with the status codes and messages that Consul's clients expect.
+//! Why an operation on the catalog fails. Each frontend gives these its own codes and words.
 
-pub use http::StatusCode;
-use meridian_home::{CallError, Outcome};
-use meridian_runtime::limits::LimitExceeded;
+use meridian_home::CallError;
+use meridian_keyspace::txn::TXN_OPS_MAX;
 
 /// The result of an operation on the catalog.
-pub type Result<T, E = ApiError> = std::result::Result<T, E>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error that is sent to the client as plain text.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text}")]
-pub struct ApiError {
-    /// The kind of error.
-    pub status: StatusCode,
-    /// The message.
-    pub text: String,
+/// An error of the catalog. Nothing was written, unless the variant says otherwise.
+#[expect(missing_docs, reason = "the messages describe the other variants")]
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("this gateway's replica is loading or lagging, or it has no valid etcd login; retry")]
+    ReplicaLoading,
+    #[error("this gateway is loading its region's catalog; retry")]
+    RegionLoading,
+    #[error("the transaction's revision was compacted during the read; retry")]
+    Compacted,
+    /// The home has not confirmed a read, for this reason.
+    #[error("{0}")]
+    Unconfirmed(String),
+    #[error("this gateway is cut off from the home")]
+    CutOff,
+    #[error(
+        "this gateway reaches neither the home nor a majority of its region's gateways: {answered} of {all}"
+    )]
+    NoMajority { answered: usize, all: usize },
+    #[error("{region} has been silent for {seconds} s")]
+    RegionSilent { region: String, seconds: u64 },
+    /// A call to the home has failed. Its outcome says whether it may have been executed.
+    #[error("{}", .0.message)]
+    Call(CallError),
+    #[error("timed out; the outcome is unknown")]
+    TimedOut,
+    #[error("too many concurrent writes to the same keys; retry")]
+    Conflicts,
+    #[error("too many catalog changes are waiting for the home. Retry when it is reachable.")]
+    TooManyPending,
+    #[error(transparent)]
+    TooLarge(#[from] SizeError),
+    #[error("the frontend did not check the caller's permissions, which is a bug in Meridian")]
+    Unauthorized,
+    #[error("the node is not registered")]
+    MissingNode,
+    #[error("the check's service is not registered on the node {node:?}")]
+    MissingService { node: String },
+    #[error("the service has no name")]
+    UnnamedService,
+    #[error("the check has neither an id nor a name")]
+    UnnamedCheck,
+    #[error("the service's address is a wildcard")]
+    WildcardAddress,
+    /// The text names the field of a prepared query, and its problem.
+    #[error("{0}")]
+    InvalidQuery(String),
 }
 
-impl ApiError {
-    /// Creates an error.
-    pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self { status, text }
-    }
+/// A write that would fail again if it were repeated.
+#[derive(Debug, thiserror::Error)]
+pub enum SizeError {
+    /// The home has refused it, with this message.
+    #[error("{0}")]
+    Request(String),
+    /// A key and its value exceed this many bytes.
+    #[error("a record may have at most {0} bytes")]
+    Record(usize),
+    /// It reads or writes this many keys.
+    #[error(
+        "{0} > {TXN_OPS_MAX}: etcd's --max-txn-ops limits the keys that one transaction reads or writes"
+    )]
+    Operations(usize),
 }
 
-/// Creates an [`ApiError`] from the name of a status code and a format string.
-#[macro_export]
-macro_rules! api_error {
-    ($status:ident, $($text:tt)+) => {
-        $crate::error::ApiError::new($crate::error::StatusCode::$status, format!($($text)+))
-    };
-    // Consul returns 500 for everything that its servers reject, even for a client's mistake.
-    ($($text:tt)+) => {
-        $crate::error::api_error!(INTERNAL_SERVER_ERROR, $($text)+)
-    };
-}
-
-/// Returns an [`api_error!`] unless the condition is true.
-#[macro_export]
-macro_rules! ensure {
-    ($condition:expr, $($error:tt)+) => {
-        if !$condition {
-            return Err($crate::error::api_error!($($error)+));
-        }
-    };
-}
-
-pub use crate::{api_error, ensure};
-
-impl From<CallError> for ApiError {
+impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
-        let message = &error.message;
-        if message.contains("request is too large") || message.contains("larger than max") {
-            // Clients would retry a 500 in vain.
-            return api_error!(PAYLOAD_TOO_LARGE, "{message}");
-        }
-        if error.is_over_limit() {
-            return api_error!(TOO_MANY_REQUESTS, "Too many requests: {message}");
-        }
-        match error.outcome {
-            Outcome::NotSent => api_error!("No cluster leader ({message})"),
-            Outcome::Rejected => api_error!("rpc error making call: {message}"),
-            Outcome::Unknown => api_error!("leadership lost while committing log ({message})"),
+        if error.is_too_large() {
+            SizeError::Request(error.message).into()
+        } else {
+            Self::Call(error)
         }
     }
 }
 
-impl From<LimitExceeded> for ApiError {
-    fn from(exceeded: LimitExceeded) -> Self {
-        api_error!(
-            TOO_MANY_REQUESTS,
-            "Too many requests: {exceeded}. Retry later or raise it in [gateway.limits]."
-        )
-    }
+/// Returns an error unless the condition is true.
+macro_rules! ensure {
+    ($condition:expr, $error:expr) => {
+        if !$condition {
+            return Err($error.into());
+        }
+    };
 }
+pub(crate) use ensure;

@@ -1,7 +1,7 @@
-//! The etcd keys of Consul's records.
+//! The etcd keys of the catalog's records.
 //!
-//! Consul's names are case-insensitive, so each key segment is a name in lower case, with `/` and `%` escaped.
-//! The value has the original spelling. Global KV entries have a separate, configurable prefix.
+//! Names are case-insensitive, so each key segment is a name in lower case, with `/` and `%` escaped.
+//! The value has the original spelling. Other kinds of keys belong to the catalog's extension.
 //!
 //! | key under [`PREFIX`] | value |
 //! |---|---|
@@ -9,12 +9,6 @@
 //! | `service/REGION/NODE/ID` | a service instance |
 //! | `check/REGION/NODE/ID` | a health check |
 //! | `removed/` and one of these | the stamp of its removal, on a lease |
-//! | `dc/REGION/KEY` | a KV entry of one datacenter |
-//! | `global-prefixes` | the prefixes of the KV entries that all datacenters share |
-//! | `session/REGION/ID` | a session |
-//! | `alive/REGION/ID` | empty, on the session's lease |
-//! | `locks/REGION/ID` | a counter that increases with each lock that the session acquires |
-//! | `delay/KEY` | empty, on a lease: the KV entry is in its lock delay |
 //! | `query/REGION/ID`, `query/ID` | a prepared query of one datacenter, or of all |
 //! | `query-name/REGION/NAME`, `query-name/NAME` | the id of the query that owns the name |
 //! | `heard/REGION` | the gateway that reports the region's RTTs, on a lease |
@@ -22,28 +16,15 @@
 //! | `coordinate/REGION/NODE` | a node's network coordinate |
 //! | `gateway/REGION/NAME` | a live gateway and its node, on a lease |
 //! | `members/REGION` | the gateways that may end the region's sessions |
-//! | `event/REGION/ID` | a user event, on a lease |
-//! | `acl/token/ID`, `acl/policy/ID`, `acl/role/ID` | an ACL record |
-//! | `acl/name/HASH` | the id of the ACL record that owns a name or a secret |
-//! | `acl/settings`, `acl/bootstrap` | ACLs are enabled; they have been bootstrapped |
 
 use std::{borrow::Borrow, sync::Arc};
 
 use meridian_keyspace::{KeyRange, RangeQuery, Record, SharedKeyspace, shared::Step};
 
-/// The prefix of all records except KV entries.
+/// The prefix of all records.
 pub const PREFIX: &str = "meridian/v1/consul/";
 
-/// The prefix of the KV entries of all datacenters.
-pub(crate) const DATACENTERS: &str = "meridian/v1/consul/dc/";
-
-/// The key of the global prefixes.
-pub(crate) const GLOBAL_PREFIXES: &str = "meridian/v1/consul/global-prefixes";
-
 const REMOVED: &str = "meridian/v1/consul/removed/";
-
-/// The default prefix of global KV entries.
-pub const KV_PREFIX: &str = "meridian/v1/consul/kv/";
 
 /// A case-insensitive name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,6 +71,15 @@ pub(crate) fn is_catalog_record(key: &[u8]) -> bool {
     matches!(kind(key), b"node" | b"service" | b"check" | b"coordinate")
 }
 
+/// Whether the catalog itself indexes a key.
+pub(crate) fn is_own(key: &[u8]) -> bool {
+    is_catalog_record(key)
+        || matches!(
+            kind(key),
+            b"removed" | b"query" | b"query-name" | b"heard" | b"region" | b"gateway" | b"members"
+        )
+}
+
 /// Returns the key of the marker that the removal of a catalog record leaves.
 pub(crate) fn removed(key: &[u8]) -> Vec<u8> {
     [
@@ -105,19 +95,19 @@ pub(crate) fn removed_record(marker: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the prefix of a region's records of one kind.
-pub(crate) fn all_of(kind: &str, region: &str) -> Vec<u8> {
+pub fn all_of(kind: &str, region: &str) -> Vec<u8> {
     path(kind, &[region, ""])
 }
 
-pub(crate) fn members(region: &str) -> Vec<u8> {
+/// The key of the gateways that may end a region's locks.
+pub fn members(region: &str) -> Vec<u8> {
     path("members", &[region])
 }
 
-/// Returns the size limit of a record's key and value together. KV entries have their own limit.
-pub(crate) fn record_bytes_max(key: &[u8]) -> usize {
+/// Returns the size limit of a record's key and value together.
+pub fn record_bytes_max(key: &[u8]) -> usize {
     match kind(key) {
         b"query" | b"region" | b"gateway" | b"heard" | b"coordinate" => 32 << 10,
-        b"acl" => 1 << 20,
         _ => 256 << 10,
     }
 }
@@ -137,31 +127,6 @@ pub fn check(region: &str, node: &str, id: &str) -> Vec<u8> {
     path("check", &[region, node, id])
 }
 
-/// The key of a session.
-pub fn session(region: &str, id: &str) -> Vec<u8> {
-    path("session", &[region, id])
-}
-
-/// The key on a session's lease.
-pub fn alive(region: &str, id: &str) -> Vec<u8> {
-    path("alive", &[region, id])
-}
-
-pub(crate) fn locks(region: &str, id: &str) -> Vec<u8> {
-    path("locks", &[region, id])
-}
-
-pub(crate) fn delay(key: &[u8]) -> Vec<u8> {
-    let mut text = format!("{PREFIX}delay/");
-    for byte in key {
-        match byte {
-            b'/' | b'%' | 0..=0x1f | 0x7f.. => text.push_str(&format!("%{byte:02x}")),
-            _ => text.push(char::from(*byte)),
-        }
-    }
-    text.into_bytes()
-}
-
 /// The key of a prepared query. `scope` is its datacenter, or `None` for a global one.
 pub fn query(scope: Option<&str>, id: &str) -> Vec<u8> {
     path("query", &scope.into_iter().chain([id]).collect::<Vec<_>>())
@@ -175,7 +140,8 @@ pub fn query_name(scope: Option<&str>, name: &str) -> Vec<u8> {
     )
 }
 
-pub(crate) fn region(region: &str) -> Vec<u8> {
+/// The key of a region's RTTs.
+pub fn region(region: &str) -> Vec<u8> {
     path("region", &[region])
 }
 
@@ -193,17 +159,8 @@ pub fn gateway(region: &str, name: &str) -> Vec<u8> {
     path("gateway", &[region, name])
 }
 
-/// The key of a user event.
-pub fn event(region: &str, id: &str) -> Vec<u8> {
-    path("event", &[region, id])
-}
-
-/// A key of the ACL system.
-pub fn acl(names: &[&str]) -> Vec<u8> {
-    path("acl", names)
-}
-
-fn path(kind: &str, segments: &[&str]) -> Vec<u8> {
+/// Returns the key of a record of any kind.
+pub fn path(kind: &str, segments: &[&str]) -> Vec<u8> {
     let mut key = format!("{PREFIX}{kind}");
     for segment in segments {
         key.push('/');

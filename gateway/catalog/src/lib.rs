@@ -1,34 +1,31 @@
-//! The services, nodes and health checks of all regions, and the sessions, locks and queries that depend on them.
+//! The services, nodes and health checks of all regions, and the prepared queries that select among them.
 //!
-//! The records are ordinary etcd keys, and follow Consul's data model. This crate has no listener: a frontend
+//! The records are ordinary etcd keys. This crate has no listener: a frontend
 //! translates its protocol into calls of a [`store::Store`]. From the bottom up, the layers are:
 //!
-//! 1. Data: [`keys`], [`model`], [`kv`], [`query`], [`acl`] and `stamp` define what is stored.
+//! 1. Data: [`keys`], [`model`], [`query`] and `stamp` define what is stored.
 //! 2. State: [`catalog`] indexes the replica and the region's pending changes. [`store`] enforces read levels, and
 //!    commits each [`draft`] as pending changes, or as one transaction at the home.
-//! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`checks`], [`sessions`] and [`rtt`].
+//! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`checks`] and [`rtt`].
 
-pub mod acl;
 pub mod catalog;
 pub mod checks;
 mod config;
 pub mod draft;
+pub mod duration;
 pub mod error;
-pub mod go;
 pub mod keys;
-pub mod kv;
 pub mod lookup;
 pub mod metrics;
 pub mod model;
 pub mod nodes;
 mod presence;
 pub mod query;
+pub mod regex;
 mod regional;
 pub mod regions;
 pub mod registration;
-pub mod removal;
 pub mod rtt;
-pub mod sessions;
 pub mod stamp;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
@@ -41,48 +38,61 @@ pub use config::{CatalogConfig, CheckRules};
 use futures_util::{StreamExt, stream::BoxStream};
 use meridian_engine::Engine;
 use meridian_runtime::TaskGroup;
+pub use presence::Gateways;
 pub use regional::Neighbour;
-use tokio_util::sync::CancellationToken;
 
-use crate::{catalog::Catalog, checks::Checks, regions::Regions, rtt::RttSource, store::Store};
+use crate::{
+    catalog::Catalog,
+    checks::Checks,
+    regions::{Regions, RegionsConfig},
+    rtt::RttSource,
+    store::Store,
+};
 
-/// The inputs of [`start`].
-pub struct CatalogParts {
-    /// An engine that has `catalog` as derived state.
-    pub engine: Arc<Engine>,
-    /// The index.
+/// A catalog that has not started.
+pub struct CatalogSetup {
+    /// The index. The engine must have it as derived state.
     pub catalog: Arc<Catalog>,
-    /// The order and age of the regions, which the catalog keeps up to date.
-    pub regions: Arc<Regions>,
-    /// The configured settings.
+    /// When a region is stale, and what follows from that.
+    pub regions: RegionsConfig,
+    /// The other settings.
     pub config: CatalogConfig,
-    /// Measures the RTT to other regions.
-    pub rtt: Arc<dyn RttSource>,
-    /// Each new channel to another gateway of the region. `None` for a gateway without links.
-    pub neighbours: Option<BoxStream<'static, Neighbour>>,
 }
 
-/// Starts the background tasks. They finish their work once `draining` is cancelled.
+/// A node's catalog, which all its frontends share.
+#[derive(Clone)]
+pub struct CatalogHandle {
+    /// Reads and writes the records.
+    pub store: Arc<Store>,
+    /// The health checks that this gateway runs.
+    pub checks: Arc<Checks>,
+    /// The background tasks. They finish their work once [`Store::draining`] is cancelled.
+    pub tasks: TaskGroup,
+}
+
+/// Starts the background tasks. `neighbours` yields each new channel to another gateway of the region, and is `None`
+/// for a gateway without links.
 pub fn start(
-    parts: CatalogParts,
-    draining: CancellationToken,
-    tasks: &TaskGroup,
-) -> (Arc<Store>, Arc<Checks>) {
-    let CatalogParts {
-        engine,
+    CatalogSetup {
         catalog,
         regions,
         config,
-        rtt,
-        neighbours,
-    } = parts;
+    }: CatalogSetup,
+    engine: &Arc<Engine>,
+    rtt: Arc<dyn RttSource>,
+    neighbours: Option<BoxStream<'static, Neighbour>>,
+    parent: &TaskGroup,
+) -> CatalogHandle {
+    let tasks = parent.child("catalog");
+    let weak = Arc::downgrade(engine);
+    let staleness = move || weak.upgrade()?.staleness();
     let store = Store::new(
-        engine,
+        Arc::clone(engine),
         catalog,
-        regions,
+        Regions::new(regions, &engine.region().to_lowercase(), staleness),
         config,
         neighbours.is_some(),
-        draining,
+        tasks.token().child_token(),
     );
     let checks = Arc::new(Checks::new(Arc::clone(&store)));
     if let Some(neighbours) = neighbours {
@@ -96,11 +106,14 @@ pub fn start(
     tasks.spawn("rtt", rtt::report(Arc::clone(&store), rtt));
     tasks.spawn("announce", nodes::announce(Arc::clone(&store)));
     tasks.spawn("nodes", nodes::monitor(Arc::clone(&store)));
-    tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
     tasks.spawn(
         "checks",
         checks::run(Arc::clone(&checks), tasks.child("probes")),
     );
     tasks.spawn("results", checks::write_results(Arc::clone(&checks)));
-    (store, checks)
+    CatalogHandle {
+        store,
+        checks,
+        tasks,
+    }
 }

@@ -7,10 +7,9 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use serde::Deserialize;
 
 use crate::{
-    acl::Authorizer,
     catalog::{Catalog, Instance, RegionIndex},
     keys::Lowercase,
-    model::{Coordinate, Status, StringMap, or_default},
+    model::{Coordinate, Service, Status, StringMap, or_default},
     query::{Failover, ResolvedQuery, ServiceQuery},
     regions::{Regions, StalePolicy},
 };
@@ -47,7 +46,7 @@ pub struct QueryResult {
     pub failovers: usize,
     /// The highest index of what was read.
     pub index: u64,
-    /// Whether ACLs have hidden an instance.
+    /// Whether the caller's permissions have hidden an instance.
     pub is_filtered: bool,
     /// The stale regions that were considered.
     pub stale_regions: Vec<(Arc<str>, StaleOutcome)>,
@@ -64,11 +63,11 @@ pub enum StaleOutcome {
     Served(Duration),
 }
 
-/// Tries the query's regions in order, until one has healthy instances that `authorizer` may read.
+/// Tries the query's regions in order, until one has healthy instances that the caller `may_read`.
 pub fn execute(
     catalog: &Catalog,
     regions: &Regions,
-    authorizer: &Authorizer,
+    may_read: &dyn Fn(&Service) -> bool,
     query: &ResolvedQuery,
     options: QueryOptions<'_>,
 ) -> QueryResult {
@@ -81,7 +80,7 @@ pub fn execute(
     let needs_more = |result: &QueryResult| extensions.merge || result.instances.is_empty();
     let collect = |result: &mut QueryResult, region: Arc<str>, stale_age: Option<Duration>| {
         let is_visible = |instance: &Instance| {
-            let is_visible = authorizer.may_read(&instance.service);
+            let is_visible = may_read(&instance.service);
             result.is_filtered |= !is_visible;
             is_visible
         };

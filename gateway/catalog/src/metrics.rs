@@ -9,8 +9,6 @@ meridian_runtime::declare_metrics! {
     Gauge PENDING = "meridian_consul_pending_changes";
     /// Gateways of this region that this one exchanges catalog changes with.
     Gauge NEIGHBOURS = "meridian_consul_neighbours";
-    /// 1 while this gateway ends no sessions, because the region's earlier gateways may still renew them.
-    Gauge SESSIONS_BLOCKED = "meridian_consul_session_expiry_blocked";
     /// Health probes run by this gateway.
     Counter CHECK_RUNS = "meridian_consul_check_runs_total" { type };
     /// Check status changes detected by this gateway.
@@ -21,10 +19,6 @@ meridian_runtime::declare_metrics! {
     Counter CHECK_DEFERRED = "meridian_consul_check_writes_deferred_total";
     /// Invalid Consul records in etcd.
     Counter INVALID_RECORDS = "meridian_consul_invalid_records_total";
-    /// Sessions that this gateway ended.
-    Counter SESSIONS_ENDED = "meridian_consul_sessions_ended_total" {
-        reason: "destroyed" | "expired" | "invalidated" | "interrupted"
-    };
     /// Services removed for staying critical.
     Counter DEREGISTERED = "meridian_consul_services_deregistered_total";
 }

@@ -1,4 +1,4 @@
-//! Consul's records as they are stored in etcd, as JSON.
+//! The catalog's records as they are stored in etcd, as JSON.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use meridian_keyspace::Record;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use crate::{go, stamp::Stamp};
+use crate::{duration, stamp::Stamp};
 
 /// Metadata or tagged addresses.
 pub type StringMap = BTreeMap<String, String>;
@@ -20,8 +20,6 @@ pub type Node = Stored<NodeRecord>;
 pub type Service = Stored<ServiceRecord>;
 /// A check in the catalog.
 pub type Check = Stored<CheckRecord>;
-/// A session in the catalog.
-pub type Session = Stored<SessionRecord>;
 
 /// A record with its region and revisions.
 #[derive(Clone, Debug, PartialEq)]
@@ -350,13 +348,17 @@ pub struct CheckDefinition {
     pub alias_node: String,
     #[serde(skip_serializing_if = "is_default")]
     pub alias_service: String,
-    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
     pub interval: i64,
-    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
     pub timeout: i64,
-    #[serde(rename = "TTL", with = "go::nanos", skip_serializing_if = "is_default")]
+    #[serde(
+        rename = "TTL",
+        with = "duration::nanos",
+        skip_serializing_if = "is_default"
+    )]
     pub ttl: i64,
-    #[serde(with = "go::nanos", skip_serializing_if = "is_default")]
+    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
     pub deregister_critical_service_after: i64,
     #[serde(skip_serializing_if = "is_default")]
     pub success_before_passing: u32,
@@ -395,41 +397,6 @@ impl Check {
     pub fn applies_to(&self, service_id: &str) -> bool {
         self.is_node_check() || self.record.service_id.eq_ignore_ascii_case(service_id)
     }
-}
-
-/// What happens to a session's locked keys when it ends.
-#[expect(missing_docs, reason = "the other names are those of Consul's API")]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Behavior {
-    #[default]
-    Release,
-    Delete,
-}
-
-/// A session, which can hold locks.
-#[expect(missing_docs, reason = "the other names are those of Consul's API")]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct SessionRecord {
-    #[serde(rename = "ID")]
-    pub id: String,
-    pub name: String,
-    pub node: String,
-    /// How long its keys cannot be acquired after it ends, in nanoseconds.
-    pub lock_delay: i64,
-    pub behavior: Behavior,
-    #[serde(rename = "TTL")]
-    pub ttl: String,
-    pub node_checks: Vec<String>,
-    pub service_checks: Vec<String>,
-    /// The etcd lease of its `alive` key; zero without a TTL.
-    #[serde(skip_serializing_if = "is_default")]
-    pub lease: i64,
-    /// Set when ending the session takes several transactions. Clients no longer see it, and any gateway may
-    /// finish the job.
-    #[serde(skip_serializing_if = "is_default")]
-    pub ending: bool,
 }
 
 /// For `skip_serializing_if`.

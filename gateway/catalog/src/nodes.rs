@@ -22,7 +22,7 @@ use crate::{
         Status, StringMap, is_localhost, to_json, uuid,
     },
     stamp::WriteKind,
-    store::Store,
+    store::{Caller, Internal, Store},
 };
 
 /// The lease on a gateway's key. Other gateways take over its checks when it expires.
@@ -261,13 +261,11 @@ impl Agent {
 pub(crate) async fn announce(store: Arc<Store>) {
     let mut lease = LeaseId::NONE;
     // The configuration is written once per start, so that two gateways that disagree do not keep overwriting each other.
-    let mut is_layout_written = false;
     let mut is_node_written = false;
     let work = async {
         loop {
             let at_home = async {
                 renew_key(&store, &mut lease).await?;
-                is_layout_written = is_layout_written || record_layout(&store).await.is_ok();
                 update_members(&store).await
             };
             // Without a timeout, a call on a dead connection could still hang after the outage has ended.
@@ -288,7 +286,7 @@ pub(crate) async fn announce(store: Arc<Store>) {
             .catalog
             .read(|index| index.members(&store.region).contains(&store.name))
         {
-            let edit = edit_members(&store, &store.region, |members| {
+            let edit = edit_members(&store, &Internal, &store.region, |members| {
                 members.retain(|name| *name != store.name)
             });
             let _ = tokio::time::timeout(LEAVE_TIMEOUT, edit).await;
@@ -324,7 +322,7 @@ async fn renew_key(store: &Store, lease: &mut LeaseId) -> Result<()> {
         );
         Ok(())
     };
-    store.write(plan).await?;
+    store.write(&Internal, plan).await?;
     if !store.is_linked && store.gateways().live.len() > 1 {
         tracing::warn!(
             "this gateway is connected directly to etcd, so it cannot share services and health with the region's \
@@ -332,32 +330,6 @@ async fn renew_key(store: &Store, lease: &mut LeaseId) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Records the configured global prefixes for all gateways, or the inferred ones if there is no record yet.
-async fn record_layout(store: &Store) -> Result<()> {
-    let recorded = store.catalog.read(|index| index.global_prefixes.clone());
-    let prefixes = store
-        .config
-        .global_prefixes
-        .clone()
-        .unwrap_or_else(|| store.kv(&store.region).global_prefixes);
-    if store.config.global_prefixes.is_none() && prefixes.iter().any(String::is_empty) {
-        tracing::warn!(
-            "all datacenters share one KV store; set gateway.consul.global_prefixes to confirm or change that"
-        );
-    }
-    if recorded.is_some_and(|recorded| recorded == prefixes) {
-        return Ok(());
-    }
-    let plan = |draft: &mut Draft| {
-        if store.config.global_prefixes.is_some() || !draft.exists(keys::GLOBAL_PREFIXES.as_bytes())
-        {
-            draft.put_json(keys::GLOBAL_PREFIXES.into(), &&*prefixes);
-        }
-        Ok(())
-    };
-    store.write(plan).await
 }
 
 /// Makes the region's live gateways its members. Only a member may do that: it proves that the old members are not
@@ -385,14 +357,16 @@ async fn update_members(store: &Store) -> Result<()> {
             *members = wanted.iter().cloned().collect();
         }
     };
-    edit_members(store, &store.region, edit).await
+    edit_members(store, &Internal, &store.region, edit).await
 }
 
-pub(crate) async fn edit_members(
+/// Changes the gateways that may end a region's locks.
+pub async fn edit_members<C: Caller>(
     store: &Store,
+    caller: &C,
     region: &str,
     edit: impl Fn(&mut Vec<String>),
-) -> Result<()> {
+) -> Result<(), C::Error> {
     let plan = |draft: &mut Draft| {
         let mut members = draft.get_json(&keys::members(region)).unwrap_or_default();
         edit(&mut members);
@@ -403,7 +377,7 @@ pub(crate) async fn edit_members(
         }
         Ok(())
     };
-    store.write(plan).await
+    store.write(caller, plan).await
 }
 
 async fn register_node(store: &Store, is_written: bool) -> Result<()> {
@@ -424,7 +398,7 @@ async fn register_node(store: &Store, is_written: bool) -> Result<()> {
         agent.ensure_node(store, draft);
         Ok(())
     };
-    store.write_catalog(&store.region, plan).await
+    store.write_catalog(&Internal, &store.region, plan).await
 }
 
 /// Marks nodes whose gateway is gone as critical, and removes nodes that stay dead.
@@ -492,7 +466,7 @@ async fn fail_or_remove_node(store: &Store, check: &Check, down_for: Duration) -
     } else {
         WriteKind::Result
     };
-    store.commit_pending(kind, plan).await?;
+    store.commit_pending(&Internal, kind, plan).await?;
     tracing::info!(node, removed = remove, "Consul node is down");
     Ok(())
 }

@@ -179,11 +179,12 @@ impl Presence {
 
 /// The region's gateways at one moment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Gateways {
+pub struct Gateways {
     pub(crate) own_name: String,
     /// The node of this gateway's machine.
     pub(crate) own_node: String,
-    pub(crate) live: HashSet<String>,
+    /// The names of the live gateways.
+    pub live: HashSet<String>,
     /// The live gateways on this machine.
     pub(crate) local: HashSet<String>,
     /// The number of live gateways on each node.
@@ -193,11 +194,12 @@ pub(crate) struct Gateways {
     pub(crate) delay: Option<Duration>,
     /// Whether a gateway that is not in `live` counts as dead. The home must have been reachable for a while, or
     /// during a cut, most of the region's gateways.
-    pub(crate) settled: bool,
+    pub settled: bool,
 }
 
 impl Gateways {
-    pub(crate) fn count_on_node(&self, node: &str) -> usize {
+    /// Counts the live gateways on a node.
+    pub fn count_on_node(&self, node: &str) -> usize {
         self.count_by_node
             .get(&node.to_lowercase())
             .copied()
@@ -206,7 +208,7 @@ impl Gateways {
 
     /// Whether this gateway should be the first to try a task. The preferred gateway may be dead,
     /// so the others must follow after a delay.
-    pub(crate) fn is_preferred(&self, task: &str) -> bool {
+    pub fn is_preferred(&self, task: &str) -> bool {
         let own = rendezvous_hash(&self.own_name, task);
         self.live
             .iter()

@@ -92,7 +92,7 @@ impl Queries {
     }
 
     /// Returns the keys of the queries that are bound to a session.
-    pub(crate) fn keys_for_session(&self, session: &str) -> Vec<Vec<u8>> {
+    pub fn keys_for_session(&self, session: &str) -> Vec<Vec<u8>> {
         let regional = self
             .by_region
             .iter()

@@ -11,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use http::StatusCode;
 use meridian_engine::Reader;
 use meridian_keyspace::LeaseId;
 use metrics::gauge;
@@ -24,12 +23,12 @@ use tokio::{
 use crate::{
     catalog::{RecordChange, Topic},
     draft::Draft,
-    error::Result,
+    error::{Error, Result},
     keys,
     metrics::{NEIGHBOURS, PENDING},
     model::to_json,
     presence::Heartbeat,
-    store::{PENDING_BYTES_MAX, Store},
+    store::{Internal, PENDING_BYTES_MAX, Store},
 };
 
 /// How long a change may take to reach the log before it is shown anyway.
@@ -240,10 +239,7 @@ pub(crate) async fn write_to_home(store: Arc<Store>) {
                         tracing::debug!(%error, "writing catalog changes failed");
                         sleep(RETRY_BACKOFF).await;
                     }
-                    (
-                        batch,
-                        result.is_err_and(|error| error.status == StatusCode::PAYLOAD_TOO_LARGE),
-                    )
+                    (batch, matches!(result, Err(Error::TooLarge(_))))
                 });
             }
         }
@@ -363,7 +359,7 @@ async fn write_batch(
         batch.iter().for_each(|change| draft.merge(change, lease));
         Ok(())
     };
-    let result = store.write(plan).await;
+    let result = store.write(&Internal, plan).await;
     // A failover with loss can take the lease away.
     if result.is_err() && !lease.is_none() && !store.renew_lease(lease).await? {
         *marker_lease.lock().await = None;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{
     catalog::Catalog,
     draft::Draft,
-    error::{Result, api_error, ensure},
+    error::{Error, Result, ensure},
     keys,
     model::{CheckRecord, ServiceRecord, is_unspecified, or_default},
 };
@@ -41,7 +41,7 @@ impl<'a> NodeRef<'a> {
 
     /// Fails unless the node exists.
     pub fn require(self, draft: &mut Draft) -> Result<()> {
-        ensure!(draft.exists(&self.key()), "Missing node registration");
+        ensure!(draft.exists(&self.key()), Error::MissingNode);
         Ok(())
     }
 
@@ -50,11 +50,8 @@ impl<'a> NodeRef<'a> {
         self.require(draft)?;
         service.node = self.name.to_owned();
         service.id = or_default(&service.id, &service.service).to_owned();
-        ensure!(
-            !service.service.is_empty(),
-            "Must provide service name with ID"
-        );
-        ensure!(!is_unspecified(&service.address), "Invalid service address");
+        ensure!(!service.service.is_empty(), Error::UnnamedService);
+        ensure!(!is_unspecified(&service.address), Error::WildcardAddress);
         draft.put_json(self.service_key(&service.id), &service);
         Ok(())
     }
@@ -64,17 +61,11 @@ impl<'a> NodeRef<'a> {
         check.node = self.name.to_owned();
         check.check_id = or_default(&check.check_id, &check.name).to_owned();
         check.kind = or_default(&check.kind, check.definition.kind()).to_owned();
-        ensure!(
-            !check.check_id.is_empty(),
-            "Must provide a CheckID or a Name for a check"
-        );
+        ensure!(!check.check_id.is_empty(), Error::UnnamedCheck);
         self.require(draft)?;
         if !check.service_id.is_empty() {
-            let missing = || {
-                api_error!(
-                    "failed inserting check: Missing service registration on node {:?}",
-                    self.name
-                )
+            let missing = || Error::MissingService {
+                node: self.name.to_owned(),
             };
             let service: ServiceRecord = draft
                 .get_json(&self.service_key(&check.service_id))
@@ -171,7 +162,7 @@ mod tests {
             1
         );
         let expected = node.check_key("check-db-agent");
-        let (guards, _) = draft.into_transaction(b"kv/").unwrap();
+        let (guards, _) = draft.into_transaction(&fixture.catalog).unwrap();
         assert!(
             matches!(&guards[..], [Guard::ModifiedAt { key, .. }] if *key == expected),
             "{guards:?}"

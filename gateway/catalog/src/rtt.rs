@@ -17,7 +17,7 @@ use crate::{
     error::Result,
     keys, nodes,
     regions::{RttReport, order::RegionOrder},
-    store::Store,
+    store::{Internal, Store},
 };
 
 const LEASE_TTL: Duration = Duration::from_secs(10);
@@ -73,11 +73,10 @@ pub async fn follow(store: Arc<Store>) {
     loop {
         let (mut known, records) = store.catalog.read(read_reports);
         known.insert(store.region.as_str().into());
-        for region in &known {
-            store
-                .engine
-                .quotas()
-                .extend_prefixes(&store.config.kv_prefix, &keys::all_of("dc", region));
+        if let Some(extension) = &store.catalog.extension {
+            for region in &known {
+                extension.extend_quotas(&store.engine, region);
+            }
         }
         let previous = std::mem::take(&mut silence);
         store.catalog.read(|index| {
@@ -195,7 +194,7 @@ impl Reporter {
             draft.put_json(keys::region(&store.region), &record);
             Ok(())
         };
-        store.write(plan).await
+        store.write(&Internal, plan).await
     }
 
     /// Renews or acquires the region's reporter key. Returns false if another gateway holds it.
@@ -223,7 +222,7 @@ impl Reporter {
             }
             Ok(!is_taken)
         };
-        let acquired = store.write(acquire).await?;
+        let acquired = store.write(&Internal, acquire).await?;
         if acquired {
             self.lease = lease;
         } else {

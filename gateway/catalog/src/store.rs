@@ -1,7 +1,6 @@
 //! Access to the replica and the home, for all handlers and background tasks.
 
 use std::{
-    cell::Cell,
     collections::{BTreeSet, HashMap},
     sync::{
         Arc,
@@ -11,7 +10,7 @@ use std::{
 };
 
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
-use meridian_home::{CallError, Durability, Outcome};
+use meridian_home::{Durability, Outcome};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::{Backoff, limits};
 use parking_lot::Mutex;
@@ -25,8 +24,7 @@ use crate::{
     catalog::{Catalog, CatalogIndex, RecordChange, RegionIndex, Topic},
     config::CatalogConfig,
     draft::Draft,
-    error::{Result, api_error, ensure},
-    kv::KvLayout,
+    error::{Error, Result, ensure},
     metrics,
     presence::{Gateways, Heartbeat, Presence},
     regions::Regions,
@@ -75,20 +73,29 @@ pub enum Outage {
     Gateway,
 }
 
-tokio::task_local! {
-    /// The durability of the current HTTP request. Applies to every [`Store::write`] that it makes.
-    pub static DURABILITY: Durability;
-    /// Whether the current HTTP request's permissions have been consulted.
-    pub static IS_AUTHORIZED: Cell<bool>;
+/// On whose behalf a write is made.
+pub trait Caller: Sync {
+    /// What its plans and its writes fail with.
+    type Error: From<Error>;
+
+    /// Whether its permissions have been checked. A write asks after its plan has run, because the plan may check them.
+    fn is_authorized(&self) -> bool;
+
+    /// Where its writes must be stored before they are acknowledged.
+    fn durability(&self) -> Durability {
+        Durability::default()
+    }
 }
 
-/// Fails in an HTTP request whose handler has not consulted its permissions. Every write calls it.
-pub fn require_authorization() -> Result<()> {
-    ensure!(
-        IS_AUTHORIZED.try_with(Cell::get) != Ok(false),
-        "meridian: this endpoint did not check its ACLs, which is a bug in Meridian"
-    );
-    Ok(())
+/// The catalog's own background tasks.
+pub(crate) struct Internal;
+
+impl Caller for Internal {
+    type Error = Error;
+
+    fn is_authorized(&self) -> bool {
+        true
+    }
 }
 
 /// A gateway's access to the catalog.
@@ -109,7 +116,7 @@ pub struct Store {
     pub draining: CancellationToken,
     /// Whether the gateway can have channels to its neighbours.
     pub(crate) is_linked: bool,
-    /// Set by the first HTTP request.
+    /// Set by a frontend's first request.
     pub has_clients: SetOnce<()>,
     /// Set after the first attempt to register this gateway's node.
     pub(crate) registration_attempted: SetOnce<()>,
@@ -179,14 +186,9 @@ impl Store {
             .await
         {
             Ok(Admission::Local(view)) => Ok(view),
-            Ok(Admission::Forward) | Err(AdmitError::Incomplete) => Err(api_error!(
-                SERVICE_UNAVAILABLE,
-                "meridian: this gateway's replica is loading or lagging, or it has no valid etcd login; retry"
-            )),
-            Err(AdmitError::Home(error)) => {
-                Err(api_error!("No cluster leader ({})", error.message))
-            }
-            Err(error) => Err(api_error!("No cluster leader ({error})")),
+            Ok(Admission::Forward) | Err(AdmitError::Incomplete) => Err(Error::ReplicaLoading),
+            Err(AdmitError::Home(error)) => Err(Error::Unconfirmed(error.message.clone())),
+            Err(error) => Err(Error::Unconfirmed(error.to_string())),
         }
     }
 
@@ -237,9 +239,10 @@ impl Store {
             }
             ensure!(
                 waited < MAJORITY_TIMEOUT,
-                "No cluster leader (this gateway reaches neither the home nor a majority of its region's gateways: \
-                 {answered} of {})",
-                all.len()
+                Error::NoMajority {
+                    answered,
+                    all: all.len()
+                }
             );
             let _ = timeout(ALL_GATEWAYS_TIMEOUT, waiter.changed()).await;
         }
@@ -253,7 +256,7 @@ impl Store {
     }
 
     /// Awaits `work`, or returns `None` as soon as this gateway is cut off from the home.
-    pub(crate) async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let cut_off = async {
             while !self.is_cut_off() {
                 sleep(IDLE_POLL_INTERVAL).await;
@@ -288,13 +291,14 @@ impl Store {
     ///
     /// In this gateway's own region, the draft becomes pending changes, which need no home. The call returns when the
     /// home has stored them, or when it is silent and this gateway shows them. Other writes go to the home directly.
-    pub async fn write_catalog<T>(
+    pub async fn write_catalog<T, C: Caller>(
         &self,
+        caller: &C,
         region: &str,
-        mut plan: impl FnMut(&mut Draft) -> Result<T>,
-    ) -> Result<T> {
-        if region != self.region || DURABILITY.try_with(|value| *value) == Ok(Durability::Standby) {
-            return self.write(plan).await;
+        mut plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
+    ) -> Result<T, C::Error> {
+        if region != self.region || caller.durability() == Durability::Standby {
+            return self.write(caller, plan).await;
         }
         let mut is_current = self.try_catch_up(Level::Linearizable).await;
         if !is_current && self.is_linked {
@@ -305,7 +309,10 @@ impl Store {
                 draft.is_outdated = !is_current;
                 plan(draft)
             };
-            match self.commit_pending(WriteKind::Registration, plan).await {
+            match self
+                .commit_pending(caller, WriteKind::Registration, plan)
+                .await
+            {
                 // The plan may have failed only because the replica is behind.
                 Err(_) if !std::mem::replace(&mut is_current, true) => {
                     self.unless_cut_off(self.admit(Level::Linearizable)).await;
@@ -320,20 +327,17 @@ impl Store {
     async fn wait_for_region_changes(&self) -> Result<()> {
         self.admit(Level::Serializable).await?;
         let waited = timeout(WRITE_TIMEOUT, self.has_region_changes.wait()).await;
-        ensure!(
-            waited.is_ok(),
-            SERVICE_UNAVAILABLE,
-            "meridian: this gateway is loading its region's catalog; retry"
-        );
+        ensure!(waited.is_ok(), Error::RegionLoading);
         Ok(())
     }
 
     /// Makes the writes of `plan` pending changes, and waits until this gateway's clients see them.
-    pub(crate) async fn commit_pending<T>(
+    pub(crate) async fn commit_pending<T, C: Caller>(
         &self,
+        caller: &C,
         kind: WriteKind,
-        plan: impl FnOnce(&mut Draft) -> Result<T>,
-    ) -> Result<T> {
+        plan: impl FnOnce(&mut Draft) -> Result<T, C::Error>,
+    ) -> Result<T, C::Error> {
         let keyspace = self.admit(Level::Serializable).await?.keyspace;
         let client = limits::current_origin();
         let waiter = self.catalog.waiter([Topic::Pending]);
@@ -342,7 +346,7 @@ impl Store {
             let _planning = self.planning.lock();
             let mut draft = Draft::regional(keyspace, Arc::clone(&self.catalog));
             let output = plan(&mut draft)?;
-            require_authorization()?;
+            ensure!(caller.is_authorized(), Error::Unauthorized);
             let (changes, growth) = draft.into_changes(kind, client.address)?;
             let mut reservation = None;
             if client.connection != 0 && !changes.is_empty() {
@@ -351,7 +355,7 @@ impl Store {
                     self.engine
                         .quotas()
                         .admit(&growth)
-                        .map_err(CallError::from)?,
+                        .map_err(|exceeded| Error::Call(exceeded.into()))?,
                 );
             }
             let keys: Vec<_> = changes.iter().map(|change| change.key.clone()).collect();
@@ -385,30 +389,31 @@ impl Store {
         });
         ensure!(
             has_room || changes.iter().all(|change| change.value.is_none()),
-            TOO_MANY_REQUESTS,
-            "Too many requests: too many catalog changes are waiting for the home. Retry when it is reachable."
+            Error::TooManyPending
         );
         Ok(())
     }
 
     /// Runs `plan` on a draft and commits the draft at the home. Retries after a conflict, but never after an
     /// unknown outcome. Then waits briefly for the replica, so that clients read their own writes.
-    pub async fn write<T>(&self, plan: impl FnMut(&mut Draft) -> Result<T>) -> Result<T> {
-        Ok(self.write_with_revision(plan).await?.0)
+    pub async fn write<T, C: Caller>(
+        &self,
+        caller: &C,
+        plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
+    ) -> Result<T, C::Error> {
+        Ok(self.write_with_revision(caller, plan).await?.0)
     }
 
     /// Like [`Self::write`], and also returns the revision.
-    pub async fn write_with_revision<T>(
+    pub async fn write_with_revision<T, C: Caller>(
         &self,
-        mut plan: impl FnMut(&mut Draft) -> Result<T>,
-    ) -> Result<(T, u64)> {
+        caller: &C,
+        mut plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
+    ) -> Result<(T, u64), C::Error> {
         let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut level = Level::Serializable;
-        let cluster = self
-            .engine
-            .cluster()
-            .with_durability(DURABILITY.try_with(|value| *value).unwrap_or_default());
+        let cluster = self.engine.cluster().with_durability(caller.durability());
         for attempt in 0..WRITE_ATTEMPTS_MAX {
             if attempt > 0 {
                 metrics::count(metrics::WRITE_RETRIES);
@@ -423,24 +428,19 @@ impl Store {
                 }
                 result => result?,
             };
-            require_authorization()?;
+            ensure!(caller.is_authorized(), Error::Unauthorized);
             let takes_lock = draft.takes_lock;
             let takes_global_lock = draft.takes_global_lock;
-            let (guards, ops) = draft.into_transaction(&self.config.kv_prefix)?;
-            let timed_out = |_| {
-                api_error!(
-                    "leadership lost while committing log (timed out; the outcome is unknown)"
-                )
-            };
+            let (guards, ops) = draft.into_transaction(&self.catalog)?;
             let sent = Instant::now();
             if takes_global_lock {
-                ensure!(!self.is_cut_off(), "No cluster leader");
+                ensure!(!self.is_cut_off(), Error::CutOff);
                 self.unknown_grants.lock().push(sent);
             }
             let commit = cluster.transact(&guards, &ops);
             let response = tokio::time::timeout_at(deadline, commit)
                 .await
-                .map_err(timed_out)?;
+                .map_err(|_| Error::TimedOut)?;
             if let Ok(response) = &response
                 && response.succeeded
                 && takes_lock
@@ -455,7 +455,7 @@ impl Store {
             {
                 self.unknown_grants.lock().retain(|at| *at != sent);
             }
-            let response = response?;
+            let response = response.map_err(Error::from)?;
             level = Level::Session(response.header.revision);
             if response.succeeded {
                 if !ops.is_empty() {
@@ -464,9 +464,7 @@ impl Store {
                 return Ok((output, response.header.revision.get() as u64));
             }
         }
-        Err(api_error!(
-            "too many concurrent writes to the same keys; retry"
-        ))
+        Err(Error::Conflicts.into())
     }
 
     /// Grants a lease, with the TTL rounded up to whole seconds.
@@ -480,7 +478,7 @@ impl Store {
     }
 
     /// Renews a lease. Returns whether it still exists.
-    pub(crate) async fn renew_lease(&self, lease: LeaseId) -> Result<bool> {
+    pub async fn renew_lease(&self, lease: LeaseId) -> Result<bool> {
         Ok(!lease.is_none() && self.engine.renew_as_node(lease).await?.ttl > 0)
     }
 
@@ -492,20 +490,13 @@ impl Store {
         }
     }
 
-    /// Returns where the KV entries of a datacenter are stored.
-    pub fn kv(&self, region: &str) -> KvLayout<'_> {
-        let recorded = self.catalog.read(|index| index.global_prefixes.clone());
-        let global = recorded.or_else(|| self.config.global_prefixes.clone());
-        KvLayout::new(&self.config.kv_prefix, region, global)
-    }
-
-    /// Fails if a region's gateways have lost the home, as Consul does for a datacenter that it cannot reach.
+    /// Fails if a region's gateways have lost the home.
     pub fn require_contact(&self, region: &str) -> Result<()> {
         self.regions.silence(region).map_or(Ok(()), |silence| {
-            Err(api_error!(
-                "No path to datacenter ({region} has been silent for {} s)",
-                silence.as_secs()
-            ))
+            Err(Error::RegionSilent {
+                region: region.to_owned(),
+                seconds: silence.as_secs(),
+            })
         })
     }
 
@@ -525,9 +516,9 @@ impl Store {
         })
     }
 
-    /// Runs background work until shutdown. It starts once the replica is complete and Consul is in use, so a
-    /// gateway writes no Consul keys to an etcd that has no Consul clients.
-    pub(crate) async fn run_while_active(&self, work: impl Future<Output = ()>) {
+    /// Runs background work until shutdown. It starts once the replica is complete and the catalog is in use, so a
+    /// gateway writes no keys for a catalog without clients.
+    pub async fn run_while_active(&self, work: impl Future<Output = ()>) {
         let run = async {
             while !self.has_clients.initialized() && !self.catalog.read(CatalogIndex::is_used) {
                 let _ = tokio::time::timeout(IDLE_POLL_INTERVAL, self.has_clients.wait()).await;
@@ -540,7 +531,7 @@ impl Store {
         self.draining.run_until_cancelled(run).await;
     }
 
-    /// Delays the first catalog read until this gateway's node is registered. A real Consul always has a node.
+    /// Delays the first catalog read until this gateway's node is registered, so that the region is never empty.
     pub async fn wait_until_registered(&self) {
         if !self.registration_attempted.initialized() && self.engine.is_readable_by(Reader::Node) {
             let _ =
@@ -557,7 +548,7 @@ impl Store {
     }
 
     /// Returns whether this gateway is cut off from the home.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub fn is_cut_off(&self) -> bool {
         let is_cut_off = self.staleness() > CUT_OFF_STALENESS + self.engine.probe_interval();
         if is_cut_off {
             *self.last_cut_off.lock() = Some(Instant::now());
@@ -575,7 +566,7 @@ impl Store {
     }
 
     /// The time since this gateway started or was last cut off.
-    pub(crate) fn connected_for(&self) -> Duration {
+    pub fn connected_for(&self) -> Duration {
         self.is_cut_off();
         self.last_cut_off.lock().unwrap_or(self.started).elapsed()
     }
@@ -605,7 +596,7 @@ impl Store {
         }
         self.last_grant
             .load(SeqCst)
-            .max(self.catalog.read(|index| index.kv.last_grant))
+            .max(self.catalog.read(CatalogIndex::last_grant))
     }
 
     /// Whether the whole region is cut off, and this replica has all locks that its gateways have granted or seen.
@@ -659,7 +650,7 @@ impl Store {
     }
 
     /// Returns the region's live gateways.
-    pub(crate) fn gateways(&self) -> Gateways {
+    pub fn gateways(&self) -> Gateways {
         let is_cut_off = self.is_cut_off();
         let staleness = self.staleness();
         let presence = self.presence.lock();

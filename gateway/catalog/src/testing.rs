@@ -19,7 +19,7 @@ use meridian_keyspace::{
 use serde_json::{Value, json};
 
 use crate::{
-    catalog::Catalog,
+    catalog::{Catalog, Extension},
     draft::Draft,
     keys,
     query::ResolvedQuery,
@@ -74,11 +74,18 @@ impl Fixture {
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
         let fixture = Self {
             keyspace: Arc::new(SharedKeyspace::new(keyspace)),
-            catalog: Catalog::new(b"kv/", None),
+            catalog: Catalog::new(None, None),
             regions,
         };
         fixture.catalog.rebuild(&fixture.keyspace);
         fixture.update_regions(BTreeMap::new());
+        fixture
+    }
+
+    pub fn extended(extension: impl Extension) -> Self {
+        let mut fixture = Self::new();
+        fixture.catalog = Catalog::new(Some(Box::new(extension)), None);
+        fixture.catalog.rebuild(&fixture.keyspace);
         fixture
     }
 

@@ -36,7 +36,7 @@ use meridian_runtime::{
     audit::AUTHOR,
     browser::Verdict,
     limits::{self, LimitExceeded, Limiter, Resource, ResponseKind},
-    telemetry::requests::{self, RequestOutcome},
+    telemetry::requests::{ProtocolStats, RequestOutcome},
     trace::Span,
 };
 use tokio::net::TcpListener;
@@ -46,11 +46,14 @@ use crate::{
     config::Settings,
     error::{ApiError, Result, api_error, ensure},
     filter,
+    records::Records,
     store::Store,
 };
 use request::ApiRequest;
 use response::Response;
 use routes::Route;
+
+static REQUESTS: ProtocolStats = ProtocolStats::new("consul");
 
 const HEAD_BYTES_MAX: usize = 128 << 10;
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -128,7 +131,7 @@ async fn respond(
     let is_translated = store.catalog.translates_addresses();
     let allows = match store
         .catalog
-        .read(|index| index.acls.settings(&settings.acl))
+        .read(|index| Records::of(index).acls.settings(&settings.acl))
     {
         Some(acl) => acl.allows_by_default,
         None => settings.acl.tokens.is_empty(),
@@ -137,7 +140,7 @@ async fn respond(
     let result = async {
         let limit = match parts.uri.path() {
             path if path.starts_with("/v1/kv/") || path == "/v1/txn" => {
-                BODY_BYTES_MAX.max(settings.value_bytes_max)
+                BODY_BYTES_MAX.max(settings.table.kv_max_value_size as usize)
             }
             _ => BODY_BYTES_MAX,
         };
@@ -192,7 +195,7 @@ async fn handle(mut request: ApiRequest) -> Response {
     });
     let handler = route.and_then(|route| route.handler(&request.method));
     let name = handler.map_or("unknown", |handler| handler.name);
-    let mut timer = requests::CONSUL.start(name, (!blocks).then(Instant::now));
+    let mut timer = REQUESTS.start(name, (!blocks).then(Instant::now));
     let mut span = Span::of_request(name, &request.headers);
     let mut audited = audit::AuditedRequest {
         request: &request,

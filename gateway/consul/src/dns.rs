@@ -1,4 +1,4 @@
-//! Consul's DNS interface. A [`Zone`] answers queries from the catalog, and [`DnsServer`] runs its sockets.
+//! Consul's DNS interface. A [`Zone`] answers queries from the catalog, and [`serve`] runs its sockets.
 //! `hickory-proto` encodes and decodes the messages.
 
 mod config;
@@ -12,5 +12,5 @@ mod zone;
 pub use config::{Ttls, ZoneConfig};
 pub use forward::Resolvers;
 pub use packet::Transport;
-pub use server::{DnsPorts, DnsServer, TlsPort};
+pub use server::{DnsPorts, TlsPort, serve};
 pub use zone::{Disposition, Zone};

@@ -2,27 +2,25 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use meridian_catalog::{CatalogParts, start};
-use meridian_engine::{Frontend, FrontendStatus, Reader};
-use meridian_runtime::{TaskGroup, accept::Server, limits::Limiter};
+use meridian_catalog::CatalogHandle;
+use meridian_engine::{FrontendStatus, Reader};
+use meridian_frontend::{Frontend, Shared, SpaceRequest};
+use meridian_history::Space;
+use meridian_runtime::accept::Server;
 use tokio::net::TcpListener;
 
-use crate::{acl::AclConfig, api, config::Settings, store::Store};
-
-/// The inputs of [`serve`].
-pub struct FrontendConfig {
-    /// The limits on clients, shared with the other frontends.
-    pub limiter: Arc<Limiter>,
-    /// The HTTP port.
-    pub listener: TcpListener,
-    /// The address of the DNS server, if one runs. Health checks may not connect to it.
-    pub dns: Option<SocketAddr>,
-    /// The configured settings.
-    pub settings: Settings,
-}
+use crate::{
+    acl::AclConfig,
+    api,
+    config::Settings,
+    records::{Records, kv_layout, record_layout},
+    sessions,
+    space::ConsulKeys,
+    store::Store,
+};
 
 /// A running frontend.
-pub struct FrontendHandle {
+pub(crate) struct FrontendHandle {
     store: Arc<Store>,
     acl: Arc<AclConfig>,
     server: Server,
@@ -30,35 +28,38 @@ pub struct FrontendHandle {
     dns: Option<SocketAddr>,
 }
 
-/// Starts the catalog and the HTTP port.
-pub fn serve(config: FrontendConfig, mut parts: CatalogParts, tasks: &TaskGroup) -> FrontendHandle {
-    let server = Server::new("consul", tasks);
-    let http = config.settings.listen;
-    let dns = config.dns;
-    parts
-        .config
-        .checks
-        .protected
-        .extend(dns.map(|dns| dns.to_string()));
-    let (store, checks) = start(parts, server.draining(), server.tasks());
-    let acl = Arc::clone(&config.settings.acl);
-    let recording = api::acl::write::record_settings(Arc::clone(&store), Arc::clone(&acl));
-    server.tasks().spawn_until_stopped("acl", recording);
-    api::listen(
-        &server,
-        config.listener,
-        &config.limiter,
-        Arc::new(config.settings),
-        Arc::clone(&store),
-        checks,
-    );
-    FrontendHandle {
-        store,
-        acl,
-        server,
-        http,
+/// Starts the HTTP port. `dns` is only for the status.
+pub(crate) fn serve(
+    settings: Settings,
+    listener: TcpListener,
+    dns: Option<SocketAddr>,
+    CatalogHandle { store, checks, .. }: &CatalogHandle,
+    shared: &Shared<'_>,
+) -> FrontendHandle {
+    let handle = FrontendHandle {
+        store: store.clone(),
+        acl: settings.acl.clone(),
+        server: Server::new("consul", shared.tasks),
+        http: settings.listen,
         dns,
-    }
+    };
+    let tasks = handle.server.tasks();
+    let recording = api::acl::write::record_settings(store.clone(), handle.acl.clone());
+    tasks.spawn_until_stopped("acl", recording);
+    tasks.spawn("sessions", sessions::reap(store.clone()));
+    let own = store.clone();
+    tasks.spawn("layout", async move {
+        own.run_while_active(record_layout(&own)).await
+    });
+    api::listen(
+        &handle.server,
+        listener,
+        shared.limiter,
+        Arc::new(settings),
+        store.clone(),
+        checks.clone(),
+    );
+    handle
 }
 
 impl Frontend for FrontendHandle {
@@ -73,13 +74,12 @@ impl Frontend for FrontendHandle {
             ]
         });
         let dns = self.dns.map(|address| ("dns", address));
-        let has_acls = self
-            .store
-            .catalog
-            .read(|index| index.is_loaded() && index.acls.settings(&self.acl).is_some());
+        let has_acls = self.store.catalog.read(|index| {
+            index.is_loaded() && Records::of(index).acls.settings(&self.acl).is_some()
+        });
         let is_exposed = has_acls && self.store.engine.is_readable_by(Reader::Anonymous);
         let is_unrecorded = self.store.catalog.read(|index| {
-            let recorded = index.acls.recorded;
+            let recorded = Records::of(index).acls.recorded;
             let differs = self
                 .acl
                 .settings
@@ -107,11 +107,11 @@ impl Frontend for FrontendHandle {
     fn server(&self) -> &Server {
         &self.server
     }
-}
 
-impl FrontendHandle {
-    /// The catalog and the KV entries that this frontend serves.
-    pub fn store(&self) -> &Arc<Store> {
-        &self.store
+    fn space(&self, request: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
+        Some(Box::new(ConsulKeys {
+            layout: kv_layout(&self.store, request.datacenter),
+            catalog: &self.store.catalog,
+        }))
     }
 }

@@ -1,30 +1,39 @@
 //! The Consul frontend: Consul's HTTP API and DNS, on top of [`meridian_catalog`].
 //!
-//! `api` has the routes, and uses `decode`, `filter`, `hcl1`, `json` and `policy` for Consul's formats. [`serve`] starts the catalog and
-//! the HTTP port. [`dns`] is a separate server.
+//! `api` has the routes, and uses `decode`, `filter`, `hcl1`, `json` and `policy` for Consul's formats. `records` adds KV entries,
+//! sessions and ACLs to the catalog's index. [`dns`] is a separate server.
 
+mod acl;
 mod api;
 mod config;
 mod decode;
 pub mod dns;
+mod error;
 mod filter;
 mod frontend;
+mod go;
 mod hcl1;
+mod import;
 mod json;
+mod keys;
+mod kv;
 mod metrics;
 mod policy;
+mod protocol;
+mod records;
+mod removal;
 mod service_files;
+mod sessions;
+mod settings;
+mod space;
+mod topics;
 
-pub use config::Settings;
-pub use frontend::{FrontendConfig, FrontendHandle, serve};
 #[cfg(test)]
 use meridian_catalog::testing;
 use meridian_catalog::{
-    acl, catalog, checks, draft, error, go, keys, kv, lookup, model, nodes, query, regions,
-    registration, removal, sessions, store,
+    catalog, checks, draft, lookup, model, nodes, query, regions, registration, store,
 };
-pub use metrics::METRICS;
-pub use service_files::read_service_files;
+pub use protocol::Consul;
 
 /// Parses a policy and a service file, for `fuzz/`.
 #[doc(hidden)]

@@ -3,6 +3,12 @@
 pub(crate) use meridian_catalog::metrics::{count, count_by};
 
 meridian_runtime::declare_metrics! {
+    /// 1 while this gateway ends no sessions, because the region's earlier gateways may still renew them.
+    Gauge SESSIONS_BLOCKED = "meridian_consul_session_expiry_blocked";
+    /// Sessions that this gateway ended.
+    Counter SESSIONS_ENDED = "meridian_consul_sessions_ended_total" {
+        reason: "destroyed" | "expired" | "invalidated" | "interrupted"
+    };
     /// DNS packets ignored because they are not queries.
     Counter DNS_IGNORED = "meridian_consul_dns_ignored_total";
     /// UDP responses truncated by the rate limit.

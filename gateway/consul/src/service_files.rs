@@ -8,7 +8,7 @@ use crate::hcl1;
 
 /// A service or check, in the form of a request to the agent API.
 #[derive(Debug)]
-pub struct Definition {
+pub(crate) struct Definition {
     pub(crate) file: PathBuf,
     pub(crate) is_service: bool,
     pub(crate) body: Value,
@@ -18,7 +18,7 @@ pub struct Definition {
 ///
 /// # Errors
 /// A message that names the file that cannot be read or parsed.
-pub fn read_service_files(paths: &[PathBuf]) -> Result<Vec<Definition>, String> {
+pub(crate) fn read_service_files(paths: &[PathBuf]) -> Result<Vec<Definition>, String> {
     let mut definitions = Vec::new();
     for path in paths {
         let files = files_at(path).map_err(|error| format!("{}: {error}", path.display()))?;

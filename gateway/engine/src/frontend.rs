@@ -1,18 +1,9 @@
-//! What a node needs from a client protocol.
+//! A frontend's part of the node's status.
 
-use std::{any::Any, collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use meridian_runtime::accept::Server;
 use serde::{Deserialize, Serialize};
-
-/// A running frontend, which serves one client protocol from an [`Engine`](crate::Engine).
-pub trait Frontend: Any + Send + Sync {
-    /// Returns the current status. It does not block, and works after the frontend has stopped.
-    fn status(&self) -> FrontendStatus;
-
-    /// Returns the server that owns the frontend's connections and tasks. Draining it stops the frontend.
-    fn server(&self) -> &Server;
-}
 
 /// The state of a frontend.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ pub use admission::{Admission, Level, Reader, View};
 pub use engine::{Engine, EngineConfig, member_id_of};
 pub use epoch::{EpochBase, LostPosition};
 pub use error::AdmitError;
-pub use frontend::{Frontend, FrontendStatus, RequestCounts};
+pub use frontend::{FrontendStatus, RequestCounts};
 pub use keepalive::KeepAlives;
 pub use meridian_revlog::{Epoch, Position, topology::Trust};
 pub use metrics::METRICS;

@@ -69,7 +69,7 @@ pub enum Content {
 /// A number for each thing that a quota limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amounts<T> {
-    /// Keys, Consul entries and znodes.
+    /// Keys, and the entries of other protocols.
     pub keys: T,
     /// The bytes of their current names and values.
     pub bytes: T,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use meridian_engine::{Engine, Epoch, LostPosition, Mode, Position, View, auth::Credential};
 use meridian_etcd_api::{EtcdError, Method};
+use meridian_frontend::Peer;
 use meridian_keyspace::Revision;
 use meridian_runtime::{
     accept::Server, audit::Author, browser::BrowserPolicy, limits::Account, telemetry::Metrics,
@@ -63,15 +64,6 @@ impl ApiConfig {
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES)
     }
-}
-
-/// A gateway in the member list.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    /// Its node name, from which its member id is derived.
-    pub name: String,
-    /// Its client URLs.
-    pub urls: Vec<String>,
 }
 
 /// State shared by all connections.

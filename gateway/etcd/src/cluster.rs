@@ -15,12 +15,13 @@ use meridian_etcd_api::{
         StatusResponse,
     },
 };
+use meridian_frontend::Peer;
 use meridian_keyspace::Revision;
 use meridian_runtime::address::Endpoint;
 use prost::Message;
 
 use crate::{
-    call::{Call, Frontend, Peer, Reply, UnaryResult},
+    call::{Call, Frontend, Reply, UnaryResult},
     failure::Failure,
     forward, wire,
 };

@@ -21,6 +21,7 @@ mod json;
 mod limits;
 mod metadata;
 mod metrics;
+mod protocol;
 mod range;
 mod reserved;
 mod route;
@@ -31,8 +32,9 @@ mod watch;
 mod websocket;
 mod wire;
 
-pub use call::{ApiConfig, Peer};
-pub use metrics::METRICS;
+pub use call::ApiConfig;
+pub use meridian_frontend::Peer;
+pub use protocol::Etcd;
 pub use server::{FrontendConfig, FrontendHandle, serve};
 
 #[cfg(test)]

@@ -6,15 +6,15 @@ use http::HeaderMap;
 use meridian_engine::RequestCounts;
 use meridian_etcd_api::{Latency, Method, Shape};
 use meridian_runtime::{
-    telemetry::requests::{
-        RequestOutcome, RequestTimer, {self},
-    },
+    telemetry::requests::{ProtocolStats, RequestOutcome, RequestTimer},
     trace::Span,
 };
 use metrics::{Counter, counter};
 use tonic::Code;
 
 use crate::{failure::Failure, metadata::ServedBy};
+
+static REQUESTS: ProtocolStats = ProtocolStats::new("etcd");
 
 meridian_runtime::declare_metrics! {
     /// Local watch streams opened.
@@ -41,7 +41,7 @@ impl CallTelemetry {
         let is_timed = method.shape() == Shape::Unary && method.latency() == Latency::Normal;
         Self {
             method,
-            timer: requests::ETCD.start(method.name(), is_timed.then(std::time::Instant::now)),
+            timer: REQUESTS.start(method.name(), is_timed.then(std::time::Instant::now)),
             span: Span::of_request(method.name(), headers),
         }
     }

@@ -63,7 +63,7 @@ pub struct FrontendConfig {
 #[derive(Clone)]
 pub struct FrontendHandle(pub(crate) Arc<Frontend>, Option<std::net::SocketAddr>);
 
-impl meridian_engine::Frontend for FrontendHandle {
+impl meridian_frontend::Frontend for FrontendHandle {
     fn status(&self) -> FrontendStatus {
         let metrics = &self.0.metrics;
         let port = self.1.map(|address| ("listen", address));

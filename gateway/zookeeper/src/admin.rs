@@ -99,7 +99,8 @@ async fn run(frontend: &Frontend, word: &str) -> Result<CommandOutput, (StatusCo
         writer,
         ..
     } = frontend;
-    let is_enabled = (config.commands.iter()).any(|enabled| enabled == word || enabled == "*");
+    let is_enabled =
+        (config.settings.commands.iter()).any(|enabled| enabled == word || enabled == "*");
     if is_enabled && matches!(word, "ruok" | "isro" | "mntr" | "srvr" | "stat") {
         writer.check_space().await;
     }
@@ -220,12 +221,12 @@ fn configuration(
         (
             "minSessionTimeout",
             "min_session_timeout",
-            json!(config.min_session_timeout.as_millis()),
+            json!(config.settings.min_session_timeout.as_millis()),
         ),
         (
             "maxSessionTimeout",
             "max_session_timeout",
-            json!(config.max_session_timeout.as_millis()),
+            json!(config.settings.max_session_timeout.as_millis()),
         ),
         ("serverId", "server_id", json!(0)),
     ];

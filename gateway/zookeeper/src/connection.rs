@@ -160,7 +160,7 @@ async fn serve_session(
     let mut input = Input {
         buffer: BytesMut::new(),
         read_size: READ_BYTES_MIN,
-        request_bytes_max: frontend.config.max_request_bytes,
+        request_bytes_max: frontend.config.settings.max_request_bytes as usize,
         ended: false,
     };
     let mut charge = conn.account.empty_charge(Resource::RequestBytes);

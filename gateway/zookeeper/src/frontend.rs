@@ -1,10 +1,6 @@
 //! The configuration, and what all connections share.
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use meridian_engine::{Admission, Level, Reader};
 use meridian_keyspace::Revision;
@@ -15,33 +11,23 @@ use tokio::sync::mpsc;
 use crate::{
     connection_handle::{ConnectionHandle, Phase, Traffic, UNCHARGED_BYTES},
     sasl::Sasl,
+    settings::Settings,
     state::State,
     store::Writes,
     writer::{POLL_INTERVAL, Submission, Writer},
 };
 
 /// Settings of the ZooKeeper frontend.
-pub struct Config {
+pub(crate) struct Config {
     /// TLS on the client port.
-    pub tls: Option<Arc<ReloadableServer>>,
+    pub(crate) tls: Option<Arc<ReloadableServer>>,
     /// TLS on the HTTP port.
-    pub http_tls: Option<Arc<ReloadableServer>>,
+    pub(crate) http_tls: Option<Arc<ReloadableServer>>,
     /// The origins and host names that the HTTP port accepts.
-    pub browsers: BrowserPolicy,
-    /// Shorter session timeouts are raised to this.
-    pub min_session_timeout: Duration,
-    /// Longer session timeouts are lowered to this.
-    pub max_session_timeout: Duration,
-    /// How often empty containers and expired TTL nodes are deleted.
-    pub container_check_interval: Duration,
-    /// The `digest` id that passes all ACL checks.
-    pub super_digest: Option<String>,
+    pub(crate) browsers: BrowserPolicy,
     /// SASL authentication, if it is enabled.
-    pub sasl: Option<Sasl>,
-    /// A larger request closes its connection.
-    pub max_request_bytes: usize,
-    /// The enabled four-letter words. `*` enables all.
-    pub commands: Vec<String>,
+    pub(crate) sasl: Option<Sasl>,
+    pub(crate) settings: Settings,
 }
 
 impl Config {

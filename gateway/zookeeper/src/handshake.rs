@@ -115,8 +115,8 @@ pub(crate) async fn open<'a>(
 
     let requested = Duration::from_millis(request.timeout_ms.max(0) as u64);
     let timeout_ms = requested
-        .max(config.min_session_timeout)
-        .min(config.max_session_timeout)
+        .max(config.settings.min_session_timeout)
+        .min(config.settings.max_session_timeout)
         .as_millis() as i32;
     let session = Session {
         gateway: state.gateway,

@@ -1,244 +1,294 @@
-//! Copies the persistent nodes of a ZooKeeper server to a gateway, and compares both trees.
+//! `meridian import zookeeper`: moves data from ZooKeeper to Meridian.
 
-use std::{collections::HashSet, io};
+mod copy;
 
-use bytes::Bytes;
-
-use crate::{
-    acl,
-    client::{Client, Response},
-    jute::Encode,
-    node::validate_path,
-    proto::{Acl, ClientRequest, Error, NewNode, Stat},
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
 };
 
-/// Nodes per round trip. Each can be as large as a request.
-const BATCH_NODES: usize = 256;
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use clap::{CommandFactory, FromArgMatches, Parser};
+use meridian_frontend::command::{Command, ImportProgress, Output};
+use meridian_runtime::{connect, tls};
+use serde_json::json;
+use tokio::time::timeout;
 
-/// What to do with each node of the source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pass {
-    /// Check that it can be copied.
-    Inspect,
-    /// Write it to the target.
-    Copy,
-    /// Compare it with the target.
-    Compare,
+use self::copy::{Pass, Totals};
+use crate::{
+    acl::digest_identity,
+    client::{Client, Transport},
+    proto::{ClientRequest, ConnectRequest, Identity},
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Copy a ZooKeeper tree to a gateway, and compare both trees
+#[derive(Parser)]
+#[command(name = "zookeeper")]
+struct Import {
+    /// A server of the ZooKeeper ensemble
+    #[arg(long, value_name = "HOST:PORT")]
+    from: String,
+    /// The ZooKeeper port of a gateway
+    #[arg(long, value_name = "HOST:PORT")]
+    to: String,
+    /// File with the USER:PASSWORD of the source's superuser
+    #[arg(long, value_name = "FILE")]
+    from_auth_file: Option<PathBuf>,
+    /// Log in to the source with SASL DIGEST-MD5, as the USER:PASSWORD in this file
+    #[arg(long, value_name = "FILE")]
+    from_sasl_file: Option<PathBuf>,
+    /// Log in to the source with Kerberos, using the newest service ticket in this credential cache
+    #[arg(long, value_name = "FILE", conflicts_with = "from_sasl_file")]
+    from_ticket_cache: Option<PathBuf>,
+    /// File with the USER:PASSWORD that matches gateway.zookeeper.super_digest
+    #[arg(long, value_name = "FILE")]
+    to_auth_file: Option<PathBuf>,
+    /// Connect to the source with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Connect to the gateway with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    to_ca: Option<PathBuf>,
+    /// Client certificate for TLS connections
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+    /// Run the checks only; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Only compare the trees
+    #[arg(long, conflicts_with_all = ["dry_run", "overwrite"])]
+    check: bool,
+    /// Import even if the target has nodes, and replace those with the same path
+    #[arg(long)]
+    overwrite: bool,
 }
 
-/// The progress of a pass.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Totals {
-    /// Persistent nodes, including the root.
-    pub nodes: u64,
-    /// The size of their data.
-    pub bytes: u64,
-    /// Ephemeral nodes, which are skipped.
-    pub ephemerals: u64,
-    /// Nodes that cannot be copied, or that differ.
-    pub problems: u64,
+pub(crate) fn command() -> Command {
+    Command {
+        definition: Import::command(),
+        run: |arguments, output| {
+            Box::pin(async move { Import::from_arg_matches(&arguments)?.run(output).await })
+        },
+    }
 }
 
-struct NodeSnapshot {
-    node: NewNode,
-    stat: Stat,
-    children: Vec<String>,
+/// Print gateway.zookeeper.super_digest for a login
+#[derive(Parser)]
+#[command(name = "zookeeper-digest")]
+struct Digest {
+    /// File that contains USER:PASSWORD
+    file: PathBuf,
 }
 
-/// Walks the source's tree, parents first. Calls `progress` after each batch, with its problems.
-pub async fn run(
+pub(crate) fn digest_command() -> Command {
+    Command {
+        definition: Digest::command(),
+        run: |arguments, output| {
+            Box::pin(async move {
+                let file = Digest::from_arg_matches(&arguments)?.file;
+                let digest = digest_identity(&read_login(&file)?).id;
+                (output.report)(
+                    &format!("super_digest = {digest:?}"),
+                    json!({ "super_digest": digest }),
+                );
+                Ok(())
+            })
+        },
+    }
+}
+
+impl Import {
+    async fn run(&self, output: Output) -> Result<()> {
+        ensure!(
+            self.cert.is_none() || self.from_ca.is_some() || self.to_ca.is_some(),
+            "--cert is set, but neither connection uses TLS. Pass --from-ca or --to-ca."
+        );
+        let source = self
+            .connect(
+                &self.from,
+                self.from_ca.as_deref(),
+                self.from_auth_file.as_deref(),
+            )
+            .await;
+        let source =
+            &mut source.with_context(|| format!("cannot connect to {} (--from)", self.from))?;
+        if let Some(file) = &self.from_sasl_file {
+            let login = String::from_utf8(read_login(file)?.into())?;
+            let (user, password) = login.split_once(':').unwrap_or_default();
+            let result = source.log_in_with_password(user, password).await;
+            result.with_context(|| format!("cannot log in to {} (--from-sasl-file)", self.from))?;
+        } else if let Some(file) = &self.from_ticket_cache {
+            let cache =
+                std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let result = source.log_in_with_ticket(cache.into()).await;
+            result
+                .with_context(|| format!("cannot log in to {} (--from-ticket-cache)", self.from))?;
+        }
+        let target = self
+            .connect(
+                &self.to,
+                self.to_ca.as_deref(),
+                self.to_auth_file.as_deref(),
+            )
+            .await;
+        let target =
+            &mut target.with_context(|| format!("cannot connect to {} (--to)", self.to))?;
+        if !self.check {
+            self.check_target(target).await?;
+            run_pass(Pass::Inspect, source, target, output).await?;
+            if self.dry_run {
+                (output.note)("Dry run: nothing was written.");
+                return Ok(());
+            }
+            run_pass(Pass::Copy, source, target, output).await?;
+        }
+        run_pass(Pass::Compare, source, target, output).await?;
+        (output.note)("The trees are equal.");
+        Ok(())
+    }
+
+    async fn check_target(&self, target: &mut Client) -> Result<()> {
+        let root = || "/".to_owned();
+        let requests = [
+            ClientRequest::WhoAmI,
+            ClientRequest::Sync { path: root() },
+            ClientRequest::GetChildren {
+                path: root(),
+                watch: false,
+            },
+        ];
+        let responses = target.pipeline(&requests).await?;
+        ensure!(
+            responses[0]
+                .parse::<Vec<Identity>>()?
+                .iter()
+                .any(|identity| identity.scheme == "super"),
+            "not logged in as the superuser of {}. Set gateway.zookeeper.super_digest there, and pass --to-auth-file.",
+            self.to
+        );
+        let is_empty = responses[2].parse::<Vec<String>>()? == ["zookeeper"];
+        ensure!(
+            is_empty || self.overwrite,
+            "{} already has nodes. Pass --overwrite to import anyway.",
+            self.to
+        );
+        Ok(())
+    }
+
+    async fn connect(
+        &self,
+        address: &str,
+        ca: Option<&Path>,
+        login: Option<&Path>,
+    ) -> Result<Client> {
+        let socket = timeout(CONNECT_TIMEOUT, connect::tcp(address)).await??;
+        socket.set_nodelay(true)?;
+        let mut stream: Box<dyn Transport> = Box::new(socket);
+        if ca.is_some() {
+            let identity = self
+                .cert
+                .clone()
+                .zip(self.key.clone())
+                .map(|(cert, key)| tls::Identity { cert, key });
+            let mut config = Arc::unwrap_or_clone(tls::client_config(ca, identity)?.current());
+            config.alpn_protocols.clear();
+            let server: meridian_conf::HostPort =
+                address.parse().with_context(|| format!("{address:?}"))?;
+            let handshake = tokio_rustls::TlsConnector::from(Arc::new(config))
+                .connect(server.host().to_owned().try_into()?, stream);
+            stream = Box::new(
+                timeout(CONNECT_TIMEOUT, handshake)
+                    .await?
+                    .map_err(|error| anyhow!(tls::describe(&error)))?,
+            );
+        }
+        let mut client = Client::connect(
+            stream,
+            ConnectRequest {
+                timeout_ms: 60_000,
+                ..ConnectRequest::default()
+            },
+            false,
+        )
+        .await?;
+        if let Some(file) = login {
+            let login = ClientRequest::Auth {
+                kind: 0,
+                scheme: "digest".to_owned(),
+                credentials: read_login(file)?,
+            };
+            ensure!(
+                client.call(login).await?.header.error == 0,
+                "the login in {} was rejected",
+                file.display()
+            );
+        }
+        Ok(client)
+    }
+}
+
+async fn run_pass(
     pass: Pass,
     source: &mut Client,
     target: &mut Client,
-    mut progress: impl FnMut(Totals, &[String]),
-) -> io::Result<Totals> {
-    for client in [&mut *source, target] {
-        client
-            .call(ClientRequest::Sync {
-                path: "/".to_owned(),
-            })
-            .await?
-            .parse::<String>()?;
-    }
-    let request_bytes_max = match pass {
-        Pass::Inspect => target
-            .call(ClientRequest::GetRequestLimit)
-            .await?
-            .parse::<i32>()? as usize,
-        Pass::Copy | Pass::Compare => 0,
+    output: Output,
+) -> Result<()> {
+    let (verb, advice) = match pass {
+        Pass::Inspect => ("Checked", "Nothing was written."),
+        Pass::Copy => (
+            "Copied",
+            "Fix them, and run the import again with --overwrite.",
+        ),
+        Pass::Compare => (
+            "Compared",
+            "The trees differ. Make sure that no application writes to either.",
+        ),
     };
-    let mut pending = vec!["/".to_owned()];
-    let mut totals = Totals::default();
-    while !pending.is_empty() {
-        let paths = pending.split_off(pending.len().saturating_sub(BATCH_NODES));
-        let mut batch = Vec::new();
-        let mut problems = Vec::new();
-        for (path, snapshot) in paths.iter().zip(read(source, &paths).await?) {
-            match snapshot {
-                Ok(snapshot) if snapshot.stat.ephemeral_owner != 0 => totals.ephemerals += 1,
-                Ok(snapshot) => {
-                    totals.nodes += 1;
-                    totals.bytes += u64::from(snapshot.stat.data_length.unsigned_abs());
-                    pending.extend(snapshot.children.iter().cloned());
-                    batch.push(snapshot);
-                }
-                // The node was deleted after its parent was listed. `Pass::Compare` will report that
-                // the parent differs.
-                Err(code) if code == Error::NoNode as i32 => {}
-                Err(code) => problems.push(format!(
-                    "{path}: cannot read the source: {}",
-                    describe(code)
-                )),
-            }
-        }
-        problems.extend(match pass {
-            Pass::Inspect => batch
-                .iter()
-                .filter_map(|node| inspect(node, request_bytes_max))
-                .collect(),
-            Pass::Copy => copy(target, &batch).await?,
-            Pass::Compare => compare(target, &batch).await?,
-        });
-        // Keeps the session alive while nothing else is sent to the target.
-        target.call(ClientRequest::Ping).await?;
-        totals.problems += problems.len() as u64;
-        progress(totals, &problems);
-    }
-    Ok(totals)
-}
-
-/// Returns each node, or the error code of reading it.
-async fn read(client: &mut Client, paths: &[String]) -> io::Result<Vec<Result<NodeSnapshot, i32>>> {
-    let requests = paths.iter().flat_map(|path| {
-        [
-            ClientRequest::GetData {
-                path: path.clone(),
-                watch: false,
-            },
-            ClientRequest::GetAcl { path: path.clone() },
-            ClientRequest::GetChildren {
-                path: path.clone(),
-                watch: false,
-            },
-        ]
+    let summary = |totals: Totals| {
+        let size = indicatif::HumanBytes(totals.bytes);
+        format!(
+            "{verb} {} nodes ({size}), skipped {} ephemeral",
+            totals.nodes, totals.ephemerals
+        )
+    };
+    let mut shown = ImportProgress::start(output);
+    let progress = |totals, problems: &[String]| {
+        problems.iter().for_each(|problem| shown.problem(problem));
+        shown.update(|| summary(totals));
+    };
+    let totals = copy::run(pass, source, target, progress)
+        .await
+        .context("a connection failed")?;
+    let result = json!({
+        "pass": verb.to_lowercase(),
+        "nodes": totals.nodes,
+        "bytes": totals.bytes,
+        "ephemerals": totals.ephemerals,
+        "problems": totals.problems,
     });
-    let responses = client.pipeline(&requests.collect::<Vec<_>>()).await?;
-    let parse = |(path, responses): (&String, &[Response])| {
-        if let Some(failed) = responses.iter().find(|response| response.header.error != 0) {
-            return Ok(Err(failed.header.error));
-        }
-        let (data, stat): (Option<Bytes>, Stat) = responses[0].parse()?;
-        let node = NewNode {
-            path: path.clone(),
-            data,
-            acl: responses[1].parse()?,
-            flags: 0,
-        };
-        let names = responses[2].parse::<Vec<String>>()?.into_iter();
-        let children = names.map(|name| format!("{}/{name}", path.trim_end_matches('/')));
-        Ok(Ok(NodeSnapshot {
-            node,
-            stat,
-            children: children.filter(|path| path != "/zookeeper").collect(),
-        }))
-    };
-    paths.iter().zip(responses.chunks(3)).map(parse).collect()
+    (output.report)(&summary(totals), result);
+    ensure!(
+        totals.problems == 0,
+        "problems found: {}. {advice}",
+        totals.problems
+    );
+    Ok(())
 }
 
-fn inspect(snapshot: &NodeSnapshot, request_bytes_max: usize) -> Option<String> {
-    let node = &snapshot.node;
-    let is_hidden =
-        |entry: &Acl| entry.identity.scheme == "digest" && entry.identity.id.ends_with(":x");
-    let problem = if node.acl.iter().any(is_hidden) {
-        "the source hides the password hashes of its ACL; log in as the source's superuser"
-    } else if acl::resolve(&node.acl, &[]).is_err() {
-        "its ACL is too large or uses a scheme other than world, digest, ip, sasl and x509"
-    } else if validate_path(&node.path).is_err() {
-        "its path is longer than 128 KiB"
-    } else if (0, import_request(snapshot)).to_bytes().len() > request_bytes_max {
-        "it is too large; raise gateway.zookeeper.max_request_bytes"
-    } else {
-        return None;
-    };
-    Some(format!("{}: {problem}", node.path))
-}
-
-fn import_request(snapshot: &NodeSnapshot) -> ClientRequest {
-    ClientRequest::Import {
-        node: snapshot.node.clone(),
-        stat: snapshot.stat,
-    }
-}
-
-async fn copy(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<String>> {
-    let responses = target
-        .pipeline(&batch.iter().map(import_request).collect::<Vec<_>>())
-        .await?;
-    let codes = batch
-        .iter()
-        .zip(responses)
-        .map(|(snapshot, response)| (&snapshot.node.path, response.header.error));
-    let failed = codes.filter(|(_, code)| *code != 0);
-    Ok(failed
-        .map(|(path, code)| format!("{path}: cannot write the target: {}", describe(code)))
-        .collect())
-}
-
-async fn compare(target: &mut Client, batch: &[NodeSnapshot]) -> io::Result<Vec<String>> {
-    // The target counts each skipped ephemeral child as deleted: `cversion` is one higher and
-    // `num_children` one lower than in the source. Only their sum is comparable.
-    let comparable = |stat: Stat| Stat {
-        cversion: stat.cversion.wrapping_add(stat.num_children),
-        num_children: 0,
-        ..stat
-    };
-    let paths: Vec<_> = batch
-        .iter()
-        .map(|snapshot| snapshot.node.path.clone())
-        .collect();
-    let mut problems = Vec::new();
-    for (original, copy) in batch.iter().zip(read(target, &paths).await?) {
-        let path = &original.node.path;
-        let copy = match copy {
-            Ok(copy) => copy,
-            Err(code) => {
-                problems.push(format!(
-                    "{path}: cannot read the target: {}",
-                    describe(code)
-                ));
-                continue;
-            }
-        };
-        let parts = [
-            ("data", copy.node.data == original.node.data),
-            (
-                "ACL",
-                acl::resolve(&copy.node.acl, &[]) == acl::resolve(&original.node.acl, &[]),
-            ),
-            ("stat", comparable(copy.stat) == comparable(original.stat)),
-        ];
-        problems.extend(
-            parts
-                .iter()
-                .find(|(_, equal)| !equal)
-                .map(|(part, _)| format!("{path}: the {part} differs")),
-        );
-        let expected: HashSet<_> = original.children.iter().collect();
-        let extra = copy
-            .children
-            .iter()
-            .filter(|child| !expected.contains(child));
-        problems.extend(extra.map(|child| format!("{child}: exists only in the target")));
-    }
-    Ok(problems)
-}
-
-fn describe(code: i32) -> String {
-    match code {
-        _ if code == Error::NoAuth as i32 => {
-            "permission denied; log in as the superuser".to_owned()
-        }
-        _ if code == Error::NoNode as i32 => "no such node".to_owned(),
-        _ => format!("ZooKeeper error {code}"),
-    }
+fn read_login(file: &Path) -> Result<Bytes> {
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(
+        text.contains(':'),
+        "{} must contain USER:PASSWORD",
+        file.display()
+    );
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
 }

@@ -12,7 +12,7 @@ use meridian_engine::quota::Reservation;
 use meridian_keyspace::Revision;
 use meridian_runtime::{
     limits::expect_long_work,
-    telemetry::requests::{self, RequestTimer},
+    telemetry::requests::{ProtocolStats, RequestTimer},
 };
 use tokio::task::yield_now;
 
@@ -34,6 +34,8 @@ use crate::{
     tree::Transaction,
     writer::BATCH_BYTES,
 };
+
+static REQUESTS: ProtocolStats = ProtocolStats::new("zookeeper");
 
 /// Requests wait while this much output is queued.
 const OUTPUT_BYTES: usize = 64 << 10;
@@ -65,7 +67,7 @@ impl Frame {
             opcode,
             body,
             received,
-            timer: requests::ZOOKEEPER.start(ClientRequest::name_of(opcode), Some(received)),
+            timer: REQUESTS.start(ClientRequest::name_of(opcode), Some(received)),
         })
     }
 
@@ -265,7 +267,7 @@ impl<'a> Pipeline<'a> {
             Ok(ClientRequest::CloseSession) => return self.submit_writes(quotas),
             Ok(_) if self.needs_login => Err(Error::SaslRequired),
             Ok(ClientRequest::GetRequestLimit) => {
-                Ok((self.frontend.config.max_request_bytes as i32).to_bytes())
+                Ok((self.frontend.config.settings.max_request_bytes as i32).to_bytes())
             }
             Ok(ClientRequest::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
             Ok(ClientRequest::Sync { path }) if is_synced => Ok(path.to_bytes()),
@@ -381,9 +383,9 @@ impl<'a> Pipeline<'a> {
         match scheme {
             "digest" => {
                 let identity = acl::digest_identity(credentials);
-                let superuser = self.frontend.config.super_digest.as_ref();
+                let superuser = self.frontend.config.settings.super_digest.as_ref();
                 let is_superuser = superuser.is_some_and(|id| {
-                    verify_slices_are_equal(id.as_bytes(), identity.id.as_bytes()).is_ok()
+                    verify_slices_are_equal(id.reveal().as_bytes(), identity.id.as_bytes()).is_ok()
                 });
                 self.add_identity(identity, is_superuser)?;
                 self.needs_login &= !is_superuser;

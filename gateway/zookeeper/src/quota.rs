@@ -20,7 +20,7 @@ use crate::{
 const SEQUENCE_BYTES: i64 = 10;
 
 /// Returns the etcd keys of the znodes whose path starts with `path`, in the tree under `prefix`.
-pub fn ranges(prefix: &str, path: &str) -> Vec<(KeyRange, Content)> {
+pub(crate) fn ranges(prefix: &str, path: &str) -> Vec<(KeyRange, Content)> {
     let range = |key: String| KeyRange::prefix([prefix, &key].concat().as_bytes());
     let mut ranges = vec![
         (range([NODES, path].concat()), Content::Nodes),

@@ -5,7 +5,7 @@ use std::{
     collections::HashMap,
     io,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -20,6 +20,7 @@ use crate::{
     kerberos::{self, Acceptor, Keytab, ReplayCache},
     proto::{ClientRequest, Error},
     sessions::random_bytes,
+    settings::SaslSettings,
 };
 
 /// The realm and the server name that ZooKeeper's clients use with DIGEST-MD5.
@@ -30,25 +31,9 @@ const TOKEN_BYTES_MAX: usize = 64 << 10;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Settings of SASL.
-pub struct Config {
-    /// The users of DIGEST-MD5, as lines of `USER:PASSWORD`.
-    pub users_file: Option<PathBuf>,
-    /// The gateway's Kerberos keys.
-    pub keytab: Option<PathBuf>,
-    /// Whether the id of `name/host@REALM` omits the host, if that is the gateway's realm.
-    pub remove_host: bool,
-    /// Whether it omits the realm.
-    pub remove_realm: bool,
-    /// The ids that pass all ACL checks.
-    pub super_users: Vec<String>,
-    /// Whether clients must log in before any request.
-    pub required: bool,
-}
-
 /// The server side of SASL. It reloads its files when they change.
-pub struct Sasl {
-    pub(crate) config: Config,
+pub(crate) struct Sasl {
+    pub(crate) config: SaslSettings,
     users: Option<Reloading<HashMap<String, String>>>,
     keytab: Option<Reloading<Keytab>>,
     replays: Mutex<ReplayCache>,
@@ -66,7 +51,7 @@ type LoginStep = (Option<Bytes>, Option<String>);
 
 impl Sasl {
     /// Loads the files.
-    pub fn new(config: Config) -> Result<Self, TlsError> {
+    pub(crate) fn new(config: SaslSettings) -> Result<Self, TlsError> {
         let users_format = "write one USER:PASSWORD on each line";
         let keytab_format =
             "use a keytab with a key of type aes256-cts-hmac-sha1-96 or aes128-cts-hmac-sha1-96";

@@ -7,11 +7,12 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_engine::{Engine, FrontendStatus};
+use meridian_engine::FrontendStatus;
+use meridian_frontend::{Shared, SpaceRequest};
+use meridian_history::Space;
 use meridian_runtime::{
-    TaskGroup,
     accept::{self, Connection, Server},
-    limits::{self, LimitExceeded, Limiter, Resource},
+    limits::{self, LimitExceeded, Resource},
 };
 
 use tokio::{net::TcpListener, sync::mpsc};
@@ -20,6 +21,7 @@ use crate::{
     admin, connection,
     frontend::{Config, Frontend},
     reaper::Reaper,
+    space::Znodes,
     state::State,
     store::{EPHEMERALS, NODES},
     writer::Writer,
@@ -32,28 +34,12 @@ const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// A running frontend.
-pub struct FrontendHandle {
+pub(crate) struct FrontendHandle {
     server: Server,
     frontend: Arc<Frontend>,
 }
 
-impl FrontendHandle {
-    /// The etcd prefix of the tree.
-    pub fn prefix(&self) -> &str {
-        &self.frontend.state.prefix
-    }
-
-    /// Makes an operator's changes regardless of ACLs. Returns for each whether the node now has the intended state.
-    pub async fn restore(
-        &self,
-        changes: &[crate::history::NodeChange],
-        author: &meridian_runtime::audit::Author,
-    ) -> Result<(Vec<bool>, Vec<meridian_keyspace::Revision>), String> {
-        crate::history::restore(&self.frontend.writer, changes, author).await
-    }
-}
-
-impl meridian_engine::Frontend for FrontendHandle {
+impl meridian_frontend::Frontend for FrontendHandle {
     fn status(&self) -> FrontendStatus {
         let Frontend {
             state,
@@ -83,18 +69,28 @@ impl meridian_engine::Frontend for FrontendHandle {
     fn server(&self) -> &Server {
         &self.server
     }
+
+    fn space(&self, request: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
+        Some(Box::new(Znodes {
+            frontend: self.frontend.clone(),
+            author: request.author.clone(),
+            checks_login: request.checks_login,
+        }))
+    }
 }
 
-/// Serves clients on `listener`, and admin commands on `http`. `state` must have been passed to
-/// [`Engine::start_with_derived`].
-pub fn serve(
+/// Serves clients on `listener`, and admin commands on `http`. `state` must be the engine's derived state.
+pub(crate) fn serve(
     config: Config,
     listener: TcpListener,
     http: Option<TcpListener>,
-    engine: Arc<Engine>,
     state: Arc<State>,
-    limiter: &Arc<Limiter>,
-    tasks: &TaskGroup,
+    &Shared {
+        engine,
+        limiter,
+        tasks,
+        ..
+    }: &Shared<'_>,
 ) -> io::Result<FrontendHandle> {
     let _ = state.quotas.set(Arc::downgrade(engine.quotas()));
     engine.quotas().attach(Arc::<State>::downgrade(&state));
@@ -103,7 +99,7 @@ pub fn serve(
         config,
         address: listener.local_addr()?,
         connections_per_client: limiter.config().get(Resource::Connections).per_client,
-        writer: Writer::new(engine, Arc::clone(&state)),
+        writer: Writer::new(Arc::clone(engine), Arc::clone(&state)),
         state,
         submissions,
         traffic: Default::default(),
@@ -116,8 +112,8 @@ pub fn serve(
             () = writer.run_batches(queue) => {}
             () = writer.run_checkpoints() => {}
             () = writer.run_space_checks() => {}
-            () = Reaper::run(writer, config.container_check_interval) => {}
-            () = writer.end_grace_periods(config.max_session_timeout) => {}
+            () = Reaper::run(writer, config.settings.container_check_interval) => {}
+            () = writer.end_grace_periods(config.settings.max_session_timeout) => {}
         }
     });
     if let Some(http) = http {

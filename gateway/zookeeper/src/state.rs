@@ -35,7 +35,7 @@ use crate::{
 pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(1500);
 
 /// The ZooKeeper tree of one gateway. The engine updates it as [`DerivedState`].
-pub struct State {
+pub(crate) struct State {
     /// Identifies this run of the gateway.
     pub(crate) gateway: i64,
     pub(crate) prefix: String,
@@ -52,7 +52,7 @@ pub struct State {
 
 impl State {
     /// Creates the state for the keys under `prefix`.
-    pub fn new(prefix: &str) -> Arc<Self> {
+    pub(crate) fn new(prefix: &str) -> Arc<Self> {
         let empty = Arc::new(SharedKeyspace::new(Keyspace::new(HistoryLimits::UNLIMITED)));
         let journal = Journal::load(prefix.to_owned(), empty);
         let gateway = random_id();

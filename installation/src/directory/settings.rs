@@ -10,7 +10,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use meridian_conf::{Inherited, Kind, NodeKind, Scheme, Setting, insert, is_within};
+use meridian_conf::{
+    Inherited, Kind, NodeKind, Scheme, Setting, insert, is_within, protocol_tables,
+};
 use meridian_home::cluster::HUB_USER;
 use meridian_runtime::unix_ms;
 use serde::de::DeserializeOwned;
@@ -370,31 +372,33 @@ impl Directory {
                 set("gateway.etcd.tls.client_auth", mode.into());
             }
         }
-        for (table, listen) in [("gateway.consul", "http"), ("gateway.zookeeper", "listen")] {
+        for protocol in protocol_tables() {
+            let table = protocol.path;
             let is_shared = |address: &str| {
                 !address
                     .parse::<SocketAddr>()
                     .is_ok_and(|it| it.ip().is_loopback())
             };
-            let address = text(&format!("{table}.{listen}"));
+            let address = text(&format!("{table}.{}", protocol.listen_key));
             if has_tls(values, table, address.is_some_and(is_shared)) {
                 with_tls.push(table);
+            }
+            if let Some(key) = protocol.advertise_key
+                && let Some(("" | "0.0.0.0" | "[::]", port)) =
+                    address.and_then(|it| it.rsplit_once(':'))
+                && let Ok(ip) = me.host.parse::<IpAddr>().or_else(|_| default_address())
+                && let Ok(number) = port.parse()
+            {
+                set(
+                    &format!("{table}.{key}"),
+                    SocketAddr::new(ip, number).to_string().into(),
+                );
             }
         }
         for table in with_tls {
             set(&format!("{table}.tls.cert"), file(CERTIFICATE));
             set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
             set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
-        }
-        if let Some(("" | "0.0.0.0" | "[::]", port)) =
-            text("gateway.consul.http").and_then(|it| it.rsplit_once(':'))
-            && let Ok(ip) = me.host.parse::<IpAddr>().or_else(|_| default_address())
-            && let Ok(number) = port.parse()
-        {
-            set(
-                "gateway.consul.advertise",
-                SocketAddr::new(ip, number).to_string().into(),
-            );
         }
         defaults
     }

@@ -1,9 +1,42 @@
 //! Changes and merges settings, and checks who gets which.
 
+use std::sync::Arc;
+
+use meridian_conf::{
+    Login, Port, ProtocolSettings, ProtocolTable, Secret,
+    values::{list, secret},
+};
+
 use super::*;
 use crate::record::tests::machine;
 
+meridian_conf::tables! {
+    struct Other {
+        /// Listen address.
+        port: Port = port("listen", "127.0.0.1:1"),
+        /// The clients' secrets.
+        tokens: Vec<Secret> = or_empty(list(secret())),
+        /// The etcd user.
+        login: Option<Login> = all_or_none(Login::read),
+    }
+}
+
+impl ProtocolSettings for Other {
+    fn port(&self) -> &Port {
+        &self.port
+    }
+}
+
+/// Adds `[gateway.other]` to the settings.
+pub(crate) fn register_protocol() {
+    static TABLE: ProtocolTable = ProtocolTable::new("gateway.other", "", "other/", |section| {
+        Some(Arc::new(Other::read(section)?))
+    });
+    meridian_conf::register_protocols([&TABLE]);
+}
+
 fn record() -> Record {
+    register_protocol();
     Record {
         machines: vec![
             machine("us", "hub", Role::Site),
@@ -59,12 +92,12 @@ fn copies_converge_and_a_change_wins_over_all_that_its_hub_has_seen() {
 fn secrets_reach_only_the_machines_that_use_them() {
     let mut all = SharedSettings::default();
     all.create_secrets(&Values::new(), 1).unwrap();
-    let words = "eu/gateway.consul.tokens=top-secret home.password_file=top-secret log.level=warn";
+    let words = "eu/gateway.other.tokens=top-secret home.password_file=top-secret log.level=warn";
     let differences = edit(&mut all, words, 1).unwrap();
     assert!(!format!("{differences:?} {:?}", all.displayed()).contains("secret"));
     let expected = [
         "log.level",
-        "eu/gateway.consul.tokens log.level secret.frontend",
+        "eu/gateway.other.tokens log.level secret.frontend",
         "log.level",
     ];
     for (machine, names) in record().machines[1..].iter().zip(expected) {
@@ -72,7 +105,7 @@ fn secrets_reach_only_the_machines_that_use_them() {
         assert_eq!(visible.digest_for(machine), all.digest_for(machine));
         assert_eq!(visible.0.into_keys().collect::<Vec<_>>().join(" "), names);
     }
-    edit(&mut all, "eu/gateway.consul.user=own", 2).unwrap();
+    edit(&mut all, "eu/gateway.other.user=own", 2).unwrap();
     assert!(
         !all.values_for(&record().machines[2])
             .contains_key(FRONTEND_PASSWORD)
@@ -142,6 +175,7 @@ fn unset_can_be_retried() {
 
 #[test]
 fn restricted_gateway_gets_no_secret() {
+    register_protocol();
     let mut all = SharedSettings::default();
     all.create_secrets(&Values::new(), 1).unwrap();
     let is_secret = |setting: &Setting| matches!(setting.kind, Kind::File | Kind::Secret);

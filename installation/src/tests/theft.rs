@@ -100,10 +100,10 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
     simulate(shape, seed, script).with_context(|| format!("a stolen {role}, seed {seed}"))
 }
 
-/// Turns Consul on, so that gateways get a password, and adds one with a reusable token.
+/// Turns a protocol on, so that gateways get a password, and adds one with a reusable token.
 async fn add_gateway(world: &World) -> Result<usize> {
     let edit = Edit {
-        set: [("gateway.consul.http".to_owned(), ":8500".into())].into(),
+        set: [("gateway.other.listen".to_owned(), ":8500".into())].into(),
         unset: Vec::new(),
     };
     world

@@ -43,14 +43,21 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("engine", "home keyspace revlog runtime"),
     (
         "gateway-etcd",
-        "engine etcd-api home keyspace revlog runtime",
+        "conf engine etcd-api frontend home keyspace revlog runtime",
     ),
     ("catalog", "engine home keyspace runtime"),
     (
         "gateway-consul",
-        "catalog engine home keyspace revlog runtime",
+        "catalog conf engine frontend history home keyspace revlog runtime",
     ),
-    ("gateway-zookeeper", "engine home keyspace revlog runtime"),
+    (
+        "frontend",
+        "catalog conf engine history home keyspace runtime",
+    ),
+    (
+        "gateway-zookeeper",
+        "conf engine frontend history home keyspace revlog runtime",
+    ),
 ];
 
 /// Third-party crates and the only components that may use them.
@@ -61,7 +68,7 @@ const RESTRICTED: &[(&str, &str)] = &[
     // Components return typed errors. These only show theirs to an operator.
     (
         "anyhow",
-        "admin cli installation node tests testkit bench xtask",
+        "admin cli frontend gateway-consul gateway-etcd gateway-zookeeper installation node tests testkit bench xtask",
     ),
 ];
 

@@ -57,6 +57,8 @@ pub struct Routes {
     pub actions: Vec<(&'static str, Action)>,
     /// Browsing, history and undo.
     pub keys: KeysAction,
+    /// The protocols whose names it knows.
+    pub key_names: Vec<(&'static str, meridian_history::protocol::Presentation)>,
     /// The runtime in which actions spawn their tasks.
     pub runtime: Handle,
 }
@@ -110,6 +112,7 @@ impl Routes {
             .route("/metrics", get(metrics));
         let mut router = page::router()
             .merge(public.clone())
+            .route("/names.json", get(async |node: Node| json(&node.key_names)))
             .route(
                 "/session.json",
                 get(async |session: Extension<Session>| json(&session.0)),

@@ -35,6 +35,7 @@ fn start_with_metrics_port(
     let address = metrics.local_addr().unwrap();
     actions.push(("/action", Arc::new(|_| Err("the action ran".into()))));
     let routes = Routes {
+        key_names: Vec::new(),
         not_ready: Box::new(move || {
             (!ready.load(Ordering::Relaxed)).then(|| "replica is loading".into())
         }),

@@ -1,7 +1,7 @@
 //! One region of `meridian dev`: its ports and its gateway.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr},
     path::Path,
     time::Duration,
 };
@@ -11,6 +11,9 @@ use clap::Args;
 use meridian_conf::{AdminAddress, Environment};
 use meridian_node::{Node, NodeSpec, Ports, Upstream};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
+
+use super::examples::{Examples, examples};
+use crate::protocols::Flags;
 
 const US: SocketAddr = loopback(2379);
 const EU: SocketAddr = loopback(12_379);
@@ -41,21 +44,8 @@ pub(super) struct PortOptions {
     /// Admin port of ap [default: 127.0.0.1:22378, or any free one if ap listens elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_admin: Option<SocketAddr>,
-    /// Consul HTTP address of region us; DNS uses that port plus 100 [default: 127.0.0.1:8500, or any
-    /// free ports if --us-listen is given]
-    #[arg(long, value_name = "ADDRESS")]
-    us_consul: Option<SocketAddr>,
-    /// Consul HTTP address of region eu [default: 127.0.0.1:18500, or any free ports if --eu-listen is
-    /// given]
-    #[arg(long, value_name = "ADDRESS")]
-    eu_consul: Option<SocketAddr>,
-    /// Consul HTTP address of region ap [default: 127.0.0.1:28500, or any free ports if ap listens
-    /// elsewhere]
-    #[arg(long, value_name = "ADDRESS")]
-    ap_consul: Option<SocketAddr>,
-    /// The ZooKeeper superuser, as `meridian generate zookeeper-digest` prints it. Imports need one
-    #[arg(long, value_name = "USER:HASH")]
-    zookeeper_super_digest: Option<String>,
+    #[command(flatten)]
+    protocols: Flags<Examples>,
     /// Allow client addresses other than loopback. They have no TLS and no authentication
     #[arg(long)]
     allow_plaintext: bool,
@@ -90,9 +80,9 @@ impl PortOptions {
         let bind =
             |region, default, addresses| self.bind(region, default, addresses, progress_interval);
         Ok([
-            bind("us", US, (self.us_listen, self.us_admin, self.us_consul))?,
-            bind("eu", EU, (self.eu_listen, self.eu_admin, self.eu_consul))?,
-            bind("ap", AP, (ap, self.ap_admin, self.ap_consul))?,
+            bind("us", US, (self.us_listen, self.us_admin))?,
+            bind("eu", EU, (self.eu_listen, self.eu_admin))?,
+            bind("ap", AP, (ap, self.ap_admin))?,
         ])
     }
 
@@ -102,24 +92,32 @@ impl PortOptions {
         &self,
         region: &str,
         default: SocketAddr,
-        (etcd, admin, consul): (SocketAddr, Option<SocketAddr>, Option<SocketAddr>),
+        (etcd, admin): (SocketAddr, Option<SocketAddr>),
         progress_interval: Duration,
     ) -> Result<RegionPorts> {
         let offset = default.port() - US.port();
         let port = |us_port| if etcd == default { us_port + offset } else { 0 };
         let admin = admin.unwrap_or(loopback(port(2378)));
-        let http = consul.unwrap_or(SocketAddr::new(etcd.ip(), port(8500)));
-        let dns = SocketAddr::new(
-            http.ip(),
-            if http.port() == 0 {
-                0
-            } else {
-                http.port().saturating_add(100)
-            },
+        // The region gets its connection to the home from `Region::start`, so `home.endpoints` is not used.
+        let mut text = format!(
+            "node = {{ name = 'dev-{region}', region = '{region}', drain_timeout = '5s' }}\n\
+             home.endpoints = 'http://127.0.0.1:1'\nadmin.listen = '127.0.0.1:0'\n\
+             [gateway.etcd]\nlisten = '127.0.0.1:0'\nmax_request_bytes = 1572864\n"
         );
-        // ZooKeeper itself may be running on this machine.
-        let zookeeper = TcpListener::bind((etcd.ip(), port(2181))).map_or(0, |_| port(2181));
-        for (flag, address) in [("listen", etcd), ("admin", admin), ("consul", http)] {
+        let mut flags = vec![
+            ("gateway.etcd.listen".to_owned(), "listen", etcd),
+            ("admin.listen".to_owned(), "admin", admin),
+        ];
+        for (table, example) in examples() {
+            let default = SocketAddr::new(etcd.ip(), port(example.ports[0].number));
+            let (address, settings) = self.protocols.configure(table, &example, region, default);
+            text += &settings;
+            let movable = example.ports.iter().filter(|_| example.has_address_flag);
+            flags.extend(
+                movable.map(|it| (format!("{}.{}", table.path, it.key), table.name(), address)),
+            );
+        }
+        for &(_, flag, address) in &flags {
             let fix = if flag == "admin" {
                 ""
             } else {
@@ -131,44 +129,23 @@ impl PortOptions {
                 "--{region}-{flag}: {address} is reachable from other machines and has no TLS; use 127.0.0.1{fix}"
             );
         }
-        // The region gets its connection to the home from `Region::start`, so `home.endpoints` is not used.
-        let digest = self
-            .zookeeper_super_digest
-            .iter()
-            .map(|digest| format!("super_digest = {digest:?}"));
-        let text = format!(
-            "node = {{ name = 'dev-{region}', region = '{region}', drain_timeout = '5s' }}\n\
-             home.endpoints = 'http://127.0.0.1:1'\n\
-             [gateway.etcd]\nmax_request_bytes = 1572864\n[gateway.consul]\nagent = 'meridian-{region}'\n\
-             [gateway.zookeeper]\ncommands = ['*']\n{}",
-            digest.collect::<String>()
-        );
         let mut conf =
             meridian_conf::parse(&text, Path::new("meridian dev"), Environment::default())?;
         // Set after parsing, because the flags allow what a file would have to request with several keys.
-        if let Some(gateway) = &mut conf.gateway
-            && let (Some(api), Some(consul), Some(zk)) = (
-                &mut gateway.etcd,
-                &mut gateway.consul,
-                &mut gateway.zookeeper,
-            )
-        {
-            (api.listen, api.progress_notify_interval) = (etcd, progress_interval);
-            (consul.http, consul.dns, zk.listen) =
-                (http, Some(dns), SocketAddr::new(etcd.ip(), zookeeper));
+        if let Some(api) = conf.gateway.as_mut().and_then(|it| it.etcd.as_mut()) {
+            api.port.listen = etcd;
+            api.progress_notify_interval = progress_interval;
         }
         conf.admin.listen = AdminAddress::Tcp(admin);
-        let flags = [
-            ("gateway.etcd.listen", "listen"),
-            ("admin.listen", "admin"),
-            ("gateway.consul.http", "consul"),
-            ("gateway.consul.dns", "consul"),
-        ];
         let spec = NodeSpec::standalone(conf);
         let ports = Ports::open(&spec).map_err(|error| {
-            anyhow!(flags.iter().fold(error.to_string(), |text, (key, flag)| {
-                text.replace(key, &format!("--{region}-{flag}"))
-            }))
+            anyhow!(
+                flags
+                    .iter()
+                    .fold(error.to_string(), |text, (key, flag, _)| {
+                        text.replace(key, &format!("--{region}-{flag}"))
+                    })
+            )
         })?;
         Ok(RegionPorts { spec, ports })
     }

@@ -231,27 +231,29 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Returns an empty line, the header and the rows, or nothing if there are no rows.
-pub(crate) fn table<const N: usize>(
-    header: [&str; N],
-    rows: impl Iterator<Item = [String; N]>,
+pub(crate) fn table<'a>(
+    header: impl AsRef<[&'a str]>,
+    rows: impl Iterator<Item: Into<Vec<String>>>,
 ) -> Vec<String> {
-    let mut rows: Vec<_> = rows.collect();
+    let header = header.as_ref();
+    let mut rows: Vec<Vec<_>> = rows.map(Into::into).collect();
     if rows.is_empty() {
         return Vec::new();
     }
-    if header != [""; N] {
-        rows.insert(0, header.map(|name| style(name).dim().to_string()));
+    if !header.concat().is_empty() {
+        let names = header.iter().map(|name| style(name).dim().to_string());
+        rows.insert(0, names.collect());
     }
-    let widths: [usize; N] = std::array::from_fn(|column| {
+    let width = |column: usize| {
         rows.iter()
             .map(|row| measure_text_width(&row[column]))
             .max()
-            .unwrap_or(0)
-    });
+    };
+    let widths: Vec<_> = (0..header.len()).filter_map(width).collect();
     let lines = rows.iter().map(|row| {
         let cells = row
             .iter()
-            .zip(widths)
+            .zip(&widths)
             .map(|(cell, width)| pad_str(cell, width + 2, Alignment::Left, None));
         cells.collect::<String>().trim_end().to_owned()
     });

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use meridian_catalog::{
-    acl::Authorizer,
     catalog::{CatalogIndex, Instance},
     keys::PREFIX,
     lookup::{self, QueryOptions},
@@ -141,15 +140,8 @@ fn answer(store: &Store, region: &str, name: &str) -> Line {
         region,
         ..QueryOptions::default()
     };
-    let result = query.map(|query| {
-        lookup::execute(
-            &store.catalog,
-            &store.regions,
-            &Authorizer::unrestricted(),
-            &query,
-            options,
-        )
-    });
+    let result = query
+        .map(|query| lookup::execute(&store.catalog, &store.regions, &|_| true, &query, options));
     let instances = result.unwrap_or_default().instances;
     Line::Answer {
         region: text(region),

@@ -18,7 +18,7 @@ use crate::{Call, CallError, Outcome, Reply, call::decode};
 /// The etcd user of an installation's hubs, unless the operator names one.
 pub const HUB_USER: &str = "meridian:hub";
 
-/// The etcd user of an installation's Consul and ZooKeeper frontends, unless the operator names one.
+/// The etcd user of an installation's frontends, unless the operator names one.
 pub const FRONTEND_USER: &str = "meridian:frontend";
 
 /// `etcdctl --user` cannot name users with a colon, so no operator has them already.

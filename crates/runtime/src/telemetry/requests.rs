@@ -11,17 +11,19 @@ use std::{
     time::Instant,
 };
 
+use parking_lot::Mutex;
+
 crate::declare_metrics! {
     /// Client requests that have ended, with the protocol's own status code. A stream counts once, when it opens.
     Counter REQUESTS = "meridian_client_requests_total" {
-        protocol: "etcd" | "consul" | "dns" | "zookeeper",
+        protocol,
         method,
         code,
         outcome: "ok" | "client_error" | "server_error" | "canceled"
     };
     /// Latency of client requests, except streams, locks, blocking queries and maintenance.
     Histogram DURATION = "meridian_client_request_duration_seconds" {
-        protocol: "etcd" | "consul" | "dns" | "zookeeper",
+        protocol,
         method
     };
 }
@@ -32,20 +34,12 @@ pub(super) const BUCKETS_SECONDS: [f64; 17] = [
     1.0, 2.5, 5.0, 10.0,
 ];
 
-/// Consul has the most methods (about 70), and ZooKeeper the most codes (21).
+/// The protocols have up to about 70 methods and 21 codes.
 const METHODS_MAX: usize = 128;
 const CODES_MAX: usize = 32;
 
-/// etcd's gRPC and JSON APIs.
-pub static ETCD: ProtocolStats = ProtocolStats::new("etcd");
-/// Consul's HTTP API.
-pub static CONSUL: ProtocolStats = ProtocolStats::new("consul");
-/// Consul's DNS interface.
-pub static DNS: ProtocolStats = ProtocolStats::new("dns");
-/// ZooKeeper's client protocol.
-pub static ZOOKEEPER: ProtocolStats = ProtocolStats::new("zookeeper");
-
-static PROTOCOLS: [&ProtocolStats; 4] = [&ETCD, &CONSUL, &DNS, &ZOOKEEPER];
+/// The protocols that have had a request.
+static PROTOCOLS: Mutex<Vec<&ProtocolStats>> = Mutex::new(Vec::new());
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +85,8 @@ pub struct RequestTimer {
 }
 
 impl ProtocolStats {
-    const fn new(name: &'static str) -> Self {
+    /// `name` is the value of the label `protocol`.
+    pub const fn new(name: &'static str) -> Self {
         Self {
             name,
             methods: [const { OnceLock::new() }; METHODS_MAX],
@@ -101,14 +96,23 @@ impl ProtocolStats {
     /// Starts a request. `started` is `None` if the request waits by design, as for a lock. Such a
     /// request is not timed, and canceling it is not a failure.
     pub fn start(&'static self, method: &'static str, started: Option<Instant>) -> RequestTimer {
-        let mut slots = self
-            .methods
-            .iter()
-            .map(|slot| slot.get_or_init(|| (method, Box::default())));
+        let mut slots = self.methods.iter().map(|slot| {
+            slot.get_or_init(|| {
+                self.register();
+                (method, Box::default())
+            })
+        });
         let stats = slots
             .find(|(name, _)| *name == method)
             .map(|(_, stats)| &**stats);
         RequestTimer { stats, started }
+    }
+
+    fn register(&'static self) {
+        let mut all = PROTOCOLS.lock();
+        if !all.iter().any(|known| std::ptr::eq(*known, self)) {
+            all.push(self);
+        }
     }
 
     fn render(&self, labels: &str, counts: &mut String, durations: &mut String) {
@@ -185,7 +189,7 @@ impl RequestTotals {
     /// Reads the counters.
     pub fn now() -> Self {
         let mut totals = Self::default();
-        for protocol in PROTOCOLS {
+        for protocol in PROTOCOLS.lock().iter() {
             for (_, stats) in protocol.methods.iter().map_while(OnceLock::get) {
                 totals.add(stats);
             }
@@ -229,7 +233,7 @@ impl RequestTotals {
 pub(super) fn render(labels: &str) -> String {
     let mut counts = METRICS[0].header();
     let mut durations = METRICS[1].header();
-    for protocol in PROTOCOLS {
+    for protocol in PROTOCOLS.lock().iter() {
         protocol.render(labels, &mut counts, &mut durations);
     }
     format!("{counts}\n{durations}\n")
@@ -256,6 +260,7 @@ mod tests {
 
     #[test]
     fn abandoned_request_is_canceled_unless_it_waits_by_design() {
+        static ETCD: ProtocolStats = ProtocolStats::new("etcd");
         let earlier = Instant::now() - Duration::from_secs(11);
         ETCD.start("Put", Some(earlier))
             .finish("Ok", RequestOutcome::Ok);

@@ -80,25 +80,17 @@ pub enum Topic {
     Instances(Lowercase),
     /// All checks.
     Checks(Lowercase),
-    /// The sessions and their leases.
-    Sessions(Lowercase),
     /// The prepared queries of all regions.
     Queries,
-    /// All ACL records.
-    Acls,
-    /// The ACL token with this accessor id.
-    Token(String),
-    /// The ACL records that can affect any token: policies, roles and settings.
-    Permissions,
     /// The gateways and RTT reports of all regions.
     Regions,
     /// The nodes' coordinates.
     Coordinates(Lowercase),
-    /// User events.
-    Events(Lowercase),
-    /// The KV entry with this etcd key.
+    /// Records of the extension, by a kind and a name that it chooses.
+    Named(&'static str, Lowercase),
+    /// The extension's record with this etcd key.
     Key(Vec<u8>),
-    /// The KV entries under an etcd prefix.
+    /// Those under an etcd prefix.
     Prefix(Vec<u8>),
     /// The pending changes, and the heartbeats for the neighbours.
     Pending,

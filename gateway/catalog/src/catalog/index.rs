@@ -2,27 +2,25 @@
 //! invalid ones are reported and treated as deleted.
 
 use std::{
+    any::Any,
     collections::BTreeMap,
+    fmt::Debug,
     sync::{Arc, Weak},
 };
 
+use meridian_engine::Engine;
 use meridian_keyspace::{Record, Revision, SharedKeyspace, record::Fields};
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{
     change::{Cause, Topic},
-    kv::KvIndex,
     pending::{Pending, RecordChange},
     region::{RegionIndex, insert_or_remove},
 };
 use crate::{
-    acl::{AclEntry, AclRecord, Acls, Kind},
     keys::{self, Lowercase},
     metrics,
-    model::{
-        CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Session, SessionRecord,
-        Stored,
-    },
+    model::{CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Stored},
     query::{Definition, Queries},
     stamp::Stamp,
 };
@@ -30,10 +28,34 @@ use crate::{
 /// A neighbour's index may be at most this far ahead of the log.
 const PENDING_INDEX_LEAD_MAX: u64 = 1 << 40;
 
-/// All Consul records of the replica, and the pending changes that are shown in their place.
+/// A frontend's index of records that it keeps beside the catalog's. Readers see both at the same revision.
+pub trait Extension: Any + Debug + Send + Sync {
+    /// Returns one with the same settings and no records.
+    fn empty(&self) -> Box<dyn Extension>;
+
+    /// The prefix of its keys besides those under [`keys::PREFIX`].
+    fn prefix(&self) -> &[u8];
+
+    /// The size limit of a key and its value together.
+    fn record_bytes_max(&self, key: &[u8]) -> usize;
+
+    /// Applies a record that is not the catalog's. `index` decodes it and collects the topics.
+    fn apply(&mut self, record: &Record, index: &mut CatalogIndex);
+
+    /// Follows [`CatalogIndex::floor`].
+    fn raise_floor(&mut self, floor: u64);
+
+    /// The last revision that gave one of its locks a new holder.
+    fn last_grant(&self) -> u64;
+
+    /// Makes the quotas cover its records of a region. It is called repeatedly.
+    fn extend_quotas(&self, engine: &Engine, region: &str);
+}
+
+/// All records of the replica, and the pending changes that are shown in their place.
 #[derive(Debug, Default)]
 pub struct CatalogIndex {
-    /// The last revision that changed a Consul record, or the snapshot's revision if none has changed since.
+    /// The last revision that changed a record, or the snapshot's revision if none has changed since.
     pub revision: u64,
     /// The revision of the snapshot that the index was built from.
     pub(crate) snapshot_revision: u64,
@@ -48,21 +70,12 @@ pub struct CatalogIndex {
     pub(crate) pending: Pending,
     keyspace: Weak<SharedKeyspace>,
     untranslated_region: Option<String>,
-    /// The locks and deletions of KV entries.
-    pub kv: KvIndex,
-    /// The prefixes of the KV entries that all datacenters share, once a gateway has recorded them.
-    pub(crate) global_prefixes: Option<Arc<[String]>>,
+    extension: Option<Box<dyn Extension>>,
     members: BTreeMap<Lowercase, Vec<String>>,
     /// The prepared queries.
     pub queries: Queries,
     /// The index of the last change to any of them.
     pub queries_index: u64,
-    /// The tokens, policies and roles.
-    pub acls: Acls,
-    /// The sessions of all regions, by id.
-    pub sessions: BTreeMap<Lowercase, Arc<Session>>,
-    /// The lease of each session's `alive` key.
-    session_leases: BTreeMap<Lowercase, i64>,
     /// By region and name.
     gateways: BTreeMap<(Lowercase, Lowercase), GatewayRecord>,
     /// Each region's RTT report, as JSON.
@@ -75,15 +88,35 @@ pub struct CatalogIndex {
 }
 
 impl CatalogIndex {
-    pub(super) fn new(keyspace: &Arc<SharedKeyspace>, untranslated_region: Option<String>) -> Self {
+    pub(super) fn new(
+        keyspace: Weak<SharedKeyspace>,
+        untranslated_region: Option<String>,
+        extension: Option<&dyn Extension>,
+    ) -> Self {
         Self {
-            keyspace: Arc::downgrade(keyspace),
+            keyspace,
             untranslated_region,
+            extension: extension.map(Extension::empty),
             ..Self::default()
         }
     }
 
-    /// Whether it has been built from a replica. Until then, it does not show whether ACLs are enabled.
+    /// Returns the extension, if it has this type.
+    pub fn extension<T: Extension>(&self) -> Option<&T> {
+        (self.extension.as_deref()? as &dyn Any).downcast_ref()
+    }
+
+    /// See [`Extension::last_grant`].
+    pub(crate) fn last_grant(&self) -> u64 {
+        self.extension.as_ref().map_or(0, |it| it.last_grant())
+    }
+
+    /// Wakes the waiters for `topic` when the revision is complete.
+    pub fn notify(&mut self, topic: Topic) {
+        self.changed_topics.push(topic);
+    }
+
+    /// Whether it has been built from a replica.
     pub fn is_loaded(&self) -> bool {
         self.snapshot_revision > 0
     }
@@ -116,20 +149,9 @@ impl CatalogIndex {
             .map(Lowercase::as_str)
     }
 
-    /// Returns whether any client has used the Consul API, at any gateway.
+    /// Returns whether any client has used the catalog, at any gateway.
     pub(crate) fn is_used(&self) -> bool {
         !self.gateways.is_empty() || !self.regions.is_empty() || !self.queries.is_empty()
-    }
-
-    /// Finds a session of any region.
-    pub fn session(&self, id: &str) -> Option<&Arc<Session>> {
-        self.sessions.get(&Lowercase::new(id))
-    }
-
-    /// Returns the lease id of a session whose TTL has not expired. The id is briefly zero while a standby is
-    /// promoted, because the promotion detaches keys from their leases.
-    pub(crate) fn session_lease(&self, id: &str) -> Option<i64> {
-        self.session_leases.get(&Lowercase::new(id)).copied()
     }
 
     /// Returns the names and records of a region's live gateways.
@@ -238,13 +260,16 @@ impl CatalogIndex {
     }
 
     /// Applies one record. [`Self::flush`] must follow the last record of a revision.
-    pub(super) fn apply(&mut self, record: &Record, kv_prefix: &[u8]) {
+    pub(super) fn apply(&mut self, record: &Record) {
         let key = record.key();
         let revision = Indexes::of(record).modify;
         self.revision = self.revision.max(revision);
-        if key.starts_with(kv_prefix) || key.starts_with(keys::DATACENTERS.as_bytes()) {
-            self.kv.apply(key, record, revision);
-            self.changed_topics.push(Topic::Key(key.to_vec()));
+        if !keys::is_own(key) {
+            if let Some(mut extension) = self.extension.take() {
+                let record = self.within_limit(record, extension.record_bytes_max(key));
+                extension.apply(&record, self);
+                self.extension = Some(extension);
+            }
         } else if let Some(key) = keys::removed_record(key) {
             if self.pending.is_shown(&key) {
                 let stored = self
@@ -254,7 +279,7 @@ impl CatalogIndex {
             } else {
                 self.reconcile(&key);
             }
-        } else if !matches!(keys::kind(key), b"locks" | b"delay" | b"kv") {
+        } else {
             self.apply_record(record, revision);
         }
     }
@@ -263,20 +288,22 @@ impl CatalogIndex {
         let key = record.key();
         let cause = Cause::Log(revision);
         let was_pending = self.pending.is_shown(key);
-        if self.reconcile(key) {
-            // A newer change hides it.
-        } else if !record.is_tombstone()
-            && key.len() + Stamp::stripped_len(record.fields().value) > keys::record_bytes_max(key)
-        {
-            self.reject(record, "the record is too large");
-            self.apply_by_kind(
-                &Record::tombstone(key, record.mod_revision()),
-                cause,
-                was_pending,
-            );
-        } else {
-            self.apply_by_kind(record, cause, was_pending);
+        // A newer change may hide it.
+        if !self.reconcile(key) {
+            let record = self.within_limit(record, keys::record_bytes_max(key));
+            self.apply_by_kind(&record, cause, was_pending);
         }
+    }
+
+    /// Returns `record`, or a tombstone if it has more than `limit` bytes.
+    fn within_limit(&mut self, record: &Record, limit: usize) -> Record {
+        let key = record.key();
+        if record.is_tombstone() || key.len() + Stamp::stripped_len(record.fields().value) <= limit
+        {
+            return record.clone();
+        }
+        self.reject(record, "the record is too large");
+        Record::tombstone(key, record.mod_revision())
     }
 
     /// Rebuilds the changed service instances. Returns the topics that changed since the previous call.
@@ -350,22 +377,6 @@ impl CatalogIndex {
                     .set_check(node, id, check, cause, was_pending);
                 Topic::Checks(region.clone())
             }
-            (b"session", [region, id]) => {
-                let session = self.decode_in_region(region, record, |region, r: &SessionRecord| {
-                    keys::session(region, &r.id)
-                });
-                insert_or_remove(&mut self.sessions, id, session);
-                self.region_mut(region).sessions_index.record_change(cause);
-                Topic::Sessions(region.clone())
-            }
-            (b"alive", [region, id]) => {
-                insert_or_remove(
-                    &mut self.session_leases,
-                    id,
-                    value.map(|_| record.fields().lease.get()),
-                );
-                Topic::Sessions(region.clone())
-            }
             (b"query", [scope @ .., id]) if scope.len() <= 1 => {
                 let id = id.as_str().to_owned();
                 let query = self.decode(record, |query: &Definition| query.render("").is_ok());
@@ -404,58 +415,20 @@ impl CatalogIndex {
                 insert_or_remove(&mut self.reporters, region, value.map(Vec::from));
                 Topic::Regions
             }
-            (b"event", [region, _]) => Topic::Events(region.clone()),
             (b"members", [region]) => {
                 let members = self.decode(record, |_| true);
                 insert_or_remove(&mut self.members, region, members);
                 Topic::Regions
             }
-            (b"global-prefixes", []) => {
-                self.global_prefixes = self.decode(record, |_: &Vec<String>| true).map(Arc::from);
-                Topic::Outage
-            }
-            (b"acl", [_] | [_, _]) => {
-                self.apply_acl(&names, record);
-                self.acls.index = self.acls.index.max(revision);
-                Topic::Acls
-            }
             (b"query-name", [_] | [_, _]) => return,
             _ if value.is_none() => return,
-            _ => return self.reject(record, "the key is not part of the Consul layout"),
-        };
-        self.changed_topics.push(topic);
-    }
-
-    fn apply_acl(&mut self, names: &[Lowercase], record: &Record) {
-        let exists = !record.is_tombstone();
-        let indexes = Indexes::of(record);
-        let topic = match (names[0].as_str(), names.get(1).map(Lowercase::as_str)) {
-            ("settings", None) => {
-                // Invalid settings must not disable ACLs.
-                let settings = self.decode(record, |_| true).unwrap_or_default();
-                self.acls.recorded = exists.then_some(settings);
-                Topic::Permissions
-            }
-            ("bootstrap", None) => return self.acls.is_bootstrapped = exists,
-            (kind, Some(id)) => {
-                let Some(kind) = Kind::ALL.into_iter().find(|known| known.as_str() == kind) else {
-                    return;
-                };
-                let record = self.decode(record, |record: &AclRecord| record.id == id);
-                self.acls
-                    .set(kind, id, record.map(|record| AclEntry { record, indexes }));
-                match kind {
-                    Kind::Token => Topic::Token(id.to_owned()),
-                    Kind::Policy | Kind::Role => Topic::Permissions,
-                }
-            }
-            _ => return,
+            _ => return self.reject(record, "the key is not part of the catalog's layout"),
         };
         self.changed_topics.push(topic);
     }
 
     /// Returns `None` for a tombstone and for an invalid record.
-    fn decode<T: DeserializeOwned>(
+    pub fn decode<T: DeserializeOwned>(
         &mut self,
         record: &Record,
         is_valid: impl FnOnce(&T) -> bool,
@@ -472,7 +445,7 @@ impl CatalogIndex {
     }
 
     /// Decodes a region's record. The names in its value must match those in its key.
-    fn decode_in_region<T: DeserializeOwned>(
+    pub fn decode_in_region<T: DeserializeOwned>(
         &mut self,
         region: &Lowercase,
         record: &Record,
@@ -503,7 +476,7 @@ impl CatalogIndex {
     }
 
     /// Counts an invalid record, and logs the first few.
-    fn reject(&mut self, record: &Record, problem: &str) {
+    pub fn reject(&mut self, record: &Record, problem: &str) {
         self.invalid_records += 1;
         metrics::count(metrics::INVALID_RECORDS);
         if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
@@ -526,7 +499,9 @@ impl CatalogIndex {
         if floor > self.floor {
             self.floor = floor;
             self.queries_index = self.queries_index.max(floor);
-            self.kv.raise_floor(floor);
+            if let Some(extension) = &mut self.extension {
+                extension.raise_floor(floor);
+            }
             for region in self.regions.values_mut().chain([&mut self.empty_region]) {
                 region.raise_floor(floor);
             }

@@ -123,8 +123,6 @@ pub struct RegionIndex {
     pub checks_index: ChangeIndex,
     /// The index of [`Topic::Instances`].
     instances_index: ChangeIndex,
-    /// The index of [`Topic::Sessions`].
-    pub sessions_index: ChangeIndex,
     /// The index of [`Topic::Coordinates`].
     pub coordinates_index: ChangeIndex,
     /// The index of the most recent removal of a whole service. Queries for a service without instances return it.
@@ -288,7 +286,6 @@ impl RegionIndex {
             &mut self.services_index,
             &mut self.checks_index,
             &mut self.instances_index,
-            &mut self.sessions_index,
             &mut self.coordinates_index,
             &mut self.last_removal,
         ];
@@ -412,7 +409,7 @@ impl RegionIndex {
 }
 
 /// Inserts a value or, for `None`, removes the key. Returns the previous value.
-pub(super) fn insert_or_remove<K: Ord + Clone, V>(
+pub fn insert_or_remove<K: Ord + Clone, V>(
     map: &mut BTreeMap<K, V>,
     key: &K,
     value: Option<V>,

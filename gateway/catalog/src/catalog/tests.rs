@@ -58,7 +58,9 @@ impl Fixture {
         changes
             .iter()
             .for_each(|change| draft.merge(change, meridian_keyspace::LeaseId::NONE));
-        let (_, ops) = draft.into_transaction(b"kv/").expect("a small transaction");
+        let (_, ops) = draft
+            .into_transaction(&self.catalog)
+            .expect("a small transaction");
         let write = |op: &meridian_home::cluster::WriteOp| match op {
             meridian_home::cluster::WriteOp::Put { key, value, .. } => {
                 (key.to_vec(), Some(value.to_vec()))
@@ -368,20 +370,6 @@ fn invalid_record_is_counted_and_skipped() {
             .catalog
             .read(|index| (index.invalid_records, index.region("us").nodes.len())),
         (1, 0)
-    );
-}
-
-#[test]
-fn deleting_a_key_raises_the_index_of_its_prefixes() {
-    let fixture = Fixture::new();
-    fixture.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
-    let gone = fixture.write(&[(b"kv/a/b".to_vec(), None)]);
-    let later = fixture.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
-    let last_deletion =
-        |prefix: &[u8]| fixture.catalog.read(|index| index.kv.last_deletion(prefix));
-    assert_eq!(
-        (last_deletion(b"kv/a/"), last_deletion(b"kv/")),
-        (gone, later)
     );
 }
 

@@ -15,7 +15,7 @@ use super::{
     policy::{Access, authority},
 };
 use crate::{
-    go,
+    duration,
     model::{CheckDefinition, CheckRecord, Status, or_default},
 };
 
@@ -65,7 +65,7 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> ProbeResu
     let definition = &record.definition;
     let timeout = match definition.timeout {
         0 => TIMEOUT_DEFAULT,
-        nanos => go::to_duration(nanos).min(TIMEOUT_MAX),
+        nanos => duration::to_duration(nanos).min(TIMEOUT_MAX),
     };
     let run = async {
         access.validate(record)?;

@@ -8,7 +8,7 @@ use std::{
 
 use super::limits::WriteBudget;
 use crate::{
-    go::to_duration,
+    duration::to_duration,
     model::{Check, CheckDefinition, CheckRecord, Status},
     nodes::SERF_HEALTH,
     presence::Gateways,

@@ -15,7 +15,7 @@ use crate::{
     keys, metrics,
     model::{CheckRecord, to_json},
     stamp::WriteKind,
-    store::Store,
+    store::{Internal, Store},
 };
 
 /// Maximum number of results that are written at once.
@@ -49,7 +49,9 @@ pub(crate) async fn write_results(checks: Arc<Checks>) {
                 .for_each(|(key, update)| put_update(store, draft, key, update));
             Ok(())
         };
-        let result = store.commit_pending(WriteKind::Result, plan).await;
+        let result = store
+            .commit_pending(&Internal, WriteKind::Result, plan)
+            .await;
         metrics::count_by(
             metrics::CHECK_WRITES,
             "outcome",

@@ -28,8 +28,13 @@ fn node_set(result: &QueryResult) -> BTreeSet<&str> {
 }
 
 fn run(fixture: &Fixture, query: &ResolvedQuery, options: QueryOptions<'_>) -> QueryResult {
-    let all = Authorizer::unrestricted();
-    execute(&fixture.catalog, &fixture.regions, &all, query, options)
+    execute(
+        &fixture.catalog,
+        &fixture.regions,
+        &|_| true,
+        query,
+        options,
+    )
 }
 
 #[test]

@@ -9,10 +9,19 @@ use regex_lite::Captures;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::{Result, api_error, ensure},
-    go,
+    duration::parse_duration,
+    error::{Error, Result},
     model::is_default,
+    regex::compile_regex,
 };
+
+macro_rules! invalid {
+    ($($text:tt)+) => { Error::InvalidQuery(format!($($text)+)) };
+}
+
+macro_rules! ensure {
+    ($condition:expr, $($text:tt)+) => { crate::error::ensure!($condition, invalid!($($text)+)) };
+}
 
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
 
@@ -141,9 +150,9 @@ impl Definition {
         );
         self.service.validate()?;
         self.dns_ttl()
-            .map_err(|error| api_error!("Bad DNS TTL '{}': {error}", self.dns.ttl))?;
+            .map_err(|error| invalid!("Bad DNS TTL '{}': {error}", self.dns.ttl))?;
         self.render("")
-            .map_err(|error| api_error!("Bad Template: failed compiling template: {error}"))?;
+            .map_err(|error| invalid!("Bad Template: failed compiling template: {error}"))?;
         Ok(())
     }
 
@@ -152,7 +161,7 @@ impl Definition {
         if self.dns.ttl.is_empty() {
             return Ok(None);
         }
-        let nanos = u64::try_from(go::parse_duration(&self.dns.ttl)?).map_err(|_| "must be >=0")?;
+        let nanos = u64::try_from(parse_duration(&self.dns.ttl)?).map_err(|_| "must be >=0")?;
         Ok(Some(Duration::from_nanos(nanos)))
     }
 
@@ -171,15 +180,15 @@ impl Definition {
         // Compiled for each use, so that a stored query takes no more memory than its text.
         let groups = match options.regexp.as_str() {
             "" => None,
-            regexp => go::compile_regex(regexp)
-                .map_err(|error| api_error!("Bad Regexp: {error}"))?
+            regexp => compile_regex(regexp)
+                .map_err(|error| invalid!("Bad Regexp: {error}"))?
                 .captures(name),
         };
         let mut service = self.service.clone();
         for (field, text) in service.template_fields() {
             let rendered = self.interpolate(text, name, groups.as_ref());
             *text = rendered
-                .map_err(|error| api_error!("Bad format '{text}' in Service.{field}: {error}"))?;
+                .map_err(|error| invalid!("Bad format '{text}' in Service.{field}: {error}"))?;
         }
         if options.remove_empty_tags
             && let Some(tags) = &mut service.tags
@@ -484,7 +493,13 @@ mod tests {
     fn a_bad_expression_is_refused() {
         let mut query = definition("p", "x", &[]);
         query.template.regexp = "(".to_owned();
-        assert!(query.validate().unwrap_err().text.contains("Bad Regexp"));
+        assert!(
+            query
+                .validate()
+                .unwrap_err()
+                .to_string()
+                .contains("Bad Regexp")
+        );
     }
 
     proptest! {

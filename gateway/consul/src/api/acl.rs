@@ -16,9 +16,11 @@ use super::{
 };
 use crate::{
     acl::{AclEntry, AclRecord, Kind, MANAGEMENT_ID},
-    catalog::{CatalogIndex, Topic},
+    catalog::CatalogIndex,
     error::{Result, api_error, ensure},
     model::Indexes,
+    records::Records,
+    topics,
 };
 
 /// The accessor id that the configured tokens report. They have no record.
@@ -45,11 +47,15 @@ pub(super) async fn list(request: &ApiRequest, kind: Kind) -> Result<Response> {
     };
     let query = |index: &CatalogIndex| {
         (
-            index.acls.all(kind).cloned().collect::<Vec<_>>(),
+            Records::of(index)
+                .acls
+                .all(kind)
+                .cloned()
+                .collect::<Vec<_>>(),
             acl_index(index),
         )
     };
-    read(request, Topic::Acls, query, |entries| {
+    read(request, topics::acls(), query, |entries| {
         let is_manager = request.permissions().is_manager();
         Response::list(entries.into_iter().filter(matches).map(|entry| {
             let mut body = json::render(&request.store, kind, &entry, is_manager);
@@ -64,12 +70,18 @@ pub(super) async fn get(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let id = request
         .required_name(&format!("{} ID", kind.as_str()))?
         .to_lowercase();
-    read_one(request, kind, |index| index.acls.get(kind, &id).cloned()).await
+    read_one(request, kind, |index| {
+        Records::of(index).acls.get(kind, &id).cloned()
+    })
+    .await
 }
 
 pub(super) async fn get_by_name(request: &ApiRequest, kind: Kind) -> Result<Response> {
     let name = request.required_name(&format!("{} Name", kind.as_str()))?;
-    read_one(request, kind, |index| index.acls.named(kind, name).cloned()).await
+    read_one(request, kind, |index| {
+        Records::of(index).acls.named(kind, name).cloned()
+    })
+    .await
 }
 
 async fn read_one(
@@ -78,7 +90,7 @@ async fn read_one(
     find: impl Fn(&CatalogIndex) -> Option<Arc<AclEntry>>,
 ) -> Result<Response> {
     let query = |index: &CatalogIndex, _: &_| (find(index), acl_index(index));
-    read_optional(request, Topic::Acls, query, |entry| {
+    read_optional(request, topics::acls(), query, |entry| {
         let Some(entry) = entry else {
             return Response::from(match kind {
                 Kind::Token => api_error!(FORBIDDEN, "token does not exist: ACL not found"),
@@ -99,7 +111,7 @@ async fn read_one(
             let [roles, policies] = request
                 .store
                 .catalog
-                .read(|index| index.acls.linked(&entry.record));
+                .read(|index| Records::of(index).acls.linked(&entry.record));
             let render = |kind, entry: &AclEntry| json::render(&request.store, kind, entry, false);
             body["ExpandedRoles"] = roles.iter().map(|role| render(Kind::Role, role)).collect();
             body["ExpandedPolicies"] = policies
@@ -175,5 +187,5 @@ pub(super) async fn unsupported(request: &ApiRequest) -> Result<Response> {
 }
 
 fn acl_index(index: &CatalogIndex) -> u64 {
-    index.acls.index.max(index.floor)
+    Records::of(index).acls.index.max(index.floor)
 }

@@ -196,7 +196,7 @@ pub(super) async fn leave(_: &ApiRequest) -> Result<Response> {
 }
 
 pub(super) async fn force_leave(request: &ApiRequest) -> Result<Response> {
-    removal::force_leave(&request.store, &request.name).await?;
+    removal::force_leave(&request.store, request, &request.name).await?;
     Ok(Response::default())
 }
 

@@ -7,6 +7,7 @@ use meridian_runtime::audit::{self, Author, Entry, Event};
 use serde_json::Value;
 
 use super::request::ApiRequest;
+use crate::records::Records;
 
 /// The fields of a body that name what it changes, in lower case.
 const NAME_FIELDS: [&str; 6] = ["key", "id", "name", "node", "serviceid", "checkid"];
@@ -30,9 +31,12 @@ impl AuditedRequest<'_> {
 
     fn author(&self) -> Author {
         let request = self.request;
-        let address = request.machine_address(&request.settings.trusted_proxies);
-        let authorizer = (request.store.catalog)
-            .read(|index| index.acls.resolve(&request.settings.acl, request.token()));
+        let address = request.machine_address(&request.settings.table.trusted_proxies);
+        let authorizer = (request.store.catalog).read(|index| {
+            Records::of(index)
+                .acls
+                .resolve(&request.settings.acl, request.token())
+        });
         let token = authorizer.and_then(|authorizer| authorizer.token);
         let accessor = token.as_ref().map_or("", |token| token.record.id.as_str());
         Author::new(accessor, Some(address), &request.store.region, "consul")

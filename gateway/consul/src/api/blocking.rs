@@ -13,7 +13,9 @@ use crate::{
     catalog::{CatalogIndex, Topic, Waiter},
     error::{Result, api_error, ensure},
     go, keys,
+    records::Records,
     store::{Outage, Store},
+    topics::SESSIONS,
 };
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
@@ -45,7 +47,7 @@ pub(super) struct ReadOptions<'a> {
 
 impl<'a> ReadOptions<'a> {
     pub(super) fn new(request: &'a ApiRequest) -> Result<Self> {
-        let max_stale = request.settings.discovery_max_stale;
+        let max_stale = request.settings.table.discovery_max_stale;
         let is_bounded = request.is_discovery() && !max_stale.is_zero();
         Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
     }
@@ -119,9 +121,9 @@ impl<'a> ReadOptions<'a> {
                 }
                 false => self.accept_stale(),
             }
-            return self.store.admit(Level::Serializable).await;
+            return Ok(self.store.admit(Level::Serializable).await?);
         }
-        self.store.admit(self.level).await
+        Ok(self.store.admit(self.level).await?)
     }
 
     /// Like [`Self::admit`], for a read of `topics`. KV entries need no round trip if their prefix has local reads.
@@ -241,20 +243,22 @@ pub(super) async fn read_optional<T>(
             .sum::<usize>()
     };
     let is_listing = matches!(topics[0], Topic::Prefix(_));
-    let is_global = |topic: &Topic| matches!(topic, Topic::Key(key) | Topic::Prefix(key) if key.starts_with(&store.config.kv_prefix));
+    let is_global = |topic: &Topic| matches!(topic, Topic::Key(key) | Topic::Prefix(key) if key.starts_with(request.settings.table.kv_prefix.as_bytes()));
     let is_regional = options.region == store.region && !topics.iter().any(is_global);
     // The holder of a lock relies on such a query to learn that it has lost the lock.
     let may_watch_lock = options.index > 0
         && options.level == Level::Linearizable
         && matches!(
             topics[0],
-            Topic::Key(_) | Topic::Prefix(_) | Topic::Sessions(_)
+            Topic::Key(_) | Topic::Prefix(_) | Topic::Named(SESSIONS, _)
         );
     if let Topic::Key(key) = &topics[0]
         && may_watch_lock
         && is_regional
         && store.is_region_cut_off()
-        && store.catalog.read(|catalog| catalog.kv.is_locked(key))
+        && store
+            .catalog
+            .read(|catalog| Records::of(catalog).kv.is_locked(key))
     {
         options.accept_stale();
     }

@@ -106,7 +106,7 @@ pub(super) async fn register(request: &ApiRequest) -> Result<Response> {
         }
         Ok(Response::json(&true))
     };
-    request.store.write_catalog(&region, plan).await
+    request.store.write_catalog(request, &region, plan).await
 }
 
 pub(super) async fn deregister(request: &ApiRequest) -> Result<Response> {
@@ -144,7 +144,7 @@ pub(super) async fn deregister(request: &ApiRequest) -> Result<Response> {
         }
         Ok(Response::json(&true))
     };
-    request.store.write_catalog(&region, plan).await
+    request.store.write_catalog(request, &region, plan).await
 }
 
 /// Lists this region first, then the others by distance.

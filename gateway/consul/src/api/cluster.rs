@@ -18,6 +18,7 @@ use crate::{
     keys::{self, Lowercase},
     model::{Coordinate, NodeRecord, Status, or_default},
     nodes::{self, Agent, GOSSIP_PORT, VERSION, host_port, server_address},
+    records::kv_layout,
     registration::NodeRef,
     store::Store,
 };
@@ -54,8 +55,8 @@ pub(super) async fn agent_self(request: &ApiRequest) -> Result<Response> {
             "ClientAddrs": [request.settings.listen.ip().to_string()],
             "SerfAdvertiseAddrLAN": format!("tcp://{}", host_port(address, GOSSIP_PORT)),
             "ACLsEnabled": request.acl_settings().is_some() || !request.settings.acl.tokens.is_empty(),
-            "ConnectEnabled": false, "GRPCPort": -1, "KVMaxValueSize": request.settings.value_bytes_max,
-            "GlobalPrefixes": &*store.kv(&store.region).global_prefixes,
+            "ConnectEnabled": false, "GRPCPort": -1, "KVMaxValueSize": request.settings.table.kv_max_value_size,
+            "GlobalPrefixes": &*kv_layout(store, &store.region).global_prefixes,
         },
         "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
         "Member": agent_member(store, &client),
@@ -301,7 +302,7 @@ pub(super) async fn update_coordinate(request: &ApiRequest) -> Result<Response> 
         }
         Ok(Response::default())
     };
-    request.store.write_catalog(&region, plan).await
+    request.store.write_catalog(request, &region, plan).await
 }
 
 #[cfg(test)]

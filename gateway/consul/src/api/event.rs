@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use super::{blocking::ReadOptions, request::ApiRequest, response::Response};
 use crate::{
     acl::Resource,
-    catalog::Topic,
     draft::Draft,
     error::{Result, ensure},
     keys::{self, Lowercase},
     model::{Indexes, random_uuid, to_json},
+    topics,
 };
 
 /// The limits of Consul's gossip.
@@ -67,7 +67,7 @@ pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
         draft.put_leased(keys::event(&region, &event.id), to_json(&event), lease);
         Ok(Response::json(&event))
     };
-    request.store.write(plan).await
+    request.store.write(request, plan).await
 }
 
 pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
@@ -76,7 +76,7 @@ pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
     let waiter = request
         .store
         .catalog
-        .waiter([Topic::Events(Lowercase::new(&region))]);
+        .waiter([topics::events(Lowercase::new(&region))]);
     loop {
         let keyspace = request.store.admit(Level::Serializable).await?.keyspace;
         let mut events = Vec::new();

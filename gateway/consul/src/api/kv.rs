@@ -13,6 +13,7 @@ use crate::{
     keys,
     kv::Entry,
     model::Indexes,
+    records::{Records, kv_layout},
     sessions,
     store::Store,
 };
@@ -64,7 +65,7 @@ pub(super) fn put_entry(
     flags: u64,
     mode: PutMode<'_>,
 ) -> Result<bool> {
-    let layout = store.kv(region);
+    let layout = kv_layout(store, region);
     let key = layout.key(name);
     let stored = draft.get(&key).unwrap_or_default();
     let mut entry = Entry {
@@ -117,7 +118,7 @@ pub(super) async fn get(request: &ApiRequest) -> Result<Response> {
         return list(request).await;
     }
     let name = request.required_name("key name")?;
-    let key = request.store.kv(&request.region()?).key(name);
+    let key = kv_layout(&request.store, &request.region()?).key(name);
     let require_read = || {
         request
             .permissions()
@@ -130,7 +131,9 @@ pub(super) async fn get(request: &ApiRequest) -> Result<Response> {
             .get_into(&key, |record| stored = record.map(StoredValue::of));
         let index = stored
             .as_ref()
-            .map_or(catalog.kv.index, |stored| stored.indexes.modify);
+            .map_or(Records::of(catalog).kv.index, |stored| {
+                stored.indexes.modify
+            });
         (stored, index)
     };
     let response = read_optional(
@@ -157,7 +160,7 @@ async fn list(request: &ApiRequest) -> Result<Response> {
     if permissions.authorizer.settings.checks_key_lists {
         permissions.require(Resource::Key, &request.name, Access::List)?;
     }
-    let layout = request.store.kv(&request.region()?);
+    let layout = kv_layout(&request.store, &request.region()?);
     let prefix = &request.name;
     let ranges = layout.ranges(prefix);
     let query = |index: &CatalogIndex, view: &View| {
@@ -170,14 +173,16 @@ async fn list(request: &ApiRequest) -> Result<Response> {
         if ranges.len() > 1 {
             records.sort_by(|a, b| layout.name(a.key()).cmp(&layout.name(b.key())));
         }
-        let deletions = ranges.iter().map(|range| index.kv.last_deletion(range));
+        let deletions = ranges
+            .iter()
+            .map(|range| Records::of(index).kv.last_deletion(range));
         match records
             .iter()
             .map(|record| record.mod_revision().get() as u64)
             .max()
         {
-            None => (None, index.kv.index),
-            Some(_) if prefix.is_empty() => (Some(records), index.kv.index),
+            None => (None, Records::of(index).kv.index),
+            Some(_) if prefix.is_empty() => (Some(records), Records::of(index).kv.index),
             Some(newest) => (Some(records), deletions.fold(newest, u64::max)),
         }
     };
@@ -245,7 +250,9 @@ pub(super) async fn put(request: &ApiRequest) -> Result<Response> {
     request.check_size("kv_max_value_size")?;
     let region = request.region()?;
     let succeeded = store
-        .write(|draft| put_entry((store, &region), draft, name, &request.body, flags, mode))
+        .write(request, |draft| {
+            put_entry((store, &region), draft, name, &request.body, flags, mode)
+        })
         .await?;
     Ok(Response::json(&succeeded))
 }
@@ -255,7 +262,7 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
         request.required_name("key name")?;
     }
     at_most_one(request, &["cas", "recurse"])?;
-    let layout = request.store.kv(&request.region()?);
+    let layout = kv_layout(&request.store, &request.region()?);
     if request.has("recurse") {
         request.permissions().require_tree(&request.name)?
     } else {
@@ -276,7 +283,7 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
         }
         Ok(true)
     };
-    Ok(Response::json(&request.store.write(plan).await?))
+    Ok(Response::json(&request.store.write(request, plan).await?))
 }
 
 fn number(request: &ApiRequest, name: &'static str) -> Result<Option<u64>> {

@@ -11,12 +11,12 @@ use meridian_engine::Level;
 use super::request::ApiRequest;
 use crate::{
     acl::{self, ANONYMOUS_ID, Access, AclSettings, Authorizer, Resource},
-    catalog::Topic,
     draft::Draft,
     error::{ApiError, Result, api_error, ensure},
     model::{CheckRecord, NodeRecord, Service, ServiceRecord, or_default},
+    records::{Records, kv_layout},
     registration::NodeRef,
-    store::IS_AUTHORIZED,
+    topics,
 };
 
 /// What a route requires. It is checked before the handler runs, and for a read again before the response is sent.
@@ -87,7 +87,7 @@ impl Rule {
             }
             Self::On(resource, access) => permissions()?.require(resource, "", access)?,
         }
-        note_authorization();
+        request.is_authorized.store(true, Relaxed);
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl Rule {
             let waiter = request
                 .store
                 .catalog
-                .waiter([Topic::Permissions, Topic::Token(id)]);
+                .waiter([topics::permissions(), topics::token(&id)]);
             if let Err(error) = self.check(request) {
                 return error;
             }
@@ -112,10 +112,6 @@ impl Rule {
             let _ = tokio::time::timeout(left, waiter.changed()).await;
         }
     }
-}
-
-fn note_authorization() {
-    let _ = IS_AUTHORIZED.try_with(|is_authorized| is_authorized.set(true));
 }
 
 /// These methods take the catalog's lock.
@@ -128,7 +124,7 @@ impl ApiRequest {
 
     /// Returns the current permissions of a token, or an error if it does not exist.
     pub(super) fn permissions_of(&self, secret: Option<&str>) -> Result<Permissions<'_>> {
-        note_authorization();
+        self.is_authorized.store(true, Relaxed);
         self.resolve(secret)
     }
 
@@ -136,7 +132,7 @@ impl ApiRequest {
     pub(super) fn acl_settings(&self) -> Option<AclSettings> {
         self.store
             .catalog
-            .read(|index| index.acls.settings(&self.settings.acl))
+            .read(|index| Records::of(index).acls.settings(&self.settings.acl))
     }
 
     fn resolve(&self, secret: Option<&str>) -> Result<Permissions<'_>> {
@@ -145,8 +141,8 @@ impl ApiRequest {
         }
         let (authorizer, is_bootstrapped) = self.store.catalog.read(|index| {
             (
-                index.acls.resolve(&self.settings.acl, secret),
-                index.acls.is_bootstrapped,
+                Records::of(index).acls.resolve(&self.settings.acl, secret),
+                Records::of(index).acls.is_bootstrapped,
             )
         });
         ensure!(
@@ -229,7 +225,7 @@ impl Permissions<'_> {
         self.sharing.get_or_init(|| {
             let store = &self.request.store;
             (
-                store.kv(&store.region).global_prefixes,
+                kv_layout(store, &store.region).global_prefixes,
                 store.known_regions(),
             )
         })

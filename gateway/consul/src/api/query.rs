@@ -185,7 +185,7 @@ pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
         }
         put(request, draft, Some(&region), &definition)
     };
-    request.store.write(plan).await?;
+    request.store.write(request, plan).await?;
     Ok(Response::json(&json!({"ID": definition.id})))
 }
 
@@ -205,7 +205,7 @@ pub(super) async fn update(request: &ApiRequest) -> Result<Response> {
         put(request, draft, scope, &definition)?;
         Ok(Response::default())
     };
-    request.store.write(plan).await
+    request.store.write(request, plan).await
 }
 
 pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
@@ -221,7 +221,7 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
         )?;
         Ok(Response::default())
     };
-    request.store.write(plan).await
+    request.store.write(request, plan).await
 }
 
 fn validate(definition: Definition, id: String) -> Result<Definition> {
@@ -385,7 +385,7 @@ pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
         let result = lookup::execute(
             &store.catalog,
             &store.regions,
-            &permissions.authorizer,
+            &|service| permissions.authorizer.may_read(service),
             &query,
             lookup,
         );

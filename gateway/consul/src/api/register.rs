@@ -20,7 +20,7 @@ use crate::{
     },
     nodes::{Agent, SERF_HEALTH},
     registration::NodeRef,
-    store::DURABILITY,
+    store::Caller,
 };
 
 /// The ids of the critical checks that implement maintenance mode.
@@ -196,7 +196,7 @@ pub(super) async fn service(request: &ApiRequest) -> Result<Response> {
             .iter()
             .try_for_each(|check| put_keeping_status(&permissions, draft, node, check.clone()))
     };
-    store.write_catalog(&store.region, plan).await?;
+    store.write_catalog(request, &store.region, plan).await?;
     checks
         .iter()
         .for_each(|check| request.checks.handle_registration(check));
@@ -265,7 +265,7 @@ fn put_keeping_status(
     if let Some(old) = draft.get_json::<CheckRecord>(&node.check_key(&check.check_id)) {
         (check.status, check.output) = (old.status, old.output);
     }
-    node.put_check(draft, check)
+    Ok(node.put_check(draft, check)?)
 }
 
 pub(super) async fn check(request: &ApiRequest) -> Result<Response> {
@@ -283,7 +283,7 @@ pub(super) async fn check(request: &ApiRequest) -> Result<Response> {
         ensure!(exists, NOT_FOUND, "ServiceID {service:?} does not exist");
         put_keeping_status(&request.permissions(), draft, node, check.clone())
     };
-    store.write_catalog(&store.region, plan).await?;
+    store.write_catalog(request, &store.region, plan).await?;
     request.checks.handle_registration(&check);
     Ok(Response::default())
 }
@@ -303,7 +303,7 @@ pub(super) async fn deregister_service(request: &ApiRequest) -> Result<Response>
             Err(unknown("service", id))
         }
     };
-    store.write_catalog(&store.region, plan).await
+    store.write_catalog(request, &store.region, plan).await
 }
 
 pub(super) async fn deregister_check(request: &ApiRequest) -> Result<Response> {
@@ -322,7 +322,7 @@ pub(super) async fn deregister_check(request: &ApiRequest) -> Result<Response> {
     };
     request
         .store
-        .write_catalog(&request.store.region, plan)
+        .write_catalog(request, &request.store.region, plan)
         .await
 }
 
@@ -365,7 +365,7 @@ pub(super) async fn heartbeat(
     let has_ttl = check.record.definition.ttl != 0 && check.record.origin == Origin::Agent;
     ensure!(has_ttl, "CheckID {id:?} does not have associated TTL");
     ensure!(
-        DURABILITY.try_with(|value| *value) != Ok(Durability::Standby),
+        request.durability() != Durability::Standby,
         BAD_REQUEST,
         "meridian: header Meridian-Durability cannot be standby here, because check results are written in the background. Omit the header"
     );
@@ -434,7 +434,7 @@ async fn maintenance(
         }
         Ok(Response::default())
     };
-    store.write_catalog(&store.region, plan).await
+    store.write_catalog(request, &store.region, plan).await
 }
 
 fn unknown(kind: &str, id: &str) -> ApiError {

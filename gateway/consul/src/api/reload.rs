@@ -13,7 +13,7 @@ use crate::{
     checks::Checks,
     config::Settings,
     draft::Draft,
-    error::{ApiError, Result, api_error},
+    error::{ApiError, Background, Result, api_error},
     service_files::{field, read_service_files},
     store::Store,
 };
@@ -63,7 +63,7 @@ fn is_transient(error: &ApiError) -> bool {
 
 /// Registers every valid definition. Then removes what only earlier versions of this gateway's files had.
 async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>) -> Result<()> {
-    if settings.service_files.is_empty() {
+    if settings.table.service_files.is_empty() {
         return Ok(());
     }
     // The lock also keeps a slow load from removing what a later one has registered.
@@ -74,9 +74,9 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
     store
         .admit(Level::Serializable)
         .await
-        .map_err(|error| api_error!(SERVICE_UNAVAILABLE, "{}", error.text))?;
+        .map_err(|error| api_error!(SERVICE_UNAVAILABLE, "{}", ApiError::from(error)))?;
     let definitions =
-        read_service_files(&settings.service_files).map_err(|error| api_error!("{error}"))?;
+        read_service_files(&settings.table.service_files).map_err(|error| api_error!("{error}"))?;
     // Several gateways can share a node.
     let owner = format!("{}/", store.name);
     let version = format!("{owner}{:x}", fnv1a(format!("{definitions:?}").as_bytes()));
@@ -95,7 +95,8 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
     for mut definition in definitions {
         let body = &mut definition.body;
         let is_service = definition.is_service;
-        let scripts = (settings.runs_scripts).then(|| take_scripts(body, is_service));
+        let scripts =
+            (settings.table.enable_local_script_checks).then(|| take_scripts(body, is_service));
         body["FileVersion"] = version.clone().into();
         let registration = request(body.to_string().into_bytes())?;
         let result = if is_service {
@@ -170,7 +171,9 @@ async fn load(settings: &Arc<Settings>, store: &Arc<Store>, checks: &Arc<Checks>
             }
             Ok(())
         };
-        store.write_catalog(&store.region, plan).await?;
+        store
+            .write_catalog(&Background, &store.region, plan)
+            .await?;
     }
     if !problems.is_empty() {
         return Err(api_error!("{}", problems.join("\n")));

@@ -2,10 +2,14 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use http::{HeaderMap, Method, Uri, request::Parts};
+use meridian_home::{Durability, durability};
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
@@ -13,11 +17,11 @@ use crate::{
     checks::Checks,
     config::Settings,
     decode::{self, Mode},
-    error::{Result, api_error, ensure},
+    error::{ApiError, Result, api_error, ensure},
     filter::{Filter, schema::Schema},
     model::or_default,
     nodes::Agent,
-    store::Store,
+    store::{Caller, Store},
 };
 
 /// Everything that a handler needs.
@@ -37,10 +41,28 @@ pub(super) struct ApiRequest {
     peer: IpAddr,
     /// Whether ACLs have removed anything from the result.
     pub(super) is_filtered: AtomicBool,
+    /// Whether its permissions have been consulted.
+    pub(super) is_authorized: AtomicBool,
     /// Whether a check for write access has passed.
     pub(super) may_write: AtomicBool,
     /// Whether the gateway made the request itself, so that ACLs do not apply.
     pub(super) is_trusted: bool,
+}
+
+impl Caller for ApiRequest {
+    type Error = ApiError;
+
+    fn is_authorized(&self) -> bool {
+        self.is_trusted || self.is_authorized.load(Relaxed)
+    }
+
+    /// No handler runs with an invalid header.
+    fn durability(&self) -> Durability {
+        let header = self.headers.get(durability::DURABILITY);
+        header
+            .and_then(|value| durability::parse(value.as_bytes()))
+            .unwrap_or_default()
+    }
 }
 
 impl ApiRequest {
@@ -66,6 +88,7 @@ impl ApiRequest {
             body,
             peer,
             is_filtered: AtomicBool::new(false),
+            is_authorized: AtomicBool::new(false),
             may_write: AtomicBool::new(false),
             is_trusted: false,
         })
@@ -121,7 +144,7 @@ impl ApiRequest {
 
     /// Applies Consul's size limit to the body. `setting` is Consul's name for that limit.
     pub(super) fn check_size(&self, setting: &str) -> Result<()> {
-        let limit = self.settings.value_bytes_max;
+        let limit = self.settings.table.kv_max_value_size as usize;
         ensure!(
             self.body.len() <= limit,
             PAYLOAD_TOO_LARGE,
@@ -162,7 +185,7 @@ impl ApiRequest {
     pub(super) fn agent(&self) -> Agent {
         Agent::for_client(
             &self.store,
-            self.machine_address(&self.settings.trusted_proxies),
+            self.machine_address(&self.settings.table.trusted_proxies),
         )
     }
 

@@ -1,6 +1,6 @@
 //! The routing table, with the ACL rule of every endpoint, and the steps that all endpoints share.
 
-use std::{cell::Cell, sync::atomic::Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
@@ -25,7 +25,7 @@ use crate::{
     },
     error::{Result, api_error, ensure},
     model::Status,
-    store::{DURABILITY, IS_AUTHORIZED, require_authorization},
+    store::Caller,
 };
 
 pub(super) struct Route {
@@ -203,29 +203,28 @@ impl Route {
         };
         let rule = handler.rule;
         let is_read = handler.method == "GET";
-        let authorized = async {
-            rule.admit(request).await?;
-            let response = tokio::select! {
-                biased;
-                response = self.run(handler, request) => response?,
-                error = rule.revoked(request), if blocks && is_read => return Err(error),
-            };
-            require_authorization()?;
-            if is_read {
-                rule.check(request)?;
-            }
-            // A client without a token does not learn that there is more.
-            Ok(
-                if request.is_filtered.load(Relaxed)
-                    && request.token().is_some_and(|secret| secret != "anonymous")
-                {
-                    response.with_header("x-consul-results-filtered-by-acls", "true")
-                } else {
-                    response
-                },
-            )
+        rule.admit(request).await?;
+        let response = tokio::select! {
+            biased;
+            response = self.run(handler, request) => response?,
+            error = rule.revoked(request), if blocks && is_read => return Err(error),
         };
-        IS_AUTHORIZED.scope(Cell::new(false), authorized).await
+        if !request.is_authorized() {
+            return Err(meridian_catalog::error::Error::Unauthorized.into());
+        }
+        if is_read {
+            rule.check(request)?;
+        }
+        // A client without a token does not learn that there is more.
+        Ok(
+            if request.is_filtered.load(Relaxed)
+                && request.token().is_some_and(|secret| secret != "anonymous")
+            {
+                response.with_header("x-consul-results-filtered-by-acls", "true")
+            } else {
+                response
+            },
+        )
     }
 
     async fn run(&self, handler: &Handler, request: &ApiRequest) -> Result<Response> {
@@ -260,16 +259,13 @@ impl Route {
                 request.store.require_contact(&region)?;
             }
         }
-        let Some(value) = request.headers.get(durability::DURABILITY) else {
-            return handler(request).await;
-        };
-        let durability = durability::parse(value.as_bytes()).ok_or_else(|| {
-            api_error!(
-                BAD_REQUEST,
-                "meridian: header Meridian-Durability must be home or standby"
-            )
-        })?;
-        DURABILITY.scope(durability, handler(request)).await
+        let header = request.headers.get(durability::DURABILITY);
+        ensure!(
+            header.is_none_or(|value| durability::parse(value.as_bytes()).is_some()),
+            BAD_REQUEST,
+            "meridian: header Meridian-Durability must be home or standby"
+        );
+        handler(request).await
     }
 }
 

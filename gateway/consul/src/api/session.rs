@@ -13,16 +13,18 @@ use super::{
 };
 use crate::{
     acl::{Access, Resource},
-    catalog::{CatalogIndex, Topic},
+    catalog::CatalogIndex,
     decode::Mode,
     draft::Draft,
     error::{Result, api_error, ensure},
     go,
     keys::{self, Lowercase},
-    model::{Behavior, CheckRecord, Session, SessionRecord, Status, or_default, random_uuid},
+    model::{CheckRecord, Status, or_default, random_uuid},
     nodes::SERF_HEALTH,
+    records::{Behavior, Records, Session, SessionRecord},
     registration::NodeRef,
     sessions::{self, EndReason, LOCK_DELAY_MAX},
+    topics,
 };
 
 const SECOND: i64 = 1_000_000_000;
@@ -131,7 +133,7 @@ pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
         }
         Ok(Response::json(&json!({"ID": record.id})))
     };
-    let result = store.write(plan).await;
+    let result = store.write(request, plan).await;
     if result.is_err() {
         store.revoke_lease(lease).await;
     }
@@ -142,10 +144,10 @@ pub(super) async fn destroy(request: &ApiRequest) -> Result<Response> {
     let store = &request.store;
     let id = request.required_name("session")?;
     let session = store
-        .find_or_catch_up(|index| index.session(id).cloned())
+        .find_or_catch_up(|index| Records::of(index).session(id).cloned())
         .await?;
     if writable(request, session)?.is_some() {
-        sessions::end(store, id, EndReason::Destroyed).await?;
+        sessions::end(store, request, id, EndReason::Destroyed).await?;
     }
     Ok(Response::json(&true))
 }
@@ -156,7 +158,7 @@ pub(super) async fn renew(request: &ApiRequest) -> Result<Response> {
     if let Some(session) = writable(
         request,
         store.find_or_catch_up(|index| find(index, id)).await?,
-    )? && sessions::renew(store, &session).await?
+    )? && sessions::renew(store, request, &session).await?
     {
         return Ok(render(request, [session]));
     }
@@ -168,11 +170,11 @@ pub(super) async fn info(request: &ApiRequest) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex, _: &_| match find(index, id) {
         Some(session) => (Some(Arc::clone(&session)), session.indexes.modify),
-        None => (None, index.region(&region).sessions_index.get()),
+        None => (None, Records::of(index).sessions_index(&region)),
     };
     read_optional(
         request,
-        Topic::Sessions(Lowercase::new(&region)),
+        topics::sessions(Lowercase::new(&region)),
         query,
         |session| render(request, session),
     )
@@ -186,7 +188,7 @@ pub(super) async fn list_for_node(request: &ApiRequest) -> Result<Response> {
 pub(super) async fn list(request: &ApiRequest, node: Option<&str>) -> Result<Response> {
     let region = request.region()?;
     let query = |index: &CatalogIndex| {
-        let sessions = index
+        let sessions = Records::of(index)
             .sessions
             .values()
             .filter(|session| session.region == region && !session.record.ending);
@@ -195,12 +197,12 @@ pub(super) async fn list(request: &ApiRequest, node: Option<&str>) -> Result<Res
         });
         (
             sessions.cloned().collect::<Vec<_>>(),
-            index.region(&region).sessions_index.get(),
+            Records::of(index).sessions_index(&region),
         )
     };
     read(
         request,
-        Topic::Sessions(Lowercase::new(&region)),
+        topics::sessions(Lowercase::new(&region)),
         query,
         |sessions| render(request, sessions),
     )
@@ -219,7 +221,7 @@ fn writable(request: &ApiRequest, session: Option<Arc<Session>>) -> Result<Optio
 }
 
 fn find(index: &CatalogIndex, id: &str) -> Option<Arc<Session>> {
-    index
+    Records::of(index)
         .session(id)
         .filter(|session| !session.record.ending)
         .cloned()

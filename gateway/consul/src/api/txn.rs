@@ -25,6 +25,7 @@ use crate::{
     model::{
         Check, CheckRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Stored, or_default,
     },
+    records::kv_layout,
     registration::NodeRef,
     store::Store,
 };
@@ -146,7 +147,7 @@ pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
     if has_tree {
         limits::expect_long_work().await;
     }
-    let ((status, mut body, missing), revision) = store.write_with_revision(run).await?;
+    let ((status, mut body, missing), revision) = store.write_with_revision(request, run).await?;
     let results = body["Results"].as_array_mut().into_iter().flatten();
     let existing = results
         .enumerate()
@@ -228,7 +229,7 @@ impl Transaction<'_> {
             "delete-tree" => self.permissions.require_tree(name)?,
             _ => self.permissions.require_write(Resource::Key, name)?,
         }
-        let layout = store.kv(self.region);
+        let layout = kv_layout(store, self.region);
         let key = layout.key(name);
         let mut put = |mode| {
             put_entry(

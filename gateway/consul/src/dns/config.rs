@@ -30,7 +30,7 @@ pub struct ZoneConfig {
     /// Forwards queries for other domains.
     pub recursion: bool,
     /// Selects the token of DNS queries.
-    pub acl: Arc<AclConfig>,
+    pub(crate) acl: Arc<AclConfig>,
 }
 
 impl ZoneConfig {

@@ -63,11 +63,6 @@ pub struct TlsPort {
     pub tls: Arc<ReloadableServer>,
 }
 
-/// A running DNS server.
-pub struct DnsServer {
-    address: Option<SocketAddr>,
-}
-
 impl DnsPorts {
     /// Binds TCP, and one UDP socket per CPU.
     pub fn open(address: SocketAddr) -> std::io::Result<Self> {
@@ -76,6 +71,11 @@ impl DnsPorts {
         (0..retries)
             .find_map(|_| Self::bind(address).ok())
             .map_or_else(|| Self::bind(address), Ok)
+    }
+
+    /// The bound address.
+    pub fn address(&self) -> std::io::Result<SocketAddr> {
+        self.tcp.local_addr()
     }
 
     fn bind(address: SocketAddr) -> std::io::Result<Self> {
@@ -108,50 +108,38 @@ struct Shared {
     server: Server,
 }
 
-impl DnsServer {
-    /// Serves a zone until `tasks` is stopped.
-    pub fn start(
-        ports: Option<DnsPorts>,
-        tls_port: Option<TlsPort>,
-        zone: Zone,
-        resolvers: Option<Resolvers>,
-        limiter: &Arc<Limiter>,
-        tasks: &TaskGroup,
-    ) -> std::io::Result<Self> {
-        let address = ports
-            .as_ref()
-            .map(|ports| ports.tcp.local_addr())
-            .transpose()?;
-        let shared = Arc::new(Shared {
-            limiter: Arc::clone(limiter),
-            rate: RateLimit::new(limiter.config().dns_responses_per_second),
-            zone,
-            resolvers,
-            server: Server::new("dns", tasks),
-        });
-        if let Some(ports) = ports {
-            // Source addresses can be forged, so all datagrams together count as one client of the CPU.
-            let account = limiter.account(Ipv4Addr::UNSPECIFIED.into());
-            for socket in ports.udp {
-                let serving =
-                    serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
-                shared
-                    .server
-                    .tasks()
-                    .spawn_until_stopped("udp", account.meter(serving));
-            }
-            serve_tcp(&shared, TcpListener::from_std(ports.tcp)?, None);
+/// Serves a zone until `tasks` is stopped.
+pub fn serve(
+    ports: Option<DnsPorts>,
+    tls_port: Option<TlsPort>,
+    zone: Zone,
+    resolvers: Option<Resolvers>,
+    limiter: &Arc<Limiter>,
+    tasks: &TaskGroup,
+) -> std::io::Result<()> {
+    let shared = Arc::new(Shared {
+        limiter: Arc::clone(limiter),
+        rate: RateLimit::new(limiter.config().dns_responses_per_second),
+        zone,
+        resolvers,
+        server: Server::new("dns", tasks),
+    });
+    if let Some(ports) = ports {
+        // Source addresses can be forged, so all datagrams together count as one client of the CPU.
+        let account = limiter.account(Ipv4Addr::UNSPECIFIED.into());
+        for socket in ports.udp {
+            let serving = serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
+            shared
+                .server
+                .tasks()
+                .spawn_until_stopped("udp", account.meter(serving));
         }
-        if let Some(port) = tls_port {
-            serve_tcp(&shared, port.listener, Some(port.tls));
-        }
-        Ok(Self { address })
+        serve_tcp(&shared, TcpListener::from_std(ports.tcp)?, None);
     }
-
-    /// Returns the address of the plaintext port.
-    pub fn address(&self) -> Option<SocketAddr> {
-        self.address
+    if let Some(port) = tls_port {
+        serve_tcp(&shared, port.listener, Some(port.tls));
     }
+    Ok(())
 }
 
 impl Shared {

@@ -14,7 +14,7 @@ use hickory_proto::{
         rdata::{CNAME, NS, PTR},
     },
 };
-use meridian_runtime::telemetry::requests;
+use meridian_runtime::telemetry::requests::{self, ProtocolStats};
 
 use super::{
     config::ZoneConfig,
@@ -29,8 +29,11 @@ use crate::{
     metrics,
     model::Node,
     query::ResolveError,
+    records::Records,
     regions::Regions,
 };
+
+static REQUESTS: ProtocolStats = ProtocolStats::new("dns");
 
 /// Limits chains of CNAMEs within the zone, which may form a loop.
 const CNAME_DEPTH_MAX: u8 = 4;
@@ -191,7 +194,10 @@ impl Zone {
     fn authorizer(&self, token: Option<&str>) -> Option<Authorizer> {
         let acl = &self.config.acl;
         let token = token.or(acl.dns_token.as_deref());
-        (self.ready)().then(|| self.catalog.read(|index| index.acls.resolve(acl, token)))?
+        (self.ready)().then(|| {
+            self.catalog
+                .read(|index| Records::of(index).acls.resolve(acl, token))
+        })?
     }
 
     fn reverse(&self, owner: &Name, address: IpAddr) -> Reply {
@@ -399,7 +405,13 @@ impl Lookup<'_> {
         let Some(authorizer) = zone.authorizer(query.token()) else {
             return Some(Reply::new(ResponseCode::ServFail));
         };
-        let result = lookup::execute(&zone.catalog, &zone.regions, &authorizer, &query, options);
+        let result = lookup::execute(
+            &zone.catalog,
+            &zone.regions,
+            &|service| authorizer.may_read(service),
+            &query,
+            options,
+        );
         let ttl = query.prepared.definition.dns_ttl().unwrap_or(None);
         let ttl = ttl.unwrap_or_else(|| zone.config.ttls.service(&query.service().service));
         let mut reply = self.instances(&Vec::from_iter(&result.instances), ttl)?;
@@ -541,9 +553,7 @@ fn record_response(kind: &'static str, code: ResponseCode, started: Instant) {
         ResponseCode::Refused => ("refused", ClientError),
         _ => ("other", ClientError),
     };
-    requests::DNS
-        .start(kind, Some(started))
-        .finish(code, outcome);
+    REQUESTS.start(kind, Some(started)).finish(code, outcome);
 }
 
 #[cfg(test)]

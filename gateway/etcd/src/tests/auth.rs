@@ -1,8 +1,8 @@
 //! Watches and tokens while authentication is enabled. `FaultyHome` simulates the users.
 
-use meridian_engine::Frontend as _;
 use meridian_engine::{Epoch, EpochBase, Mode};
 use meridian_etcd_api::{EtcdError, etcdserverpb::PutRequest};
+use meridian_frontend::Frontend as _;
 use tonic::Code;
 
 use super::{

@@ -1,6 +1,6 @@
 //! The JSON API and the health endpoints, over raw sockets.
 
-use meridian_engine::Frontend as _;
+use meridian_frontend::Frontend as _;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

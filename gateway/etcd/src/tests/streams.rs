@@ -1,6 +1,5 @@
 //! Watches, keepalives, health.
 
-use meridian_engine::Frontend as _;
 use meridian_engine::Mode;
 use meridian_etcd_api::{
     EtcdError,
@@ -10,6 +9,7 @@ use meridian_etcd_api::{
         watch_client::WatchClient, watch_request::RequestUnion,
     },
 };
+use meridian_frontend::Frontend as _;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

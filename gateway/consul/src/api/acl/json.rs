@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     acl::{AclEntry, Kind},
     model::to_json,
+    records::Records,
     store::Store,
 };
 
@@ -60,7 +61,7 @@ pub(super) fn render(
         let find = |id: &String| {
             store
                 .catalog
-                .read(|index| index.acls.get(kind, id).cloned())
+                .read(|index| Records::of(index).acls.get(kind, id).cloned())
         };
         let links = ids
             .iter()

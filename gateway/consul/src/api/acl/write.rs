@@ -19,14 +19,15 @@ use super::{
 use crate::{
     acl::{self, AclConfig, AclEntry, AclRecord, Kind, MANAGEMENT_ID, Resource},
     api::{request::ApiRequest, response::Response},
-    catalog::Topic,
     decode::Mode,
     draft::Draft,
-    error::{Result, api_error, ensure},
+    error::{Background, Result, api_error, ensure},
     go, keys,
     model::{Indexes, is_uuid, or_default, random_uuid, to_json},
     policy,
+    records::Records,
     store::Store,
+    topics,
 };
 
 /// Ids with this prefix are built in.
@@ -254,7 +255,7 @@ pub(in crate::api) async fn clone_token(request: &ApiRequest) -> Result<Response
     let id = random_uuid();
     catch_up(request).await?;
     let source = request.store.catalog.read(|index| {
-        index
+        Records::of(index)
             .acls
             .get(Kind::Token, &request.name.to_lowercase())
             .cloned()
@@ -325,7 +326,7 @@ pub(in crate::api) async fn delete(request: &ApiRequest, kind: Kind) -> Result<R
         );
         Ok(Response::json(&true))
     };
-    request.store.write(plan).await
+    request.store.write(request, plan).await
 }
 
 /// Deletes the shared settings. Gateways whose configuration enables ACLs store theirs again.
@@ -335,17 +336,17 @@ pub(in crate::api) async fn delete_settings(request: &ApiRequest) -> Result<Resp
         .permissions()
         .require_everywhere(Resource::Acl, "")?;
     let plan = |draft: &mut Draft| Ok(Response::json(&draft.delete(&keys::acl(&["settings"]))));
-    request.store.write(plan).await
+    request.store.write(request, plan).await
 }
 
 /// Keeps the settings at the home at least as strict as this gateway's, so that no other gateway serves without them.
 pub(crate) async fn record_settings(store: Arc<Store>, config: Arc<AclConfig>) {
     let key = keys::acl(&["settings"]);
-    let waiter = store.catalog.waiter([Topic::Permissions]);
+    let waiter = store.catalog.waiter([topics::permissions()]);
     let mut has_warned = false;
     loop {
         let (wanted, recorded, is_bootstrapped) = store.catalog.read(|index| {
-            let acls = &index.acls;
+            let acls = &Records::of(index).acls;
             (
                 config.settings.map(|own| own.tighten(acls.recorded)),
                 acls.recorded,
@@ -368,7 +369,7 @@ pub(crate) async fn record_settings(store: Arc<Store>, config: Arc<AclConfig>) {
             }
             Ok(())
         };
-        if let Err(error) = store.write(plan).await
+        if let Err(error) = store.write(&Background, plan).await
             && !has_warned
             && error.status != http::StatusCode::SERVICE_UNAVAILABLE
         {
@@ -407,7 +408,7 @@ async fn save(
     let plan = |draft: &mut Draft| {
         if kind == Kind::Token {
             for expired in store.catalog.read(|index| {
-                index
+                Records::of(index)
                     .acls
                     .expired()
                     .take(SWEEP_MAX)
@@ -428,9 +429,16 @@ async fn save(
         let reserved = draft
             .get_json::<String>(&reservation)
             .filter(|owner| draft.exists(&keys::acl(&[kind.as_str(), owner])));
-        let indexed = store
-            .catalog
-            .read(|index| Some(index.acls.named(kind, &record.name)?.record.id.clone()));
+        let indexed = store.catalog.read(|index| {
+            Some(
+                Records::of(index)
+                    .acls
+                    .named(kind, &record.name)?
+                    .record
+                    .id
+                    .clone(),
+            )
+        });
         if reserved.iter().chain(&indexed).any(|owner| owner != id) {
             ensure!(
                 kind != Kind::Token,
@@ -452,7 +460,7 @@ async fn save(
         draft.put_leased(key.clone(), to_json(&record), LeaseId::NONE);
         Ok((record, stored.map(|stored| stored.indexes.create)))
     };
-    let ((record, created), modify) = store.write_with_revision(plan).await?;
+    let ((record, created), modify) = store.write_with_revision(request, plan).await?;
     let indexes = Indexes {
         create: created.unwrap_or(modify),
         modify,
@@ -491,9 +499,12 @@ fn resolve(request: &ApiRequest, kind: Kind, links: &[Link]) -> Result<Vec<Strin
     for Link { id, name } in links {
         let found = request.store.catalog.read(|index| {
             if id.is_empty() {
-                index.acls.named(kind, name).cloned()
+                Records::of(index).acls.named(kind, name).cloned()
             } else {
-                index.acls.get(kind, &id.to_lowercase()).cloned()
+                Records::of(index)
+                    .acls
+                    .get(kind, &id.to_lowercase())
+                    .cloned()
             }
         });
         let (field, value) = if id.is_empty() {

@@ -34,7 +34,7 @@ fn udp(name: &str, kind: RecordType) -> Question<'_> {
 }
 
 fn fixture() -> Fixture {
-    let fixture = Fixture::new();
+    let fixture = crate::records::tests::fixture();
     fixture.register(web("us", "n1", "10.0.0.1"));
     fixture.register(TestInstance {
         tags: &["v2", "Prod"],
@@ -233,7 +233,7 @@ fn srv_records_include_the_addresses_of_their_targets() {
 
 #[test]
 fn large_node_metadata_does_not_displace_answers() {
-    let fixture = Fixture::new();
+    let fixture = crate::records::tests::fixture();
     fixture.register(web("us", "n1", "10.0.0.1"));
     let meta: serde_json::Map<_, _> = (0..20)
         .map(|n| (format!("key-{n}"), json!("x".repeat(100))))
@@ -422,7 +422,7 @@ fn stale_region_sets_an_extended_error() {
 
 #[test]
 fn replies_fit_the_clients_size_limit() {
-    let fixture = Fixture::new();
+    let fixture = crate::records::tests::fixture();
     for at in 0..200u8 {
         fixture.register(web("us", &format!("node-{at}"), &format!("10.0.1.{at}")));
     }
@@ -483,7 +483,7 @@ fn replies_fit_the_clients_size_limit() {
 
 #[test]
 fn services_are_shuffled() {
-    let fixture = Fixture::new();
+    let fixture = crate::records::tests::fixture();
     for at in 0..4 {
         fixture.register(web("us", &format!("n{at}"), &format!("10.0.0.{at}")));
     }
@@ -579,7 +579,7 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), valid_header: bool) {
-        let fixture = Fixture::new();
+        let fixture = crate::records::tests::fixture();
         let zone = zone(&fixture);
         if valid_header && bytes.len() > 12 {
             bytes[2..12].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);

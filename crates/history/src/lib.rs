@@ -1,0 +1,40 @@
+//! Browsing and editing keys, their history, and undo (decision 0031).
+//!
+//! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator. It reads past revisions from a list of [`Past`]
+//! sources, and shows them under the names of a [`Space`]: etcd's keys, or those of another protocol.
+//! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
+
+mod edit;
+mod etcd;
+mod job;
+mod look;
+mod owners;
+mod past;
+mod point;
+pub mod protocol;
+mod space;
+mod undo;
+
+pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded};
+pub use job::Job;
+pub use meridian_runtime::audit::Author;
+pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
+pub use point::Point;
+pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
+
+/// Answers a request. Returns its last line, which the caller sends.
+pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {
+    match command {
+        protocol::Command::List { after } => look::list(job, after).await,
+        protocol::Command::History { since, until } => {
+            look::history(job, since.as_deref(), until.as_deref()).await
+        }
+        protocol::Command::Undo(request) => undo::run(job, request).await,
+        protocol::Command::Get => edit::get(job).await,
+        protocol::Command::Write(request) => edit::write(job, request).await,
+        protocol::Command::Owners => owners::list(job).await,
+        protocol::Command::Catalog(_) => Err(Error::Other(
+            "names: only services have a catalog".to_owned(),
+        )),
+    }
+}

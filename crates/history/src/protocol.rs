@@ -1,0 +1,299 @@
+//! The body of `POST /keys` on the admin port, and the JSON lines of its response.
+//!
+//! In both directions, keys are in the form of [`meridian_runtime::escape`]. All other text from clients is escaped too.
+
+use meridian_runtime::audit::Author;
+use serde::{Deserialize, Serialize};
+
+/// The route.
+pub const PATH: &str = "/keys";
+
+/// Only this much of a value is sent.
+pub const SHOWN_BYTES_MAX: usize = 256 << 10;
+
+/// An operator's request.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HistoryRequest {
+    /// What to do.
+    pub command: Command,
+    /// What `key` names.
+    pub names: Names,
+    /// The datacenter of the names, if they have one and it is not the node's region.
+    pub datacenter: Option<String>,
+    /// A key or a prefix.
+    pub key: String,
+    /// Whether `key` is a prefix.
+    pub prefix: bool,
+    /// Whether to send values.
+    pub values: bool,
+    /// Whether to include Meridian's own keys.
+    pub reserved: bool,
+    /// How many keys or changes to send at most; 1,000 by default.
+    pub limit: Option<usize>,
+    /// The etcd user to act as, and its password.
+    pub login: Option<(String, String)>,
+}
+
+/// The kinds of names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Names {
+    /// etcd keys.
+    #[default]
+    Etcd,
+    /// The catalog's service instances, as `REGION/NODE/ID`.
+    Services,
+    /// Those of the protocol with this name, in lowercase.
+    #[serde(untagged)]
+    Protocol(String),
+}
+
+/// How the commands and the page present the names of a protocol.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Presentation {
+    /// The plural, such as "etcd keys".
+    pub label: &'static str,
+    /// The help text of the flag that selects them.
+    pub help: &'static str,
+    /// The prefix of all names.
+    pub root: &'static str,
+    /// Whether each datacenter has its own.
+    pub has_datacenters: bool,
+    /// Whether several clients can hold one lock.
+    pub has_shared_locks: bool,
+    /// What an operator should know before creating one.
+    pub creation_note: Option<&'static str>,
+}
+
+/// The operations. A point in the past is a revision, a time or a duration before now.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum Command {
+    /// Lists the keys and folders directly under the prefix.
+    List {
+        /// The last name of the previous page.
+        after: String,
+    },
+    /// Lists changes.
+    History {
+        /// The first point.
+        since: Option<String>,
+        /// The last point.
+        until: Option<String>,
+    },
+    /// Plans or makes an undo.
+    Undo(Undo),
+    /// Reads one key, in order to show or change it.
+    Get,
+    /// Creates, changes or deletes one key.
+    Write(Write),
+    /// Lists the leases or sessions that own keys under the prefix, and the locks there.
+    Owners,
+    /// Reads the catalog. `names` must be [`Names::Services`], and `key` is the name of a service or a query.
+    Catalog(CatalogView),
+}
+
+/// What to read from the catalog.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CatalogView {
+    /// The services and prepared queries whose names start with `key`.
+    Summary,
+    /// The instances of one service in all regions.
+    Service,
+    /// What a prepared query returns in each region.
+    Query,
+}
+
+/// A change of one key, which fails if the key is no longer as the operator has seen it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Write {
+    /// From [`Line::Current`]. `None` if the key must not exist.
+    pub version: Option<String>,
+    /// The new value. `None` deletes the key.
+    pub content: Option<Content>,
+}
+
+/// A whole value as text that a person can edit.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Content {
+    /// The text.
+    pub text: String,
+    /// Whether each line is escaped like a key, because the value has bytes that an editor would hide or change.
+    pub escaped: bool,
+}
+
+/// An instance of a service.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the other names are enough")]
+pub struct Instance {
+    pub region: String,
+    pub node: String,
+    pub id: String,
+    /// With the port.
+    pub address: String,
+    pub status: String,
+    /// The names of the first checks that do not pass.
+    pub failing: Vec<String>,
+}
+
+/// How many instances of a service in one region have each status.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names are enough")]
+pub struct Health {
+    pub passing: usize,
+    pub warning: usize,
+    pub critical: usize,
+}
+
+impl Default for Command {
+    fn default() -> Self {
+        Self::List {
+            after: String::new(),
+        }
+    }
+}
+
+/// What to undo. Exactly one of `to` and `revisions` must be set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Undo {
+    /// The point to return to.
+    pub to: Option<String>,
+    /// The revisions to revert, such as `7,10-12`.
+    pub revisions: Option<String>,
+    /// Whether to include keys that have a lease or a lock.
+    pub leased: bool,
+    /// The plan to carry out. Without it, nothing is written.
+    pub confirm: Option<Plan>,
+}
+
+/// Identifies the changes that an undo would make.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The revision that was current. A key that has changed since is left alone.
+    pub at: i64,
+    /// The revision to return to, if there is one.
+    pub to: Option<i64>,
+    /// A hash of the changes.
+    pub digest: String,
+}
+
+/// A value, or only its size.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Value {
+    /// Its size in bytes.
+    pub size: usize,
+    /// Its start, if values were requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// Whether it is not UTF-8.
+    pub binary: bool,
+    /// Its lease, flags, lock or ACL.
+    pub label: String,
+}
+
+/// A change of one key, past or planned.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names are enough")]
+pub struct KeyChange {
+    pub revision: Option<i64>,
+    /// In RFC 3339 format.
+    pub time: Option<String>,
+    /// `put` or `delete`.
+    pub operation: String,
+    pub key: String,
+    pub author: Option<Author>,
+    pub before: Option<Value>,
+    pub after: Option<Value>,
+}
+
+/// One line of a response. The last one is `End`, `Planned`, `Done` or `Failed`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "line", rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Line {
+    /// A key with its value, or a folder with the number of keys in it.
+    Key {
+        key: String,
+        count: u64,
+        value: Option<Value>,
+    },
+    Change(Box<KeyChange>),
+    /// The key that was asked for, if it exists. It has `content` if values were requested and it is small enough.
+    Current {
+        version: String,
+        value: Value,
+        content: Option<Content>,
+    },
+    /// A lease or a session, with the first of its `count` keys. `ttl` has the remaining and the granted seconds.
+    Owner {
+        owner: String,
+        ttl: Option<(i64, i64)>,
+        keys: Vec<String>,
+        count: usize,
+    },
+    /// A lock or an election. `key` is the holder's, which `author` has created at `time`.
+    Lock {
+        name: String,
+        key: String,
+        owner: String,
+        author: Option<Author>,
+        time: Option<String>,
+        waiting: usize,
+    },
+    /// A service with its health in each region that has it.
+    Service {
+        name: String,
+        regions: Vec<(String, Health)>,
+    },
+    /// A prepared query. The name of a `template` is a prefix.
+    Query {
+        name: String,
+        template: bool,
+    },
+    Instance(Instance),
+    /// What a query returns to the clients in `region`: the first of `count` instances, or an error.
+    Answer {
+        region: String,
+        instances: Vec<Instance>,
+        count: usize,
+        error: Option<String>,
+    },
+    /// A key that an undo leaves as it is.
+    Skipped {
+        key: String,
+        reason: String,
+    },
+    Note {
+        text: String,
+    },
+    Progress {
+        done: usize,
+        total: usize,
+    },
+    /// The end of a list or a history, which omits some entries if `more` is set.
+    End {
+        more: bool,
+    },
+    /// What an undo would do. `time` is that of the revision to return to.
+    Planned {
+        plan: Plan,
+        time: Option<String>,
+        puts: usize,
+        deletes: usize,
+        skipped: usize,
+    },
+    /// What an undo or a write has done, and the revisions with which it did so, if they are known.
+    Done {
+        changed: usize,
+        skipped: usize,
+        revisions: Option<String>,
+    },
+    Failed {
+        why: String,
+    },
+}

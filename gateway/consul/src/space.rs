@@ -1,0 +1,133 @@
+//! The KV entries under the names that clients use, for history, undo and the status page.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use meridian_history::{Edit, Error, Item, Ownership, Selection, Space, Written, write_guarded};
+use meridian_home::cluster::Cluster;
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
+
+use crate::{
+    catalog::Catalog,
+    kv::{Entry, KvLayout},
+    records::Records,
+};
+
+/// The KV entries that one datacenter sees.
+pub(crate) struct ConsulKeys<'a> {
+    pub(crate) layout: KvLayout,
+    pub(crate) catalog: &'a Catalog,
+}
+
+#[async_trait]
+impl Space for ConsulKeys<'_> {
+    fn ranges(&self, Selection { name, is_prefix }: &Selection) -> Vec<KeyRange> {
+        // A common prefix can end within a character.
+        let name = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        if *is_prefix {
+            self.layout
+                .ranges(name)
+                .iter()
+                .map(|prefix| KeyRange::prefix(prefix))
+                .collect()
+        } else {
+            vec![KeyRange::single(&self.layout.key(name))]
+        }
+    }
+
+    fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
+        let name = str::from_utf8(self.layout.name(record.key())?).ok()?;
+        let item = Item::of(record);
+        let Entry {
+            flags,
+            session,
+            value,
+            ..
+        } = Entry::decode(&item.value);
+        let labels = [
+            (flags != 0).then(|| format!("flags {flags}")),
+            (!session.is_empty()).then(|| "locked".to_owned()),
+            item.is_owned.then(|| item.label.clone()),
+        ];
+        let item = Item {
+            value: item.value.slice(item.value.len() - value.len()..),
+            attributes: flags.to_be_bytes().to_vec().into(),
+            label: labels.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            is_owned: item.is_owned || !session.is_empty(),
+            stored: item.value.clone(),
+            ..item.clone()
+        };
+        (self.layout.key(name) == record.key()).then(|| (name.into(), item))
+    }
+
+    fn ownership(&self, name: &[u8], item: &Item) -> Option<Ownership> {
+        let id = Entry::decode(&item.stored).session;
+        let session = self
+            .catalog
+            .read(|index| Records::of(index).session(id).cloned())?;
+        let record = &session.record;
+        Some(Ownership {
+            owner: format!(
+                "session {id} of {}/{} {}",
+                session.region, record.node, record.name
+            )
+            .trim_end()
+            .to_owned(),
+            // Consul lets a session outlive its TTL, so the time of its lease would mislead.
+            lease: LeaseId::NONE,
+            lock: Some((name.to_vec(), 0)),
+            since: Revision::ZERO,
+        })
+    }
+
+    fn with_value(&self, name: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
+        let before = before.cloned().unwrap_or_default();
+        if str::from_utf8(name).is_err() || name.starts_with(b"/") {
+            return Err(Error::Other(
+                "the name of a Consul key must be UTF-8, without a leading slash".to_owned(),
+            ));
+        } else if !before.lease.is_none() {
+            return Err(Error::Other(
+                "an etcd client has put this key on a lease. Edit it as an etcd key".to_owned(),
+            ));
+        }
+        let stored = Entry {
+            value: &value,
+            ..Entry::decode(&before.stored)
+        }
+        .encode()
+        .into();
+        Ok(Item {
+            value,
+            stored,
+            ..before
+        })
+    }
+
+    /// An entry keeps the lock that it has now.
+    async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
+        let target = |edit: &Edit| {
+            let content = edit.after.as_ref().map(|after| {
+                let old = Entry::decode(&after.stored);
+                let current = edit
+                    .before
+                    .as_ref()
+                    .map(|before| Entry::decode(&before.stored));
+                let lock = current.unwrap_or(Entry { session: "", ..old });
+                (
+                    Entry {
+                        flags: old.flags,
+                        value: old.value,
+                        ..lock
+                    }
+                    .encode(),
+                    LeaseId::NONE,
+                )
+            });
+            (
+                self.layout.key(&String::from_utf8_lossy(&edit.name)),
+                content,
+            )
+        };
+        write_guarded(cluster, edits, &target).await
+    }
+}

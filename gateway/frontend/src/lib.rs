@@ -1,0 +1,179 @@
+//! What a client protocol supplies, and what it gets from the node (decision 0047).
+//!
+//! A protocol is a crate that implements [`Protocol`], and one line in the list in `app/node/src/protocols.rs`.
+
+pub mod command;
+pub mod example;
+pub mod login;
+pub mod port;
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use meridian_catalog::{CatalogHandle, CatalogSetup};
+use meridian_conf::{Conf, Login, ProtocolTable};
+use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
+use meridian_history::{Author, Claim, Space, protocol::Presentation};
+use meridian_keyspace::{KeyRange, KeyScope};
+use meridian_runtime::{
+    TaskGroup,
+    accept::Server,
+    limits::Limiter,
+    telemetry::{Metric, Metrics},
+};
+
+use crate::{command::Command, example::Example};
+
+/// A client protocol. The defaults suit one that stores each value under its table's prefix and the value's name.
+pub trait Protocol: Sync {
+    /// Its name in texts. In lowercase, it names its table, its flags and its part of the status.
+    fn name(&self) -> &'static str;
+
+    /// Its settings. `None` for etcd, whose port every machine of an installation has.
+    fn table(&self) -> Option<&'static ProtocolTable>;
+
+    /// Binds its ports. Returns `None` if the node does not serve it.
+    fn open(&self, conf: &Conf) -> Result<Option<Opened>>;
+
+    /// Returns the problems of its settings on a node that may read `scope`. The node itself checks the certificates of
+    /// the main port, and the password file.
+    fn check(&self, _conf: &Conf, _scope: &KeyScope) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Its metrics, apart from those of all requests.
+    fn metrics(&self) -> &'static [Metric] {
+        &[]
+    }
+
+    /// Returns the etcd keys of the names that start with `name`, which has no leading slash. It is also called on nodes
+    /// that do not serve the protocol.
+    fn quota_ranges(&self, _conf: &Conf, name: &str) -> Vec<(KeyRange, Content)> {
+        let range =
+            |table: &ProtocolTable| KeyRange::prefix([table.prefix, name].concat().as_bytes());
+        Vec::from_iter(self.table().map(|table| (range(table), Content::Keys)))
+    }
+
+    /// Returns a prefix that needs local reads too if `prefix` has them.
+    fn local_reads_need(&self, _prefix: &str) -> Option<String> {
+        None
+    }
+
+    /// How `history`, `undo` and the page present its names.
+    fn presentation(&self) -> Presentation {
+        Presentation {
+            label: self.name(),
+            help: "Use the names of this protocol",
+            ..Presentation::default()
+        }
+    }
+
+    /// Decides whether an operator may write an etcd key, if it has data of this protocol.
+    fn claim(&self, _conf: &Conf, _engine: &Engine, _key: &[u8]) -> Option<Claim> {
+        None
+    }
+
+    /// Its subcommand of `meridian import`.
+    fn import(&self) -> Option<Command> {
+        None
+    }
+
+    /// Its subcommand of `meridian generate`.
+    fn generate(&self) -> Option<Command> {
+        None
+    }
+
+    /// How `meridian dev` runs it.
+    fn example(&self) -> Option<Example> {
+        None
+    }
+}
+
+/// A frontend whose ports are bound.
+pub struct Opened {
+    /// The index of the keyspace that the engine must maintain for it.
+    pub derived: Option<Arc<dyn DerivedState>>,
+    /// The catalog that it needs. The node starts that of the first protocol that has one.
+    pub catalog: Option<CatalogSetup>,
+    /// The etcd login that it reads and writes with. The engine uses that of the last protocol that has one.
+    pub login: Option<Login>,
+    /// The URLs that the region's other gateways list for this one.
+    pub advertise: Option<Vec<String>>,
+    /// Starts it.
+    pub start: Start,
+}
+
+type Start = Box<dyn FnOnce(&Shared<'_>) -> Result<Arc<dyn Frontend>> + Send>;
+
+impl Opened {
+    /// Describes a frontend that needs nothing more before its `start`.
+    pub fn new<F: Frontend>(start: impl FnOnce(&Shared<'_>) -> Result<F> + Send + 'static) -> Self {
+        Self {
+            derived: None,
+            catalog: None,
+            login: None,
+            advertise: None,
+            start: Box::new(|shared| Ok(Arc::new(start(shared)?))),
+        }
+    }
+}
+
+/// What all frontends of a node share.
+pub struct Shared<'a> {
+    /// The replica and the connection to the home.
+    pub engine: &'a Arc<Engine>,
+    /// The limits on clients.
+    pub limiter: &'a Arc<Limiter>,
+    /// The catalog, if any protocol needs one.
+    pub catalog: Option<&'a CatalogHandle>,
+    /// Lists the region's other gateways.
+    pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
+    /// The node's metrics, for a port that serves them.
+    pub metrics: Option<&'a Metrics>,
+    /// The parent of the frontends' tasks.
+    pub tasks: &'a TaskGroup,
+}
+
+/// A gateway in the member list.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// Its node name, from which its member id is derived.
+    pub name: String,
+    /// Its client URLs.
+    pub urls: Vec<String>,
+}
+
+/// A running frontend.
+pub trait Frontend: Send + Sync + 'static {
+    /// Returns the current status. It does not block, and works after the frontend has stopped.
+    fn status(&self) -> FrontendStatus;
+
+    /// Returns the server that owns the frontend's connections and tasks. Draining it stops the frontend.
+    fn server(&self) -> &Server;
+
+    /// Returns its names and values for an operator, unless they are just the keys under its table's prefix.
+    fn space(&self, _request: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
+        None
+    }
+}
+
+/// Who browses, edits or undoes.
+pub struct SpaceRequest<'a> {
+    /// The datacenter of the names, in lowercase.
+    pub datacenter: &'a str,
+    /// The operator.
+    pub author: &'a Arc<Author>,
+    /// Whether a space that writes with the frontend's login must first let etcd check the operator's.
+    pub checks_login: bool,
+}
+
+/// Returns a problem if the node's certificate excludes one of the `keys` that the frontend in `table` needs.
+pub fn scope_problem(scope: &KeyScope, table: &str, keys: [&[u8]; 2]) -> Option<String> {
+    let missing = keys
+        .into_iter()
+        .find(|key| !scope.contains(key))?
+        .escape_ascii();
+    Some(format!(
+        "link: the certificate is restricted to {scope}, but [{table}] needs more. Issue one that adds --prefix {missing}"
+    ))
+}

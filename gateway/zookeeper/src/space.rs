@@ -1,0 +1,195 @@
+//! The tree under the names that clients use, for history, undo and the status page.
+
+use std::{collections::HashMap, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use meridian_history::{Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
+use meridian_home::cluster::{Cluster, Guard, WriteOp};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
+
+use crate::{
+    frontend::Frontend,
+    history::{NodeChange, PastNode, PastTree, restore},
+};
+
+/// What precedes the sequence number in the locks and elections of ZooKeeper's recipes, Curator and Kazoo.
+const LOCK_NAMES: [&str; 6] = [
+    "-lock-",
+    "-latch-",
+    "__lock__",
+    "__rlock__",
+    "__READ__",
+    "__WRIT__",
+];
+
+/// The nodes of the ZooKeeper tree.
+pub(crate) struct Znodes {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) author: Arc<Author>,
+    /// Whether the operator must have etcd's permission to write the tree.
+    pub(crate) checks_login: bool,
+}
+
+#[async_trait]
+impl Space for Znodes {
+    fn ranges(&self, _: &Selection) -> Vec<KeyRange> {
+        vec![KeyRange::prefix(self.frontend.state.prefix.as_bytes())]
+    }
+
+    /// A prefix is a node and all its descendants.
+    fn selects(&self, Selection { name, is_prefix }: &Selection, path: &[u8]) -> bool {
+        let rest = path.strip_prefix(name.strip_suffix(b"/").unwrap_or(name));
+        path == name || (*is_prefix && matches!(rest, Some([] | [b'/', ..])))
+    }
+
+    fn item(&self, _: &Record) -> Option<(Vec<u8>, Item)> {
+        None
+    }
+
+    fn needs_all_keys(&self) -> bool {
+        true
+    }
+
+    fn items(
+        &self,
+        revision: Revision,
+        records: Vec<Record>,
+        visit: &mut dyn FnMut(Vec<u8>, Item),
+    ) {
+        let tree = PastTree::new(&self.frontend.state.prefix, revision, records);
+        tree.nodes()
+            .for_each(|(path, node)| visit(path.into(), node_item(&node)));
+    }
+
+    fn decoder(&self, revision: Revision, records: Vec<Record>) -> Decoder<'_> {
+        let mut tree = PastTree::new(&self.frontend.state.prefix, revision, records);
+        let mut nodes: HashMap<_, _> = tree.nodes().collect();
+        Box::new(move |change| {
+            let edits = tree
+                .apply(change)
+                .into_iter()
+                .filter_map(|(path, node, author)| {
+                    let after = node.as_ref().map(node_item);
+                    let before = match node {
+                        Some(node) => nodes.insert(path.clone(), node),
+                        None => Some(nodes.remove(&path)?),
+                    };
+                    Some((
+                        Edit {
+                            name: path.into(),
+                            before: before.as_ref().map(node_item),
+                            after,
+                        },
+                        author,
+                    ))
+                });
+            edits.collect()
+        })
+    }
+
+    fn ownership(&self, path: &[u8], item: &Item) -> Option<Ownership> {
+        let session = past_node(item)?.session()?;
+        let (parent, name) = str::from_utf8(path).ok()?.rsplit_once('/')?;
+        let sequence = name
+            .split_at_checked(name.len().saturating_sub(10))
+            .and_then(|(start, digits)| {
+                let is_lock = LOCK_NAMES
+                    .iter()
+                    .any(|name| format!("-{start}").ends_with(name));
+                digits.parse::<i64>().ok().filter(|_| is_lock)
+            });
+        Some(Ownership {
+            owner: format!("session {session:#x}"),
+            lease: LeaseId::NONE,
+            lock: sequence.map(|number| (format!("{parent}/").into(), number)),
+            since: Revision::ZERO,
+        })
+    }
+
+    fn with_value(&self, path: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
+        let node = str::from_utf8(path)
+            .ok()
+            .and_then(|path| PastNode::with_data(path, before.and_then(past_node), value));
+        let invalid =
+            || Error::Other("the name is not a ZooKeeper path, such as /app/config".to_owned());
+        Ok(node_item(&node.ok_or_else(invalid)?))
+    }
+
+    fn refusal(&self, edit: &Edit) -> Option<&'static str> {
+        if edit.name == b"/zookeeper" || edit.name == b"/zookeeper/config" {
+            return Some("belongs to ZooKeeper itself");
+        }
+        let is_ephemeral = edit
+            .before
+            .iter()
+            .chain(&edit.after)
+            .any(|item| item.is_owned);
+        is_ephemeral.then_some("is ephemeral, so only its session can change it")
+    }
+
+    async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
+        // The frontend writes with its own login. etcd checks the operator's in a branch that cannot run.
+        if self.checks_login {
+            let key = self.frontend.state.prefix.as_bytes().to_vec();
+            let end = prefix_end(&key).unwrap_or_default().into();
+            let never = Guard::ModifiedAt {
+                key: key.clone().into(),
+                revision: Revision::new(-1),
+            };
+            cluster
+                .transact(
+                    &[never],
+                    &[WriteOp::DeleteRange {
+                        key: key.into(),
+                        end,
+                    }],
+                )
+                .await?;
+        }
+        let changes: Vec<_> = edits
+            .iter()
+            .map(|edit| NodeChange {
+                path: String::from_utf8_lossy(&edit.name).into_owned(),
+                before: edit.before.as_ref().and_then(past_node),
+                after: edit.after.as_ref().and_then(past_node),
+            })
+            .collect();
+        let (done, revisions) = restore(&self.frontend.writer, &changes, &self.author)
+            .await
+            .map_err(Error::Other)?;
+        let reason = "changed meanwhile, or its parent is missing, or it still has children";
+        let failed = done.into_iter().enumerate().filter(|(_, is_done)| !is_done);
+        Ok(Written {
+            failure: None,
+            revisions,
+            skipped: failed
+                .map(|(index, _)| (index, reason.to_owned()))
+                .collect(),
+        })
+    }
+}
+
+fn past_node(item: &Item) -> Option<PastNode> {
+    PastNode::from_parts(item.stored.clone(), item.value.clone())
+}
+
+fn node_item(node: &PastNode) -> Item {
+    let owner = if node.is_ephemeral() {
+        "ephemeral "
+    } else {
+        ""
+    };
+    Item {
+        value: node.data(),
+        attributes: node.acl(),
+        label: format!("{owner}{}", node.describe_acl())
+            .trim_end()
+            .to_owned(),
+        is_owned: node.is_ephemeral(),
+        lease: LeaseId::NONE,
+        version: node.version(),
+        created: Revision::ZERO,
+        stored: node.metadata(),
+    }
+}
