@@ -15,6 +15,7 @@ use meridian_tests::{
     consul::Consul,
     hostile::{self, Attack, MANAGEMENT_TOKEN, Protocol, Target},
     installation::{Group, HUB_PORT, Installation, Plan, Role},
+    nacos::Nacos,
     tls_proxy::TlsProxies,
     users,
 };
@@ -212,6 +213,14 @@ async fn behave(protocol: Protocol, target: &Target, client: &Client, number: us
                 .log_in_with_password("good", users::PASSWORD)
                 .await?
         }
+        (2, Protocol::Nacos, _) => {
+            let connection = target.connect_nacos().await?;
+            connection.register("good", number as u16).await?;
+            ensure!(
+                connection.ports("good").await?.contains(&(number as u64)),
+                "not registered"
+            );
+        }
         (2, Protocol::Dns, _) => {
             ensure!(target.resolve("hostile-1.node.consul.").await?, "truncated")
         }
@@ -235,6 +244,7 @@ fn etcd_alone(cluster: &Cluster) -> Target {
         consul: None,
         dns: None,
         zookeeper: None,
+        nacos: None,
         join: None,
     }
 }
@@ -262,7 +272,9 @@ impl Deployment {
         let mut installation = Installation::start(&plan).await?;
         let [http, dns, zookeeper] = ports::free()?;
         let consul = format!("[gateway.consul]\nhttp = '{http}'\ndns = '{dns}'\n");
+        let nacos = Nacos::free()?;
         let frontends = match protocol {
+            Protocol::Nacos => consul + &nacos.settings(),
             Protocol::Etcd | Protocol::EtcdLogin | Protocol::Join => String::new(),
             Protocol::Consul | Protocol::Dns => consul,
             Protocol::ConsulAcl => {
@@ -294,6 +306,7 @@ impl Deployment {
             consul: Some(Consul { address: http }),
             dns: Some(dns),
             zookeeper: Some(zookeeper),
+            nacos: Some(nacos),
             join: Some((installation.hubs[0].address, HUB_PORT).into()),
         };
         attacked.write("good", "x").await?;

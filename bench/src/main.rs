@@ -17,6 +17,7 @@ mod load;
 mod measure;
 mod mirror;
 mod moves;
+mod nacos;
 mod query;
 mod relay;
 mod report;
@@ -74,6 +75,8 @@ enum Command {
     Query(query::Options),
     /// Compare the ZooKeeper frontend with ZooKeeper.
     Zookeeper(zookeeper::Options),
+    /// Compare the Nacos frontend with Nacos.
+    Nacos(nacos::Options),
     /// Measure how switchovers and failovers affect clients.
     Move(moves::Options),
     /// Compare synchronous mode and automatic failover with a stretched etcd cluster.
@@ -108,6 +111,7 @@ fn main() -> Result<()> {
         Command::Gateway(_)
         | Command::Query(_)
         | Command::Zookeeper(_)
+        | Command::Nacos(_)
         | Command::Hostile(_)
         | Command::Idle
         | Command::Instructions(_) => Builder::new_current_thread(),
@@ -157,6 +161,7 @@ async fn run(cli: &Cli) -> Result<()> {
             failover::run(options, cli.quick, &launcher()?, report).await?
         }
         Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Nacos(options) => nacos::run(options, cli.quick, &launcher()?, report).await?,
         Command::Idle => idle::run(cli.quick, &launcher()?, report).await?,
         Command::Storm => storm::run(cli.quick, &launcher()?, report).await?,
         Command::Archive(options) => archive::run(options, cli.quick, &launcher()?, report).await?,

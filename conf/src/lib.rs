@@ -42,6 +42,6 @@ pub use protocol::{
 };
 pub use quota::Quota;
 pub use scope::{Scope, is_within};
-pub use section::{Key, Read, Section};
+pub use section::{Key, Read, Section, defaults};
 pub use setting::{Setting, flatten, insert, overrides};
 pub use values::{HIDDEN, Kind, Secret, check_name};

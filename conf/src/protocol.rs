@@ -41,6 +41,8 @@ pub struct ProtocolTable {
     pub doc: &'static str,
     /// The etcd prefix of its data, which the installation's built-in user may read and write.
     pub prefix: &'static str,
+    /// Another such prefix, of data that it shares with other protocols.
+    pub shared_prefix: Option<&'static str>,
     /// A key with another such prefix.
     pub prefix_key: Option<&'static str>,
     /// The key with the address of its [`Port`]. Unless that is a loopback address, an installation gives the port TLS.
@@ -69,6 +71,7 @@ impl ProtocolTable {
             path,
             doc,
             prefix,
+            shared_prefix: None,
             prefix_key: None,
             listen_key: "listen",
             advertise_key: None,

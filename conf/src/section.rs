@@ -150,7 +150,7 @@ pub(crate) fn suggest<'a>(key: &str, known: &'a [String]) -> Option<&'a String> 
 }
 
 /// Returns what `read` produces from an empty table.
-pub(crate) fn defaults<T>(read: impl Read<T>) -> T {
+pub fn defaults<T>(read: impl Read<T>) -> T {
     let value = Reader::default().read(String::new(), "", Table::new(), read);
     value.expect("every key of the table has a valid default")
 }

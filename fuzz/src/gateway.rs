@@ -21,6 +21,7 @@ use meridian_gateway_consul::{
     dns::{Transport, Zone, ZoneConfig},
 };
 use meridian_gateway_etcd::Etcd;
+use meridian_gateway_nacos::{Nacos, wire};
 use meridian_home::{Call, Home};
 use meridian_runtime::{TaskGroup, limits::Limiter};
 use prost::Message;
@@ -44,6 +45,7 @@ const CONFIGURATION: &str = "
 node = { name = 'gateway', region = 'us' }
 home.endpoints = 'http://127.0.0.1:1'
 gateway.etcd.listen = '127.0.0.1:0'
+    gateway.nacos.listen = '127.0.0.1:0'
 gateway.consul = { http = '127.0.0.1:0', discovery_max_stale = '10s', global_prefixes = 'global/' }";
 
 type FuzzResult<T = ()> = Result<T, Box<dyn Error>>;
@@ -93,6 +95,45 @@ pub(crate) fn consul_http(data: &[u8]) {
     run(async |gateway| http(gateway.consul, line, body).await);
 }
 
+/// Like [`consul_http`].
+pub(crate) fn nacos_http(data: &[u8]) {
+    let (line, body) = first_line(data);
+    run(async |gateway| http(gateway.nacos, line, body).await);
+}
+
+/// The type of a request, a newline, and its JSON. Without a type, the rest is the body of the call.
+pub(crate) fn nacos_grpc(data: &[u8]) {
+    let request = match first_line(data) {
+        (b"", body) => Bytes::copy_from_slice(body),
+        (kind, json) => wire::Message::new(&String::from_utf8_lossy(kind), json.to_vec()).frame(),
+    };
+    run(async |gateway| {
+        let address = (
+            gateway.nacos.ip(),
+            gateway.nacos.port() + wire::GRPC_PORT_OFFSET,
+        );
+        let (mut client, connection) =
+            h2::client::handshake(connect(address.into()).await?).await?;
+        let mut send = |path: &str, message| -> FuzzResult<_> {
+            let head = http::Request::post(format!("http://localhost{path}"))
+                .header("content-type", "application/grpc");
+            let (response, mut body) = client.send_request(head.body(())?, false)?;
+            body.send_data(message, path == wire::REQUEST_PATH)?;
+            Ok((response, body))
+        };
+        let _stream = send(
+            wire::STREAM_PATH,
+            wire::Message::new("ConnectionSetupRequest", "{}").frame(),
+        )?;
+        let (response, _body) = send(wire::REQUEST_PATH, request)?;
+        tokio::select! {
+            _ = async { response.await.ok()?.into_body().data().await } => {}
+            _ = connection => {}
+        }
+        Ok(())
+    });
+}
+
 /// A DNS packet.
 pub(crate) fn dns(data: &[u8]) {
     run(async |gateway| {
@@ -101,7 +142,7 @@ pub(crate) fn dns(data: &[u8]) {
     });
 }
 
-/// Writes a key to the home, then reads what the Consul frontend derives from such keys.
+/// Writes a key to the home, then reads what the frontends derive from such keys.
 pub(crate) fn write_directly(key: Vec<u8>, value: &[u8]) {
     let put = PutRequest {
         key: key.into(),
@@ -122,6 +163,18 @@ pub(crate) fn write_directly(key: Vec<u8>, value: &[u8]) {
             "kv/k",
         ] {
             http(gateway.consul, format!("GET /v1/{path}").as_bytes(), b"").await?;
+        }
+        for path in [
+            "ns/instance/list?serviceName=web",
+            "cs/configs?group=G&dataId=a",
+            "console/namespaces",
+        ] {
+            http(
+                gateway.nacos,
+                format!("GET /nacos/v1/{path}").as_bytes(),
+                b"",
+            )
+            .await?;
         }
         gateway.resolve(include_bytes!("../corpus/dns/service"));
         Ok(())
@@ -180,9 +233,10 @@ struct Gateway {
     home: Arc<dyn Home>,
     etcd: SocketAddr,
     consul: SocketAddr,
+    nacos: SocketAddr,
     zone: Zone,
     tasks: TaskGroup,
-    _frontends: [Arc<dyn Frontend>; 2],
+    _frontends: [Arc<dyn Frontend>; 3],
 }
 
 impl Gateway {
@@ -191,10 +245,11 @@ impl Gateway {
         drop(signal(SignalKind::pipe())?);
         let tasks = TaskGroup::root("fuzz");
         let home = EmbeddedHome::start(&tasks);
-        meridian_conf::register_protocols(Consul.table());
+        meridian_conf::register_protocols(Consul.table().into_iter().chain(Nacos.table()));
         let conf = meridian_conf::parse(CONFIGURATION, "fuzz".as_ref(), Default::default())?;
         let etcd = Etcd.open(&conf)?.ok_or("etcd is not configured")?;
         let consul = Consul.open(&conf)?.ok_or("Consul is not configured")?;
+        let nacos = Nacos.open(&conf)?.ok_or("Nacos is not configured")?;
         let mut setup = consul.catalog.ok_or("there is no catalog")?;
         // No network is allowed, so generated health checks send no traffic.
         setup.config.checks = Default::default();
@@ -214,7 +269,11 @@ impl Gateway {
             metrics: None,
             tasks: &tasks,
         };
-        let frontends = [(etcd.start)(&shared)?, (consul.start)(&shared)?];
+        let frontends = [
+            (etcd.start)(&shared)?,
+            (consul.start)(&shared)?,
+            (nacos.start)(&shared)?,
+        ];
         let etcd = frontends[0].status().ports["listen"];
         let consul = frontends[1].status().ports["http"];
         let regions = running.store.regions.clone();
@@ -239,6 +298,7 @@ impl Gateway {
             home,
             etcd,
             consul,
+            nacos: frontends[2].status().ports["listen"],
             zone,
             tasks,
             _frontends: frontends,

@@ -16,7 +16,7 @@ use prost::Message;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 17] = [
     ("archive", meridian_archive::fuzz),
     ("consul-http", gateway::consul_http),
     ("dns", gateway::dns),
@@ -28,6 +28,8 @@ pub const TARGETS: [Target; 15] = [
     ("kerberos", meridian_gateway_zookeeper::fuzz_kerberos),
     ("link", link),
     ("log", log::all),
+    ("nacos-grpc", gateway::nacos_grpc),
+    ("nacos-http", gateway::nacos_http),
     ("reserved-key", reserved_key),
     ("sasl", meridian_gateway_zookeeper::fuzz_sasl),
     ("snapshot", snapshot),

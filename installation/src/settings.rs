@@ -341,6 +341,7 @@ impl SharedSettings {
                     continue;
                 };
                 prefixes.insert(table.prefix.to_owned());
+                prefixes.extend(table.shared_prefix.map(str::to_owned));
                 if table.prefix_key == Some(relative) {
                     prefixes.extend(value.as_str().map(str::to_owned));
                 }

@@ -8,6 +8,7 @@ mod disk;
 mod expiry;
 mod fault;
 mod machines;
+mod nacos;
 mod progress;
 mod requests;
 mod restore;
@@ -52,10 +53,11 @@ const HOSTILE_DIVISOR: usize = 16;
 const HOSTILE_TIME: Duration = Duration::from_secs(10);
 
 /// A campaign in which one of these never succeeded shows nothing about it.
-const REQUIRED: [&str; 12] = [
+const REQUIRED: [&str; 13] = [
     "etcd registers, completed",
     "Consul registers, completed",
     "ZooKeeper registers, completed",
+    "Nacos swaps and registrations",
     "acknowledged inserts",
     "changed users",
     "compactions",
@@ -194,7 +196,12 @@ impl<'a> Run<'a> {
         log(&format!("writing the data, {}", load()));
         let size = world.size;
         let keys = size.keys / KEYS_PER_HOSTILE_KEY;
-        for protocol in [Protocol::Etcd, Protocol::Consul, Protocol::ZooKeeper] {
+        for protocol in [
+            Protocol::Etcd,
+            Protocol::Consul,
+            Protocol::ZooKeeper,
+            Protocol::Nacos,
+        ] {
             let filled = world.ports[hub].hostile.fill(protocol, keys).await;
             filled.with_context(|| format!("cannot write with {protocol:?}"))?;
         }
@@ -522,7 +529,13 @@ impl<'a> Run<'a> {
         let mut attacks = hostile::attacks();
         // Without a quota, these would fill the disks with history that the checks need.
         attacks.retain(|attack| {
-            !["large-writes", "zookeeper-writes", "watches"].contains(&attack.name)
+            ![
+                "large-writes",
+                "zookeeper-writes",
+                "nacos-batches",
+                "watches",
+            ]
+            .contains(&attack.name)
         });
         attacks.retain(|attack| attack.protocol != Protocol::Join);
         // The workload's `delete_many` does that in every round.

@@ -53,6 +53,7 @@ async fn start(home: &Cluster, name: &str, quotas: &str) -> Result<(ConsulGatewa
         consul: Some(node.consul),
         dns: None,
         zookeeper: Some(zookeeper),
+        nacos: None,
         join: None,
     };
     Ok((node, target))

@@ -36,6 +36,7 @@ use tokio::{
 use crate::{
     client::{Client, as_root},
     consul::Consul,
+    nacos::{self, Nacos},
     plain_http, request,
     tls_proxy::TlsProxies,
     users,
@@ -64,6 +65,7 @@ pub struct Target {
     pub consul: Option<Consul>,
     pub dns: Option<SocketAddr>,
     pub zookeeper: Option<SocketAddr>,
+    pub nacos: Option<Nacos>,
     /// A hub's TCP port.
     pub join: Option<SocketAddr>,
 }
@@ -80,6 +82,7 @@ pub enum Protocol {
     ZooKeeper,
     /// ZooKeeper with SASL. The attacker has no valid credentials.
     ZooKeeperSasl,
+    Nacos,
     /// The port at which machines join. The attacker has no token.
     Join,
 }
@@ -110,6 +113,10 @@ enum Action {
     Dns,
     ZooKeeper(ClientRequest),
     ZooKeeperWatches,
+    /// Repeats a request on one connection.
+    Nacos(&'static str, Value),
+    /// The first connection changes a large service, and the others subscribe to it.
+    NacosPushes,
     /// Opens a WebSocket at this path, sends these bytes, and reads.
     WebSocket(&'static str, Bytes),
     /// Sends this response to a challenge of DIGEST-MD5.
@@ -120,7 +127,9 @@ enum Action {
 
 /// Returns all attacks.
 pub fn attacks() -> Vec<Attack> {
-    use Protocol::{Consul, ConsulAcl, Dns, Etcd, EtcdLogin, Join, ZooKeeper, ZooKeeperSasl};
+    use Protocol::{
+        Consul, ConsulAcl, Dns, Etcd, EtcdLogin, Join, Nacos, ZooKeeper, ZooKeeperSasl,
+    };
     fn call(method: Method, message: impl Message) -> Action {
         Action::Call(method, message.encode_to_vec().into())
     }
@@ -186,6 +195,14 @@ pub fn attacks() -> Vec<Attack> {
     ]);
     let directives: String = (0..7_000).map(|n| format!("a{n}=b,")).collect();
     let join = json!({"signature": vec![0; 60_000]}).to_string() + "\n";
+    let to_nacos = |kind, name, fields| Action::Nacos(kind, nacos::named(name, fields));
+    let instances: Vec<_> = (0..1000)
+        .map(|port| json!({"ip": "10.0.0.1", "port": port}))
+        .collect();
+    let batch = json!({"type": "batchRegisterInstance", "instances": instances});
+    let configs: Vec<_> = (0..3000)
+        .map(|n| json!({"dataId": n.to_string()}))
+        .collect();
     let rows = [
         (
             "point-reads",
@@ -389,6 +406,39 @@ pub fn attacks() -> Vec<Attack> {
             1,
             Action::Sasl(directives.into()),
         ),
+        (
+            "nacos-queries",
+            Nacos,
+            64,
+            1,
+            to_nacos("ServiceQueryRequest", "hostile", json!({})),
+        ),
+        (
+            "nacos-configs",
+            Nacos,
+            64,
+            1,
+            to_nacos("ConfigQueryRequest", "hostile", json!({})),
+        ),
+        (
+            "nacos-batches",
+            Nacos,
+            16,
+            1,
+            to_nacos("BatchInstanceRequest", "batch", batch),
+        ),
+        (
+            "nacos-listeners",
+            Nacos,
+            16,
+            1,
+            to_nacos(
+                "ConfigBatchListenRequest",
+                "",
+                json!({"configListenContexts": configs}),
+            ),
+        ),
+        ("nacos-pushes", Nacos, 500, 1, Action::NacosPushes),
         ("join-requests", Join, 200, 1, Action::Join(join.into())),
         (
             "join-connections",
@@ -428,6 +478,14 @@ impl Target {
                 }
             }
             Protocol::ZooKeeperSasl | Protocol::Join => {}
+            Protocol::Nacos => {
+                // Consul's instances need no connection.
+                Box::pin(self.fill(Protocol::Consul, keys)).await?;
+                self.connect_nacos()
+                    .await?
+                    .publish("hostile", &"x\n".repeat(500_000))
+                    .await?;
+            }
             Protocol::ConsulAcl => {
                 let consul = self.consul.context("no Consul port")?;
                 let put = async |path: &str, body: Value| {
@@ -509,6 +567,10 @@ impl Target {
 
     pub async fn open_session(&self) -> Result<ZooKeeper> {
         open_session(self.zookeeper.context("no ZooKeeper port")?).await
+    }
+
+    pub async fn connect_nacos(&self) -> Result<nacos::Connection> {
+        self.nacos.context("no Nacos port")?.connect().await
     }
 
     /// Asks for the A records of `name` over UDP. Returns whether the response is complete.
@@ -671,6 +733,33 @@ impl Attack {
                         .status
                         .is_success()
                 );
+            }
+            Action::Nacos(kind, fields) => {
+                let connection = target.connect_nacos().await?;
+                loop {
+                    let response = connection.exchange(kind, fields).await?;
+                    ensure!(response.starts_with(br#"{"resultCode":200"#));
+                    served.fetch_add(1, Relaxed);
+                }
+            }
+            Action::NacosPushes if number == 0 => {
+                target
+                    .connect_nacos()
+                    .await?
+                    .register("hostile", fastrand::u16(..))
+                    .await?
+            }
+            Action::NacosPushes => {
+                let mut connection = target.connect_nacos().await?;
+                let fields = nacos::named("hostile", json!({"subscribe": true}));
+                let response = connection
+                    .exchange("SubscribeServiceRequest", &fields)
+                    .await?;
+                ensure!(response.starts_with(br#"{"resultCode":200"#));
+                loop {
+                    connection.next_push().await?;
+                    served.fetch_add(1, Relaxed);
+                }
             }
             Action::WebSocket(path, bytes) => {
                 let mut socket = TcpStream::connect(target.etcd).await?;

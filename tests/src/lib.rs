@@ -19,6 +19,7 @@ pub mod leased;
 pub mod linearize;
 mod linux;
 pub mod mirror;
+pub mod nacos;
 pub mod namespaces;
 pub mod node;
 pub mod pki;

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -46,6 +46,11 @@ const PYTHON_PACKAGES: [&str; 5] = [
     "tenacity<10",
     "py-consul==1.8.0",
 ];
+
+const NACOS_GO_PACKAGE: &str = "github.com/nacos-group/nacos-sdk-go/v2/clients@v2.3.2";
+const NACOS_GO_CLIENT: &str = "tests/nacos/clients/client.go";
+const NACOS_POM: &str = "tests/nacos/clients/pom.xml";
+const SPRING_EXAMPLE: &str = "deploy/examples/spring-cloud";
 
 /// Allows for a slow network, and for a Rust build that runs at the same time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
@@ -122,6 +127,18 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
         packages: &["etcd-server", "etcd-client"],
     },
     SystemTool {
+        name: "Maven and a JDK",
+        needed_by: Tests::All,
+        is_installed: || process::on_path("mvn").is_some() && process::on_path("javac").is_some(),
+        packages: &["maven", "default-jdk-headless"],
+    },
+    SystemTool {
+        name: "Node.js",
+        needed_by: Tests::All,
+        is_installed: || process::on_path("npm").is_some(),
+        packages: &["npm"],
+    },
+    SystemTool {
         name: "HAProxy",
         needed_by: Tests::All,
         is_installed: || Path::new("/usr/sbin/haproxy").exists(),
@@ -167,7 +184,55 @@ const LOCAL_TOOLS: &[LocalTool] = &[
             let mut python = Command::new(workspace.tools().join("venv/bin/python"));
             process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
         },
-        install: |workspace| install_python_clients(&workspace.tools()),
+        install: |workspace| install_python_clients(&workspace.tools(), "venv", &PYTHON_PACKAGES),
+    },
+    // It needs a newer protobuf than etcd's client.
+    LocalTool {
+        name: "Nacos' client for Python",
+        needed_by: Tests::Default,
+        is_installed: |workspace| workspace.tools().join("nacos-python/bin/python").exists(),
+        install: |workspace| {
+            install_python_clients(
+                &workspace.tools(),
+                "nacos-python",
+                &["nacos-sdk-python==3.2.0"],
+            )
+        },
+    },
+    LocalTool {
+        name: "Nacos' client for Go",
+        needed_by: Tests::All,
+        is_installed: |workspace| {
+            is_built_from(workspace, "nacos-go/bin/nacos-go", &[NACOS_GO_CLIENT])
+        },
+        install: |workspace| {
+            build_go_client(workspace, NACOS_GO_PACKAGE, NACOS_GO_CLIENT, "nacos-go")
+        },
+    },
+    LocalTool {
+        name: "Nacos' client for Node.js",
+        needed_by: Tests::All,
+        is_installed: |workspace| workspace.tools().join("nacos-node").exists(),
+        install: |workspace| {
+            let flags = [
+                "install",
+                "nacos@2.6.3",
+                "--silent",
+                "--ignore-scripts",
+                "--prefix",
+            ];
+            create_atomically(&workspace.tools(), "nacos-node", |dir| {
+                download(Command::new("npm").args(flags).arg(dir))
+            })
+        },
+    },
+    LocalTool {
+        name: "Nacos' clients for Java",
+        needed_by: Tests::All,
+        is_installed: |workspace| {
+            is_built_from(workspace, "nacos-java", &[NACOS_POM, SPRING_EXAMPLE])
+        },
+        install: install_java_clients,
     },
     LocalTool {
         name: "Consul",
@@ -293,12 +358,49 @@ fn has_program(workspace: &Workspace, prefix: &str, program: &str) -> bool {
 }
 
 fn has_current_porcupine(workspace: &Workspace) -> bool {
-    let modified = |path: PathBuf| path.metadata().and_then(|file| file.modified()).ok();
-    let built = modified(workspace.tools().join("porcupine"));
-    let sources = workspace.root().join("tests/porcupine");
-    ["main.go", "go.mod"]
+    is_built_from(workspace, "porcupine", &["tests/porcupine"])
+}
+
+/// Whether a tool is newer than these files and directories of the workspace.
+fn is_built_from(workspace: &Workspace, tool: &str, sources: &[&str]) -> bool {
+    fn modified(path: PathBuf) -> Option<SystemTime> {
+        match fs::read_dir(&path) {
+            Ok(entries) => entries.flatten().filter_map(|it| modified(it.path())).max(),
+            Err(_) => path.metadata().and_then(|file| file.modified()).ok(),
+        }
+    }
+    let built = modified(workspace.tools().join(tool));
+    sources
         .iter()
-        .all(|name| modified(sources.join(name)) <= built)
+        .all(|source| modified(workspace.root().join(source)) <= built)
+}
+
+/// Fetches the jars of each client of Nacos, and builds a copy of the example.
+fn install_java_clients(workspace: &Workspace) -> Result<()> {
+    let maven = |project: PathBuf, arguments: &[&str]| {
+        download(
+            Command::new("mvn")
+                .args(["--quiet", "--batch-mode", "--file"])
+                .arg(project)
+                .args(arguments),
+        )
+    };
+    create_atomically(&workspace.tools(), "nacos-java", |dir| {
+        for profile in ["java-1", "java-2", "java-3", "dubbo"] {
+            let output = format!("-DoutputDirectory={}", dir.join(profile).display());
+            maven(
+                workspace.root().join(NACOS_POM),
+                &["dependency:copy-dependencies", "-P", profile, &output],
+            )?;
+        }
+        execute(
+            Command::new("cp")
+                .arg("-R")
+                .arg(workspace.root().join(SPRING_EXAMPLE))
+                .arg(dir),
+        )?;
+        maven(dir.join("spring-cloud"), &["package"])
+    })
 }
 
 /// Returns the path that cargo-nextest has after [`install`].
@@ -353,11 +455,13 @@ pub(crate) const SEAWEEDFS: &str = "seaweedfs=4.18";
 
 /// Builds the Go file `source`, which uses etcd's client, as `NAME/bin/NAME` among the tools.
 pub(crate) fn build_etcd_client(workspace: &Workspace, source: &str, name: &str) -> Result<()> {
+    let package = format!("go.etcd.io/etcd/client/v3@v{ETCD_VERSION}");
+    build_go_client(workspace, &package, source, name)
+}
+
+fn build_go_client(workspace: &Workspace, package: &str, source: &str, name: &str) -> Result<()> {
     let tools = workspace.tools();
-    let module = go_module(
-        &tools,
-        [format!("go.etcd.io/etcd/client/v3@v{ETCD_VERSION}")],
-    )?;
+    let module = go_module(&tools, [package.to_owned()])?;
     std::fs::copy(workspace.root().join(source), module.path().join("main.go"))?;
     create_atomically(&tools, name, |dir| {
         execute(
@@ -447,13 +551,13 @@ fn go(module: &Path) -> Result<Command> {
 
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary
 /// path where it was built.
-fn install_python_clients(tools: &Path) -> Result<()> {
+fn install_python_clients(tools: &Path, name: &str, packages: &[&str]) -> Result<()> {
     ensure!(has_python(), "Python with venv is not installed");
-    create_atomically(tools, "venv", |dir| {
+    create_atomically(tools, name, |dir| {
         execute(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
         let mut pip = Command::new(dir.join("bin/python"));
         pip.args(["-m", "pip", "install", "--quiet", "--no-input"]);
-        download(pip.arg("--disable-pip-version-check").args(PYTHON_PACKAGES))
+        download(pip.arg("--disable-pip-version-check").args(packages))
     })
 }
 

@@ -257,6 +257,9 @@ impl Node {
             .iter_mut()
             .find_map(|(_, opened)| opened.catalog.take());
         let opened = ports.frontends.iter().map(|(_, opened)| opened);
+        let is_shared = opened.clone().any(|it| it.shares_catalog);
+        let mut others = PROTOCOLS.iter().filter(|_| is_shared);
+        let catalog = catalog.or_else(|| others.find_map(|it| it.catalog(&spec.conf)));
         let login = opened.clone().rev().find_map(|it| it.login.as_ref());
         let config = EngineConfig {
             credentials: config::read_login(login, config::THE_HOME)

@@ -10,6 +10,7 @@ pub static PROTOCOLS: &[&dyn Protocol] = &[
     &meridian_gateway_etcd::Etcd,
     &meridian_gateway_consul::Consul,
     &meridian_gateway_zookeeper::ZooKeeper,
+    &meridian_gateway_nacos::Nacos,
     #[cfg(test)]
     &tests::toy::Toy,
 ];

@@ -46,6 +46,8 @@ impl Catalog {
 
     pub(crate) fn record_bytes_max(&self, key: &[u8]) -> usize {
         match &self.extension {
+            // Only the home limits what is not indexed.
+            _ if !self.prefixes().any(|prefix| key.starts_with(prefix)) => usize::MAX,
             Some(extension) if !keys::is_own(key) => extension.record_bytes_max(key),
             Some(_) | None => keys::record_bytes_max(key),
         }
@@ -61,8 +63,8 @@ impl Catalog {
         self.untranslated_region.is_some()
     }
 
-    /// Wakes the waiters for a topic that is not about records.
-    pub(crate) fn wake(&self, topic: Topic) {
+    /// Wakes the waiters for a topic that is not about the indexed records.
+    pub fn wake(&self, topic: Topic) {
         self.waiters.wake(&[topic]);
     }
 

@@ -6,7 +6,7 @@
 //! 1. Data: [`keys`], [`model`], [`query`] and `stamp` define what is stored.
 //! 2. State: [`catalog`] indexes the replica and the region's pending changes. [`store`] enforces read levels, and
 //!    commits each [`draft`] as pending changes, or as one transaction at the home.
-//! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`checks`] and [`rtt`].
+//! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`owners`], [`checks`] and [`rtt`].
 
 pub mod catalog;
 pub mod checks;
@@ -19,6 +19,8 @@ pub mod lookup;
 pub mod metrics;
 pub mod model;
 pub mod nodes;
+pub mod owners;
+pub mod permissions;
 mod presence;
 pub mod query;
 pub mod regex;
@@ -44,6 +46,7 @@ pub use regional::Neighbour;
 use crate::{
     catalog::Catalog,
     checks::Checks,
+    owners::Owners,
     regions::{Regions, RegionsConfig},
     rtt::RttSource,
     store::Store,
@@ -66,6 +69,8 @@ pub struct CatalogHandle {
     pub store: Arc<Store>,
     /// The health checks that this gateway runs.
     pub checks: Arc<Checks>,
+    /// The instances that end with their clients.
+    pub owners: Arc<Owners>,
     /// The background tasks. They finish their work once [`Store::draining`] is cancelled.
     pub tasks: TaskGroup,
 }
@@ -111,9 +116,12 @@ pub fn start(
         checks::run(Arc::clone(&checks), tasks.child("probes")),
     );
     tasks.spawn("results", checks::write_results(Arc::clone(&checks)));
+    let owners = Arc::new(Owners::new(Arc::clone(&store)));
+    tasks.spawn("owners", Arc::clone(&owners).run());
     CatalogHandle {
         store,
         checks,
+        owners,
         tasks,
     }
 }

@@ -11,6 +11,15 @@ use serde_json::Value;
 
 use crate::{duration, stamp::Stamp};
 
+/// The name of the check that the index derives from an [`Announcement`].
+pub const AVAILABILITY: &str = "availability";
+
+/// The id of the check that puts a node into maintenance.
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
+
+/// With an instance's id after it, the same for that instance.
+pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+
 /// Metadata or tagged addresses.
 pub type StringMap = BTreeMap<String, String>;
 
@@ -128,6 +137,53 @@ pub struct ServiceRecord {
     /// Identifies the content of the service files that this was loaded from, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub file_version: String,
+    /// Set if the instance has registered itself, without an agent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub announcement: Option<Box<Announcement>>,
+}
+
+/// What an instance without an agent says about itself. It needs no record of a check.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Announcement {
+    /// Its exact weight.
+    pub weight: f64,
+    /// Whether it wants no traffic.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_disabled: bool,
+    /// Whether it calls itself unhealthy, or its heartbeats are overdue.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_unhealthy: bool,
+    /// The id that it has chosen, if any.
+    #[serde(skip_serializing_if = "is_default")]
+    pub label: String,
+    /// The gateway that has its connection or its last heartbeat. Empty if it stays until it is removed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub owner: String,
+    /// Set if it lives by heartbeats, and not by a connection.
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeouts: Option<Timeouts>,
+}
+
+/// Milliseconds after an instance's last heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Timeouts {
+    /// It becomes unhealthy.
+    pub unhealthy_ms: u32,
+    /// It is removed.
+    pub removal_ms: u32,
+}
+
+/// What an operator has set in place of an [`Announcement`]'s values.
+#[expect(missing_docs, reason = "the fields are those that it replaces")]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Overrides {
+    pub weight: Option<f64>,
+    pub is_disabled: Option<bool>,
+    /// It is added to the instance's own.
+    pub meta: StringMap,
 }
 
 /// A tagged address of a service instance.
@@ -173,6 +229,20 @@ impl NodeRecord {
 }
 
 impl ServiceRecord {
+    /// Returns a passing check of this instance, with the id `NAME:ID`.
+    pub fn check(&self, name: &str) -> CheckRecord {
+        CheckRecord {
+            node: self.node.clone(),
+            check_id: format!("{name}:{}", self.id),
+            name: name.to_owned(),
+            status: Status::Passing,
+            service_id: self.id.clone(),
+            service_name: self.service.clone(),
+            service_tags: self.tags.clone(),
+            ..CheckRecord::default()
+        }
+    }
+
     /// Returns the service that this is a Connect proxy for.
     pub fn proxy_destination(&self) -> Option<&str> {
         let proxy = self
@@ -195,8 +265,46 @@ impl ServiceRecord {
 }
 
 impl Service {
+    /// Returns it with an operator's values.
+    pub(crate) fn overridden(&self, overrides: &Overrides) -> Self {
+        let mut service = self.clone();
+        service.record.meta.extend(overrides.meta.clone());
+        if let Some(own) = &mut service.record.announcement {
+            own.weight = overrides.weight.unwrap_or(own.weight);
+            own.is_disabled = overrides.is_disabled.unwrap_or(own.is_disabled);
+        }
+        service
+    }
+
+    /// Returns a critical check if its announcement keeps traffic away.
+    pub(crate) fn unavailability(&self) -> Option<Check> {
+        let output = match self.record.announcement.as_deref()? {
+            own if own.is_disabled => "The instance is disabled",
+            own if own.is_unhealthy => "The instance is unhealthy",
+            own if own.weight <= 0.0 => "The instance has the weight 0",
+            _ => return None,
+        };
+        Some(Check {
+            region: self.region.clone(),
+            record: CheckRecord {
+                status: Status::Critical,
+                output: output.to_owned(),
+                ..self.record.check(AVAILABILITY)
+            },
+            indexes: self.indexes,
+            stamp: self.stamp,
+        })
+    }
+
     /// Returns the weights or Consul's default. The Go client sends zeros when they are not set.
     pub fn weights(&self) -> Weights {
+        if let Some(announcement) = &self.record.announcement {
+            let passing = (announcement.weight.round() as i64).max(1);
+            return Weights {
+                passing,
+                warning: 1,
+            };
+        }
         let given = self.record.weights.filter(|weights| weights.passing > 0);
         given.unwrap_or_default()
     }
@@ -309,6 +417,9 @@ pub struct CheckRecord {
     /// In the `serfHealth` check of a gateway's machine, the address that the gateway is configured with.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_address: String,
+    /// Changes the check's service. As a record of its own, it survives that service's next registration.
+    #[serde(skip_serializing_if = "is_default")]
+    pub overrides: Option<Box<Overrides>>,
 }
 
 /// How a check is run. Durations are nanoseconds.
@@ -388,6 +499,12 @@ impl CheckDefinition {
 }
 
 impl Check {
+    /// Whether it exists only to keep traffic away.
+    pub fn is_maintenance(&self) -> bool {
+        let id = &self.record.check_id;
+        id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE)
+    }
+
     /// Whether the check belongs to its node and not to a service.
     pub fn is_node_check(&self) -> bool {
         self.record.service_id.is_empty()

@@ -49,6 +49,7 @@ impl<'a> NodeRef<'a> {
     pub fn put_service(self, draft: &mut Draft, mut service: ServiceRecord) -> Result<()> {
         self.require(draft)?;
         service.node = self.name.to_owned();
+        service.announcement = None;
         service.id = or_default(&service.id, &service.service).to_owned();
         ensure!(!service.service.is_empty(), Error::UnnamedService);
         ensure!(!is_unspecified(&service.address), Error::WildcardAddress);
@@ -59,6 +60,7 @@ impl<'a> NodeRef<'a> {
     /// Writes a check, with the current name and tags of its service.
     pub fn put_check(self, draft: &mut Draft, mut check: CheckRecord) -> Result<()> {
         check.node = self.name.to_owned();
+        check.overrides = None;
         check.check_id = or_default(&check.check_id, &check.name).to_owned();
         check.kind = or_default(&check.kind, check.definition.kind()).to_owned();
         ensure!(!check.check_id.is_empty(), Error::UnnamedCheck);

@@ -26,7 +26,7 @@ pub(crate) enum WriteKind {
     /// It is registered, changed or removed.
     #[default]
     Registration,
-    /// A check has a new result or runner.
+    /// A check has a new result or runner, or an instance has lost its client.
     Result,
 }
 

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
-use meridian_home::{Durability, Outcome};
+use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View, quota::Reservation};
+use meridian_home::{Durability, Outcome, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::{Backoff, limits};
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ use crate::{
     config::CatalogConfig,
     draft::Draft,
     error::{Error, Result, ensure},
-    metrics,
+    keys, metrics,
     presence::{Gateways, Heartbeat, Presence},
     regions::Regions,
     registration::NodeRef,
@@ -96,6 +96,12 @@ impl Caller for Internal {
     fn is_authorized(&self) -> bool {
         true
     }
+}
+
+/// Pending changes that their writer has not waited for yet.
+pub(crate) struct Staged {
+    keys: Vec<String>,
+    reservation: Option<Reservation>,
 }
 
 /// A gateway's access to the catalog.
@@ -322,6 +328,17 @@ impl Store {
         }
     }
 
+    /// Waits until this gateway has its region's catalog, although perhaps not the last changes. That needs no home.
+    pub async fn admit_regional(&self) -> Result<View> {
+        if self.is_linked
+            && !self.has_region_changes.initialized()
+            && !self.try_catch_up(Level::Linearizable).await
+        {
+            self.wait_for_region_changes().await?;
+        }
+        self.admit(Level::Serializable).await
+    }
+
     /// After a start during a cut, waits for what only the neighbours know. A removal of such a record would otherwise
     /// succeed and do nothing.
     async fn wait_for_region_changes(&self) -> Result<()> {
@@ -338,47 +355,65 @@ impl Store {
         kind: WriteKind,
         plan: impl FnOnce(&mut Draft) -> Result<T, C::Error>,
     ) -> Result<T, C::Error> {
-        let keyspace = self.admit(Level::Serializable).await?.keyspace;
+        let view = self.admit(Level::Serializable).await?;
+        let (output, staged) = self.stage(&view, caller, kind, plan)?;
+        self.settle(staged, kind == WriteKind::Registration).await;
+        Ok(output)
+    }
+
+    /// Makes the writes of `plan` pending changes.
+    pub(crate) fn stage<T, C: Caller>(
+        &self,
+        view: &View,
+        caller: &C,
+        kind: WriteKind,
+        plan: impl FnOnce(&mut Draft) -> Result<T, C::Error>,
+    ) -> Result<(T, Staged), C::Error> {
         let client = limits::current_origin();
-        let waiter = self.catalog.waiter([Topic::Pending]);
+        let _planning = self.planning.lock();
+        let mut draft = Draft::regional(Arc::clone(&view.keyspace), Arc::clone(&self.catalog));
+        let output = plan(&mut draft)?;
+        ensure!(caller.is_authorized(), Error::Unauthorized);
+        let (changes, growth) = draft.into_changes(kind, client.address)?;
+        let mut reservation = None;
+        if client.connection != 0 && kind == WriteKind::Registration && !changes.is_empty() {
+            self.check_room(&changes, client.address)?;
+            let admitted = self.engine.quotas().admit(&growth);
+            reservation = Some(admitted.map_err(|exceeded| Error::Call(exceeded.into()))?);
+        }
+        let keys = changes.iter().map(|change| change.key.clone()).collect();
+        let show = self.is_home_silent();
+        self.catalog
+            .update(|index| index.add_pending(changes, None, show));
+        Ok((output, Staged { keys, reservation }))
+    }
+
+    /// Waits until this gateway's clients see the changes. With `is_durable`, also until the home has them or is silent.
+    pub(crate) async fn settle(
+        &self,
+        Staged {
+            mut keys,
+            reservation,
+        }: Staged,
+        is_durable: bool,
+    ) {
+        let waiter = self.catalog.waiter([Topic::Settled]);
         let deadline = Instant::now() + STORE_TIMEOUT;
-        let (output, keys, reservation) = {
-            let _planning = self.planning.lock();
-            let mut draft = Draft::regional(keyspace, Arc::clone(&self.catalog));
-            let output = plan(&mut draft)?;
-            ensure!(caller.is_authorized(), Error::Unauthorized);
-            let (changes, growth) = draft.into_changes(kind, client.address)?;
-            let mut reservation = None;
-            if client.connection != 0 && !changes.is_empty() {
-                self.check_room(&changes, client.address)?;
-                reservation = Some(
-                    self.engine
-                        .quotas()
-                        .admit(&growth)
-                        .map_err(|exceeded| Error::Call(exceeded.into()))?,
-                );
-            }
-            let keys: Vec<_> = changes.iter().map(|change| change.key.clone()).collect();
-            let show = self.is_home_silent();
-            self.catalog
-                .update(|index| index.add_pending(changes, None, show));
-            (output, keys, reservation)
-        };
         loop {
-            let waits_for_home = kind == WriteKind::Registration && !self.is_home_silent();
-            let is_waiting = |index: &CatalogIndex| {
-                let mut keys = keys.iter().map(String::as_bytes);
-                keys.any(|key| {
-                    index.pending.is_hidden(key) || (waits_for_home && index.pending.is_shown(key))
-                })
-            };
-            if !self.catalog.read(is_waiting) || Instant::now() >= deadline {
-                reservation
-                    .into_iter()
-                    .for_each(|reservation| reservation.settle(Revision::ZERO));
-                return Ok(output);
+            let waits_for_home = is_durable && !self.is_home_silent();
+            self.catalog.read(|CatalogIndex { pending, .. }| {
+                let is_waiting = |key: &[u8]| {
+                    pending.is_hidden(key) || (waits_for_home && pending.is_shown(key))
+                };
+                while keys.pop_if(|key| !is_waiting(key.as_bytes())).is_some() {}
+            });
+            if keys.is_empty() || Instant::now() >= deadline {
+                break;
             }
             let _ = timeout(IDLE_POLL_INTERVAL, waiter.changed()).await;
+        }
+        if let Some(reservation) = reservation {
+            reservation.settle(Revision::ZERO);
         }
     }
 
@@ -431,7 +466,15 @@ impl Store {
             ensure!(caller.is_authorized(), Error::Unauthorized);
             let takes_lock = draft.takes_lock;
             let takes_global_lock = draft.takes_global_lock;
-            let (guards, ops) = draft.into_transaction(&self.catalog)?;
+            let (guards, mut ops) = draft.into_transaction(&self.catalog)?;
+            let has_writes = !ops.is_empty();
+            // Without an operation, a member that lags as much as this replica would check the guards by itself, and
+            // confirm a value that has been replaced. This key does not exist.
+            if !has_writes {
+                ops.push(WriteOp::Delete {
+                    key: keys::PREFIX.into(),
+                });
+            }
             let sent = Instant::now();
             if takes_global_lock {
                 ensure!(!self.is_cut_off(), Error::CutOff);
@@ -458,7 +501,7 @@ impl Store {
             let response = response.map_err(Error::from)?;
             level = Level::Session(response.header.revision);
             if response.succeeded {
-                if !ops.is_empty() {
+                if has_writes {
                     let _ = timeout(CATCH_UP_TIMEOUT, self.admit(level)).await;
                 }
                 return Ok((output, response.header.revision.get() as u64));

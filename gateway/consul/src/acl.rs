@@ -10,6 +10,7 @@ use std::{
 };
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use meridian_catalog::permissions::{self, Rights, Token};
 use meridian_runtime::unix_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -298,6 +299,18 @@ impl Acls {
         }
     }
 
+    /// Like [`Self::resolve`], for the client of another protocol. The anonymous token's secret is not a password.
+    pub(crate) fn token(&self, config: &AclConfig, secret: Option<&str>) -> Token {
+        let is_configured = secret.is_some_and(|secret| config.has_token(secret));
+        let has_acls = self.settings(config).is_some();
+        if !has_acls && config.tokens.is_empty() {
+            return Token::NotNeeded;
+        }
+        let may_exist = is_configured || (has_acls && secret != Some(ANONYMOUS_SECRET));
+        let authorizer = self.resolve(config, secret).filter(|_| may_exist);
+        authorizer.map_or(Token::Unknown, |it| Token::Known(Box::new(it)))
+    }
+
     /// Returns the permissions of a secret, or `None` if no token has it. Without ACLs, any secret may do anything.
     pub(crate) fn resolve(&self, config: &AclConfig, secret: Option<&str>) -> Option<Authorizer> {
         let secret = secret
@@ -341,6 +354,30 @@ pub(crate) struct Authorizer {
     /// Outside its datacenter, a local token counts as the anonymous one.
     elsewhere: Option<Box<Authorizer>>,
     is_unrestricted: bool,
+}
+
+impl Rights for Authorizer {
+    fn user(&self) -> &str {
+        self.token.as_ref().map_or("", |token| &token.record.id)
+    }
+
+    fn allows(
+        &self,
+        region: &str,
+        resource: permissions::Resource,
+        name: &str,
+        access: permissions::Access,
+    ) -> bool {
+        let resource = match resource {
+            permissions::Resource::Key => Resource::Key,
+            permissions::Resource::Service => Resource::Service,
+        };
+        let access = match access {
+            permissions::Access::Read => Access::Read,
+            permissions::Access::Write => Access::Write,
+        };
+        Self::allows(self, region, resource, name, access)
+    }
 }
 
 impl Authorizer {

@@ -23,7 +23,7 @@ pub(crate) fn instance_json(instance: &Instance) -> &[u8] {
         service: ServiceJson<'a>,
         checks: Vec<CheckJson<'a>>,
     }
-    instance.encoded(|instance| {
+    instance.encoded::<Vec<u8>>(|instance| {
         to_json(&Entry {
             node: NodeJson::new(&instance.node),
             service: ServiceJson::new(&instance.service),

@@ -56,6 +56,12 @@ impl Protocol for Consul {
         conf.protocol().map(|consul| open(conf, consul)).transpose()
     }
 
+    fn catalog(&self, conf: &Conf) -> Option<CatalogSetup> {
+        let consul = ConsulSettings::default();
+        let config = catalog_config(conf, &consul, consul.port.listen, None);
+        Some(catalog_setup(conf, &consul, config))
+    }
+
     fn check(&self, conf: &Conf, scope: &KeyScope) -> Vec<String> {
         let Some(consul) = conf.protocol::<ConsulSettings>() else {
             return Vec::new();
@@ -161,21 +167,7 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
         acl: Arc::clone(&settings.acl),
         ..zone_config(&consul.zone, &region, &config.agent)
     };
-    let records = Records::new(
-        consul.kv_prefix.as_bytes(),
-        consul.global_prefixes.as_deref().map(Arc::from),
-    );
-    let catalog = CatalogSetup {
-        catalog: Catalog::new(
-            Some(Box::new(records)),
-            consul.translate_wan_addrs.then_some(region),
-        ),
-        regions: RegionsConfig {
-            staleness_max: consul.query.staleness_max,
-            policy: consul.query.stale_regions,
-        },
-        config,
-    };
+    let catalog = catalog_setup(conf, consul, config);
     let resolvers = Resolvers::new(&consul.recursors, RECURSOR_TIMEOUT);
     let start = move |shared: &Shared<'_>| {
         let catalog = shared.catalog.context("the catalog has not started")?;
@@ -217,6 +209,26 @@ fn api_settings(consul: &ConsulSettings, http: &BoundPort) -> Result<Settings> {
         acl: Arc::new(acl_config(consul)),
         table: consul.clone(),
     })
+}
+
+fn catalog_setup(conf: &Conf, consul: &ConsulSettings, config: CatalogConfig) -> CatalogSetup {
+    let records = Records::new(
+        consul.kv_prefix.as_bytes(),
+        consul.global_prefixes.as_deref().map(Arc::from),
+        acl_config(consul),
+    );
+    let region = conf.node.region.to_lowercase();
+    CatalogSetup {
+        catalog: Catalog::new(
+            Some(Box::new(records)),
+            consul.translate_wan_addrs.then_some(region),
+        ),
+        regions: RegionsConfig {
+            staleness_max: consul.query.staleness_max,
+            policy: consul.query.stale_regions,
+        },
+        config,
+    }
 }
 
 fn catalog_config(

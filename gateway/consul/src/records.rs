@@ -5,13 +5,14 @@ mod session;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use meridian_catalog::permissions::Token;
 use meridian_engine::Engine;
 use meridian_keyspace::Record;
 pub(crate) use session::{Behavior, Session, SessionRecord};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    acl::{AclEntry, AclRecord, Acls, Kind},
+    acl::{AclConfig, AclEntry, AclRecord, Acls, Kind},
     catalog::{CatalogIndex, Extension, Topic, insert_or_remove},
     draft::Draft,
     error::Background,
@@ -36,6 +37,7 @@ pub(crate) struct Records {
     recorded_prefixes: Option<Arc<[String]>>,
     pub(crate) kv: kv::KvIndex,
     pub(crate) acls: Acls,
+    acl_config: AclConfig,
     /// The sessions of all regions, by id.
     pub(crate) sessions: BTreeMap<Lowercase, Arc<Session>>,
     /// The lease of each session's `alive` key.
@@ -46,8 +48,13 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) fn new(kv_prefix: &[u8], global_prefixes: Option<Arc<[String]>>) -> Self {
+    pub(crate) fn new(
+        kv_prefix: &[u8],
+        global_prefixes: Option<Arc<[String]>>,
+        acl_config: AclConfig,
+    ) -> Self {
         Self {
+            acl_config,
             kv_prefix: kv_prefix.into(),
             configured_prefixes: global_prefixes,
             ..Self::default()
@@ -118,7 +125,11 @@ impl Records {
 
 impl Extension for Records {
     fn empty(&self) -> Box<dyn Extension> {
-        Box::new(Self::new(&self.kv_prefix, self.configured_prefixes.clone()))
+        Box::new(Self::new(
+            &self.kv_prefix,
+            self.configured_prefixes.clone(),
+            self.acl_config.clone(),
+        ))
     }
 
     fn prefix(&self) -> &[u8] {
@@ -181,6 +192,10 @@ impl Extension for Records {
         self.kv.raise_floor(floor);
     }
 
+    fn token(&self, secret: Option<&str>) -> Token {
+        self.acls.token(&self.acl_config, secret)
+    }
+
     fn last_grant(&self) -> u64 {
         self.kv.last_grant
     }
@@ -241,7 +256,7 @@ pub(crate) mod tests {
     use crate::testing::Fixture;
 
     pub(crate) fn fixture() -> Fixture {
-        Fixture::extended(Records::new(b"kv/", None))
+        Fixture::extended(Records::new(b"kv/", None, AclConfig::default()))
     }
 
     #[test]

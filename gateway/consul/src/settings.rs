@@ -169,6 +169,12 @@ tables! {
     }
 }
 
+impl Default for ConsulSettings {
+    fn default() -> Self {
+        meridian_conf::defaults(Self::read)
+    }
+}
+
 impl ConsulSettings {
     /// Whether a client without a token gets only what an ACL grants it.
     pub(crate) fn requires_token(&self) -> bool {

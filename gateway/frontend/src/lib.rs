@@ -6,6 +6,7 @@ pub mod command;
 pub mod example;
 pub mod login;
 pub mod port;
+pub mod remote;
 
 use std::sync::Arc;
 
@@ -34,6 +35,11 @@ pub trait Protocol: Sync {
 
     /// Binds its ports. Returns `None` if the node does not serve it.
     fn open(&self, conf: &Conf) -> Result<Option<Opened>>;
+
+    /// Sets the catalog up for a node that needs it without serving this protocol, whose tokens must still apply.
+    fn catalog(&self, _conf: &Conf) -> Option<CatalogSetup> {
+        None
+    }
 
     /// Returns the problems of its settings on a node that may read `scope`. The node itself checks the certificates of
     /// the main port, and the password file.
@@ -95,6 +101,8 @@ pub struct Opened {
     pub derived: Option<Arc<dyn DerivedState>>,
     /// The catalog that it needs. The node starts that of the first protocol that has one.
     pub catalog: Option<CatalogSetup>,
+    /// Whether it needs the catalog of another protocol.
+    pub shares_catalog: bool,
     /// The etcd login that it reads and writes with. The engine uses that of the last protocol that has one.
     pub login: Option<Login>,
     /// The URLs that the region's other gateways list for this one.
@@ -111,6 +119,7 @@ impl Opened {
         Self {
             derived: None,
             catalog: None,
+            shares_catalog: false,
             login: None,
             advertise: None,
             start: Box::new(|shared| Ok(Arc::new(start(shared)?))),

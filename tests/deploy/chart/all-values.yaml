@@ -6,6 +6,7 @@ clients:
 settings:
   gateway:
     consul: {dns: ":8600", dns_tls: {listen: ":8853"}}
+    nacos: {listen: ":8848"}
     zookeeper: {http: ":8080"}
 site:
   storage: {className: fast}

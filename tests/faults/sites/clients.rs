@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    expiry, requests,
+    expiry, nacos, requests,
     world::{USERS, World},
 };
 
@@ -129,6 +129,9 @@ impl Clients {
             others.push(("locks", tokio::spawn(locks)));
             let lists = requests::list(etcd.clone(), user, world.size, registers());
             others.push(("paged lists", tokio::spawn(lists)));
+            let server = ports.hostile.nacos.context("no Nacos port")?;
+            let swaps = nacos::run(server, format!("round-{round}-{n}"), registers());
+            others.push(("Nacos swaps and registrations", tokio::spawn(swaps)));
             gateways.push(etcd);
         }
         let writer = gateways[rng.usize(..gateways.len())].clone();

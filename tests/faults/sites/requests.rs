@@ -232,6 +232,7 @@ pub(super) async fn compare_members(world: &World, revision: i64) -> Result<()> 
         "local/",
         "hostile/",
         "meridian/v1/consul/",
+        "meridian/v1/nacos/",
         "meridian/v1/zookeeper/",
     ] {
         let mut all = Vec::new();

@@ -31,6 +31,7 @@ use meridian_tests::{
         Balancers, CLIENT_PORT, Group, Hosts, Installation, Machine, Network, Plan, Role,
         SITE_ETCD_PORT,
     },
+    nacos::Nacos,
     request,
     tls_proxy::TlsProxies,
     users,
@@ -58,6 +59,8 @@ const FIRST: &str = "us/us-1";
 const CONSUL_PORT: u16 = 8500;
 const DNS_PORT: u16 = 8600;
 const ZOOKEEPER_PORT: u16 = 2181;
+const NACOS_PORT: u16 = 8848;
+const NACOS_GRPC_PORT: u16 = 9848;
 
 pub(super) struct World {
     pub(super) installation: Installation,
@@ -415,6 +418,10 @@ impl World {
             consul: Some(consul),
             dns: Some(dns_address(machine)),
             zookeeper: Some(zookeeper),
+            nacos: Some(Nacos {
+                http: open(NACOS_PORT, None).await?,
+                grpc: open(NACOS_GRPC_PORT, None).await?,
+            }),
             join: None,
         };
         Ok(Ports {
@@ -490,6 +497,10 @@ fn configure(machine: &Machine) -> Result<()> {
          http = '{address}:{CONSUL_PORT}'
          dns = '{dns}'
          global_prefixes = ['']
+         allow_open = true
+         {frontend}
+         [gateway.nacos]
+         listen = '{address}:{NACOS_PORT}'
          allow_open = true
          {frontend}
          [gateway.zookeeper]

@@ -100,6 +100,7 @@ async fn run(sites: &mut Installation, bucket: &TcpWan, key: &Path) -> Result<()
         consul: None,
         dns: None,
         zookeeper: None,
+        nacos: None,
         join: None,
     };
     let mut attacks = hostile::attacks();

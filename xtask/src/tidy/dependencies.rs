@@ -55,6 +55,10 @@ const COMPONENTS: &[(&str, &str)] = &[
         "catalog conf engine history home keyspace runtime",
     ),
     (
+        "gateway-nacos",
+        "catalog conf engine frontend history home keyspace runtime",
+    ),
+    (
         "gateway-zookeeper",
         "conf engine frontend history home keyspace revlog runtime",
     ),
@@ -68,7 +72,7 @@ const RESTRICTED: &[(&str, &str)] = &[
     // Components return typed errors. These only show theirs to an operator.
     (
         "anyhow",
-        "admin cli frontend gateway-consul gateway-etcd gateway-zookeeper installation node tests testkit bench xtask",
+        "admin cli frontend gateway-consul gateway-etcd gateway-nacos gateway-zookeeper installation node tests testkit bench xtask",
     ),
 ];
 

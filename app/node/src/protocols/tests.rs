@@ -82,7 +82,13 @@ async fn use_toy() -> Result<()> {
         client.flush().await?;
         assert_eq!(client.read_u8().await?, byte);
     }
-    assert!(connect().await.is_err(), "the limit is one connection");
+    let second = async {
+        let mut second = connect().await?;
+        second.write_u8(b'c').await?;
+        second.flush().await?;
+        second.read_u8().await
+    };
+    assert!(second.await.is_err(), "the limit is one connection");
     let sample = r#"protocol="toy",method="store",code="stored",outcome="ok"} 2"#;
     assert!(metrics.render().contains(sample));
 

@@ -27,7 +27,7 @@ gateway-{{ toJson .Values.service.hosts | sha256sum | trunc 8 }}
 {{- $settings = mergeOverwrite $settings (get ($settings.regions | default dict) .Values.region | default dict) }}
 {{- $consul := ($settings.gateway).consul }}
 {{- $zookeeper := ($settings.gateway).zookeeper }}
-{{- $addresses := dict "etcd" ":2379" "zookeeper" ($zookeeper).listen "zookeeper-http" ($zookeeper).http }}
+{{- $addresses := dict "etcd" ":2379" "zookeeper" ($zookeeper).listen "zookeeper-http" ($zookeeper).http "nacos" (($settings.gateway).nacos).listen }}
 {{- $_ := merge $addresses (dict "consul" ($consul).http "dns" ($consul).dns "dns-udp" ($consul).dns "dns-tls" (($consul).dns_tls).listen) }}
 {{- range $name, $address := $addresses }}
 {{- if $address }}
@@ -35,6 +35,9 @@ gateway-{{ toJson .Values.service.hosts | sha256sum | trunc 8 }}
 {{- fail (printf "settings: the address of %s is %v. Write \":PORT\", which stands for each pod's own address" $name $address) }}
 {{- end }}
 - {name: {{ $name }}, port: {{ trimPrefix ":" $address }}, protocol: {{ eq $name "dns-udp" | ternary "UDP" "TCP" }}}
+{{- if eq $name "nacos" }}
+- {name: nacos-grpc, port: {{ trimPrefix ":" $address | atoi | add 1000 }}, protocol: TCP}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

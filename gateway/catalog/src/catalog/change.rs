@@ -88,12 +88,14 @@ pub enum Topic {
     Coordinates(Lowercase),
     /// Records of the extension, by a kind and a name that it chooses.
     Named(&'static str, Lowercase),
-    /// The extension's record with this etcd key.
+    /// A frontend's record with this etcd key.
     Key(Vec<u8>),
     /// Those under an etcd prefix.
     Prefix(Vec<u8>),
     /// The pending changes, and the heartbeats for the neighbours.
     Pending,
+    /// A pending change has reached the log, or is shown.
+    Settled,
     /// This gateway's contact with the home, and which regions are silent.
     Outage,
 }

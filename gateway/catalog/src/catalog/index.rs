@@ -21,6 +21,7 @@ use crate::{
     keys::{self, Lowercase},
     metrics,
     model::{CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Stored},
+    permissions::Token,
     query::{Definition, Queries},
     stamp::Stamp,
 };
@@ -50,6 +51,9 @@ pub trait Extension: Any + Debug + Send + Sync {
 
     /// Makes the quotas cover its records of a region. It is called repeatedly.
     fn extend_quotas(&self, engine: &Engine, region: &str);
+
+    /// Looks up the secret of a token, or for `None` the rights of a client without one.
+    fn token(&self, secret: Option<&str>) -> Token;
 }
 
 /// All records of the replica, and the pending changes that are shown in their place.
@@ -104,6 +108,12 @@ impl CatalogIndex {
     /// Returns the extension, if it has this type.
     pub fn extension<T: Extension>(&self) -> Option<&T> {
         (self.extension.as_deref()? as &dyn Any).downcast_ref()
+    }
+
+    /// See [`Extension::token`].
+    pub fn token(&self, secret: Option<&str>) -> Token {
+        let extension = self.extension.as_ref();
+        extension.map_or(Token::NotNeeded, |it| it.token(secret))
     }
 
     /// See [`Extension::last_grant`].
@@ -229,7 +239,7 @@ impl CatalogIndex {
         // Each change raises an index at most twice.
         self.discarded_up_to =
             self.discarded_up_to.max(self.pending.clock) + 2 * changes.len() as u64;
-        self.changed_topics.push(Topic::Pending);
+        self.changed_topics.extend([Topic::Pending, Topic::Settled]);
     }
 
     fn stored(&self, key: &[u8]) -> Option<Record> {
@@ -252,7 +262,7 @@ impl CatalogIndex {
         let (stored, removed) = self.log_stamps(key);
         if !change.supersedes(self.revision, stored, removed) {
             self.pending.remove(key);
-            self.changed_topics.push(Topic::Pending);
+            self.changed_topics.extend([Topic::Pending, Topic::Settled]);
         } else if let Some(stored) = stored {
             self.pending.note_stored(key, stored, self.revision);
         }

@@ -3,6 +3,7 @@
 //! The *index* of a record or query is its `X-Consul-Index` ([`ChangeIndex`]).
 
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, LazyLock, OnceLock},
 };
@@ -27,8 +28,12 @@ pub struct Instance {
     pub checks: Box<[Arc<Check>]>,
     /// The worst status of those checks.
     pub status: Status,
-    encoded: OnceLock<Vec<u8>>,
+    encoded: Encodings,
 }
+
+/// A list with at most one value of each type.
+#[derive(Debug, Default)]
+struct Encodings(OnceLock<(Box<dyn Any + Send + Sync>, Box<Self>)>);
 
 impl Instance {
     /// Returns its own address, or else its node's.
@@ -36,9 +41,18 @@ impl Instance {
         or_default(&self.service.record.address, &self.node.record.address)
     }
 
-    /// Returns the instance in a frontend's format. It is encoded only once.
-    pub fn encoded(&self, encode: fn(&Self) -> Vec<u8>) -> &[u8] {
-        self.encoded.get_or_init(|| encode(self))
+    /// Returns the instance in a frontend's format. It is encoded only once for each type.
+    pub fn encoded<T: Any + Send + Sync>(&self, encode: impl Fn(&Self) -> T) -> &T {
+        let mut rest = &self.encoded;
+        loop {
+            let (first, next) = rest
+                .0
+                .get_or_init(|| (Box::new(encode(self)), Box::default()));
+            match first.downcast_ref() {
+                Some(encoded) => return encoded,
+                None => rest = next,
+            }
+        }
     }
 }
 
@@ -74,19 +88,27 @@ impl NodeEntry {
     }
 
     fn instance(&self, service: &Arc<Service>) -> Option<Arc<Instance>> {
-        let mut checks: Box<[_]> = self
+        let mut checks: Vec<_> = self
             .checks()
             .filter(|check| check.applies_to(&service.record.id))
             .cloned()
             .collect();
         checks.sort_by_key(|check| !check.is_node_check());
+        let service = match checks
+            .iter()
+            .find_map(|check| check.record.overrides.as_ref())
+        {
+            Some(overrides) => Arc::new(service.overridden(overrides)),
+            None => Arc::clone(service),
+        };
+        checks.extend(service.unavailability().map(Arc::new));
         let worst = checks.iter().map(|check| check.record.status).max();
         Some(Arc::new(Instance {
             node: self.node.clone()?,
-            service: Arc::clone(service),
-            checks,
+            service,
+            checks: checks.into(),
             status: worst.unwrap_or(Status::Passing),
-            encoded: OnceLock::new(),
+            encoded: Encodings::default(),
         }))
     }
 }

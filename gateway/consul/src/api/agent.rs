@@ -8,12 +8,7 @@ use meridian_keyspace::fnv1a;
 use meridian_runtime::{os, unix_time};
 use serde_json::{Value, json};
 
-use super::{
-    blocking::ReadOptions,
-    register::{NODE_MAINTENANCE, SERVICE_MAINTENANCE},
-    request::ApiRequest,
-    response::Response,
-};
+use super::{blocking::ReadOptions, request::ApiRequest, response::Response};
 use crate::{
     acl::{Access, Resource},
     catalog::{NodeEntry, Topic},
@@ -35,8 +30,7 @@ enum Health {
 
 impl Health {
     fn of(check: &Check) -> Self {
-        let name = &check.record.check_id;
-        if name == NODE_MAINTENANCE || name.starts_with(SERVICE_MAINTENANCE) {
+        if check.is_maintenance() {
             Self::Maintenance
         } else {
             Self::Status(check.record.status)

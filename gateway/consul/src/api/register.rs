@@ -15,17 +15,13 @@ use crate::{
     error::{ApiError, Result, api_error, ensure},
     go,
     model::{
-        CheckDefinition, CheckRecord, Origin, ServiceAddress, ServiceRecord, Status,
-        is_unspecified, or_default,
+        CheckDefinition, CheckRecord, NODE_MAINTENANCE, Origin, SERVICE_MAINTENANCE,
+        ServiceAddress, ServiceRecord, Status, is_unspecified, or_default,
     },
     nodes::{Agent, SERF_HEALTH},
     registration::NodeRef,
     store::Caller,
 };
-
-/// The ids of the critical checks that implement maintenance mode.
-pub(super) const NODE_MAINTENANCE: &str = "_node_maintenance";
-pub(super) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 /// The minimum check interval in nanoseconds: one second, as in Consul.
 const INTERVAL_MIN: i64 = 1_000_000_000;

@@ -74,6 +74,7 @@ impl Frontend for Running {
 }
 
 async fn serve(engine: Arc<Engine>, mut client: Connection) -> Result<()> {
+    anyhow::ensure!(!client.account.is_rejected(), "too many connections");
     loop {
         let byte = client.stream.read_u8().await?;
         let mut timer = REQUESTS.start("store", Some(Instant::now()));

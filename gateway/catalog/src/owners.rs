@@ -1,0 +1,514 @@
+//! Instances that end with their client's connection or heartbeats (decision 0048).
+//!
+//! Such an instance's record names its *owner*, the gateway of its last registration. The owner removes it when the
+//! client has gone, and writes it again if it is lost before that. A removal has the stamp of a result, so it never
+//! undoes a registration that another gateway has made meanwhile.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use meridian_engine::View;
+use meridian_keyspace::fnv1a;
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    task::yield_now,
+    time::{sleep, timeout_at},
+};
+
+use crate::{
+    draft::Draft,
+    error::Result,
+    model::{Announcement, NodeRecord, Service, ServiceRecord, to_json},
+    presence::Gateways,
+    stamp::{Stamp, WriteKind},
+    store::{Caller, Internal, Staged, Store},
+};
+
+/// The changes of one node reach the home one batch at a time, so the instances are spread over several.
+const NODES: u64 = 16;
+
+/// The most instances that a background task changes while it blocks registrations.
+const BATCH_MAX: usize = 256;
+
+/// How long an instance outlives its owner. Clients notice that within about 10 s, and register again within 3 s.
+const ORPHAN_DELAY: Duration = Duration::from_secs(30);
+
+/// How much longer the other gateways wait than the preferred one.
+const FALLBACK_DELAY: Duration = Duration::from_secs(5);
+
+/// How long an operator's values outlive their instance.
+const OVERRIDES_DELAY: Duration = Duration::from_secs(60);
+
+/// After a longer time without a sweep, heartbeats may still be queued, so all timers start again.
+const FREEZE_THRESHOLD: Duration = Duration::from_secs(5);
+
+const SWEEP_PAUSE_MIN: Duration = Duration::from_millis(250);
+
+/// The pause after a sweep is this many times as long as the sweep's reads.
+const SWEEP_PAUSE_FACTOR: u32 = 100;
+const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the catalog node of an instance that has no agent. Such nodes stand for no machine, and are never removed.
+pub fn node_of(id: &str) -> String {
+    node_name(fnv1a(id.as_bytes()) % NODES)
+}
+
+fn node_name(number: u64) -> String {
+    format!("instances-{number:x}")
+}
+
+/// The instances that this gateway owns.
+pub struct Owners {
+    store: Arc<Store>,
+    state: Mutex<State>,
+    /// The ids and numbers of the holds that were dropped.
+    dropped: Mutex<Vec<(Arc<str>, u64)>>,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// The registrations of open connections, by the id of their instance.
+    held: HashMap<Arc<str>, Holders>,
+    last_number: u64,
+    /// The records that are removed unless something happens, by id.
+    timers: HashMap<String, Timer>,
+}
+
+#[derive(Default)]
+struct Holders {
+    /// The number and the encoded record of each hold. The last one is in the catalog.
+    records: Vec<(u64, Box<[u8]>)>,
+    /// The last sweep that has found the instance in order.
+    found_in: u64,
+}
+
+/// Keeps an instance registered until it is dropped. If the gateway stops first, the instance stays for a while, so
+/// that its client can register it elsewhere.
+pub struct Hold {
+    owners: Arc<Owners>,
+    id: Arc<str>,
+    number: u64,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.owners
+            .dropped
+            .lock()
+            .push((self.id.clone(), self.number));
+        self.owners.wake.notify_one();
+    }
+}
+
+impl Owners {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        Self {
+            store,
+            state: Mutex::default(),
+            dropped: Mutex::default(),
+            wake: Notify::new(),
+        }
+    }
+
+    /// Returns the key of the instance with this id.
+    pub fn key(&self, id: &str) -> Vec<u8> {
+        self.store.node(&node_of(id)).service_key(id)
+    }
+
+    /// Adds an instance with an announcement to a draft, and its node if necessary.
+    pub fn put(&self, draft: &mut Draft, record: &ServiceRecord) {
+        let stored = draft.get_json::<ServiceRecord>(&self.key(&record.id));
+        // Somebody who may write another service has taken the id, and could have added checks.
+        if stored.is_some_and(|stored| stored.service != record.service) {
+            self.store
+                .node(&record.node)
+                .delete_service(draft, &record.id);
+        }
+        self.put_encoded(draft, &record.id, to_json(record));
+    }
+
+    fn put_encoded(&self, draft: &mut Draft, id: &str, record: Vec<u8>) {
+        let node = node_of(id);
+        let key = self.store.node(&node).key();
+        if !draft.exists(&key) {
+            draft.put_json(
+                key,
+                &NodeRecord {
+                    node,
+                    ..NodeRecord::default()
+                },
+            );
+        }
+        draft.put(self.key(id), record);
+    }
+
+    /// Registers instances that name this gateway as their owner, and returns a hold for each that has no timeouts.
+    /// On return this gateway shows them. It does not wait for the home, because a lost one is registered again.
+    pub async fn register<C: Caller>(
+        self: &Arc<Self>,
+        caller: &C,
+        records: &[ServiceRecord],
+    ) -> Result<Vec<Hold>, C::Error> {
+        let view = self.store.admit_regional().await?;
+        let plan = |draft: &mut Draft| {
+            draft.is_outdated = true;
+            records.iter().for_each(|record| self.put(draft, record));
+            Ok(())
+        };
+        let mut holds = Vec::with_capacity(records.len());
+        let staged = {
+            let state = &mut *self.state.lock();
+            let ((), staged) = self
+                .store
+                .stage(&view, caller, WriteKind::Registration, plan)?;
+            for record in records
+                .iter()
+                .filter(|record| self.is_for_connection(record))
+            {
+                state.last_number += 1;
+                let hold = Hold {
+                    owners: Arc::clone(self),
+                    id: record.id.as_str().into(),
+                    number: state.last_number,
+                };
+                let holders = state.held.entry(hold.id.clone()).or_default();
+                holders.records.reserve_exact(1);
+                holders
+                    .records
+                    .push((hold.number, to_json(record).as_slice().into()));
+                holds.push(hold);
+            }
+            staged
+        };
+        self.store.settle(staged, false).await;
+        Ok(holds)
+    }
+
+    /// Drops holds, and waits until this gateway shows the result.
+    pub async fn release(&self, holds: Vec<Hold>) -> Result<()> {
+        if holds.is_empty() {
+            return Ok(());
+        }
+        let view = self.store.admit_regional().await?;
+        let numbers: Vec<_> = holds.iter().map(|it| (it.id.clone(), it.number)).collect();
+        let staged = self.stage_release(&view, &numbers)?;
+        self.store.settle(staged, false).await;
+        Ok(())
+    }
+
+    /// Restarts the timeouts of an instance that this gateway owns.
+    pub fn renew(&self, id: &str) {
+        if let Some(timer) = self.state.lock().timers.get_mut(id) {
+            timer.started = Instant::now();
+        }
+    }
+
+    /// Whether a connection to this gateway has registered the instance last.
+    fn is_for_connection(&self, record: &ServiceRecord) -> bool {
+        let announcement = record.announcement.as_ref();
+        announcement.is_some_and(|it| it.owner == self.store.name && it.timeouts.is_none())
+    }
+
+    fn stage_release(&self, view: &View, holds: &[(Arc<str>, u64)]) -> Result<Staged> {
+        let held = &mut self.state.lock().held;
+        let plan = |draft: &mut Draft| {
+            for (id, number) in holds {
+                let Some(Holders { records, .. }) = held.get_mut(id) else {
+                    continue;
+                };
+                records.retain(|(other, _)| other != number);
+                let remaining = records.last().map(|(_, record)| record.to_vec());
+                if remaining.is_none() {
+                    held.remove(id);
+                }
+                let key = self.key(id);
+                if draft
+                    .get_json(&key)
+                    .is_some_and(|it| self.is_for_connection(&it))
+                {
+                    match remaining {
+                        Some(record) => draft.put(key, record),
+                        None => _ = draft.delete(&key),
+                    }
+                }
+            }
+            Ok(())
+        };
+        Ok(self
+            .store
+            .stage(view, &Internal, WriteKind::Result, plan)?
+            .1)
+    }
+
+    /// Removes and restores instances until shutdown.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut sweeper = Sweeper::default();
+        let mut due = Instant::now();
+        let work = async {
+            loop {
+                let _ = timeout_at(due.into(), self.wake.notified()).await;
+                if let Err(error) = self.run_once(&mut sweeper, &mut due).await {
+                    tracing::debug!(%error, "update of owned instances failed");
+                    sleep(SWEEP_PAUSE_MIN).await;
+                }
+            }
+        };
+        self.store.run_while_active(work).await;
+    }
+
+    async fn run_once(&self, sweeper: &mut Sweeper, due: &mut Instant) -> Result<()> {
+        let view = self.store.admit_regional().await?;
+        let dropped = std::mem::take(&mut *self.dropped.lock());
+        // The gateway closes its connections only after this is cancelled.
+        if self.store.draining.is_cancelled() {
+            return Ok(());
+        }
+        for batch in dropped.chunks(BATCH_MAX) {
+            self.stage_release(&view, batch)?;
+            yield_now().await;
+        }
+        if Instant::now() >= *due {
+            let cost = sweeper.sweep(self, &view).await?;
+            *due = Instant::now()
+                + (cost * SWEEP_PAUSE_FACTOR).clamp(SWEEP_PAUSE_MIN, SWEEP_PAUSE_MAX);
+        }
+        Ok(())
+    }
+}
+
+struct Timer {
+    started: Instant,
+    /// A new registration restarts it.
+    registered: u64,
+    /// The last sweep that has needed it.
+    used_in: u64,
+}
+
+/// What a sweep does to a record, unless its stamp has changed.
+struct Expiry {
+    key: Vec<u8>,
+    stamp: Stamp,
+    /// `None` removes it.
+    unhealthy: Option<ServiceRecord>,
+}
+
+/// Compares the catalog with the holds and the timers.
+#[derive(Default)]
+struct Sweeper {
+    round: u64,
+    last_at: Option<Instant>,
+    gateways: Gateways,
+    /// The indexes and the live gateways that the last sweep has seen.
+    inputs: ([u64; 2], Option<HashSet<String>>),
+    /// Changes when the replica is loaded again, as after a failover with loss.
+    snapshot_revision: u64,
+}
+
+impl Sweeper {
+    /// Returns how long it has read.
+    async fn sweep(&mut self, owners: &Owners, view: &View) -> Result<Duration> {
+        let store = &owners.store;
+        self.gateways = store.gateways();
+        let indexes =
+            store.read_local_region(|it| [it.services_index.get(), it.checks_index.get()]);
+        let inputs = (
+            indexes,
+            self.gateways.settled.then(|| self.gateways.live.clone()),
+        );
+        let snapshot_revision = store.catalog.read(|index| index.snapshot_revision);
+        let is_reloaded = snapshot_revision != self.snapshot_revision;
+        let previous = self.last_at.replace(Instant::now());
+        if inputs == self.inputs && !is_reloaded && owners.state.lock().timers.is_empty() {
+            return Ok(Duration::ZERO);
+        } else if previous.is_some_and(|at| at.elapsed() > FREEZE_THRESHOLD) {
+            owners.state.lock().timers.clear();
+        }
+        self.round += 1;
+        let mut cost = Duration::ZERO;
+        for node in (0..NODES).map(node_name) {
+            cost += self.sweep_node(owners, view, &node)?;
+            yield_now().await;
+        }
+        let lost: Vec<_> = {
+            let state = &mut *owners.state.lock();
+            state.timers.retain(|_, timer| timer.used_in == self.round);
+            let lost = state
+                .held
+                .iter()
+                .filter(|(_, it)| is_reloaded || it.found_in != self.round);
+            lost.map(|(id, _)| id.clone()).collect()
+        };
+        for batch in lost.chunks(BATCH_MAX) {
+            self.restore(owners, view, batch, is_reloaded)?;
+            yield_now().await;
+        }
+        self.inputs = inputs;
+        self.snapshot_revision = snapshot_revision;
+        Ok(cost)
+    }
+
+    fn sweep_node(&self, owners: &Owners, view: &View, name: &str) -> Result<Duration> {
+        let node = owners.store.node(name);
+        let state = &mut *owners.state.lock();
+        let started = Instant::now();
+        let mut expired = Vec::new();
+        owners.store.read_local_region(|region| {
+            let entry = region.node(name);
+            for service in entry.services() {
+                let holders = state.held.get_mut(service.record.id.as_str());
+                let is_held = holders.is_some();
+                if let Some(holders) = holders
+                    && entry.node.is_some()
+                    && !self.needs_owner(&service.record)
+                {
+                    holders.found_in = self.round;
+                }
+                expired.extend(self.expiry(owners, state, service, is_held));
+            }
+            for check in entry.checks().filter(|it| it.record.overrides.is_some()) {
+                let id = &check.record.check_id;
+                if entry.service(&check.record.service_id).is_none()
+                    && self.age(state, id, check.stamp) > OVERRIDES_DELAY
+                {
+                    expired.push(Expiry {
+                        key: node.check_key(id),
+                        stamp: check.stamp,
+                        unhealthy: None,
+                    });
+                }
+            }
+        });
+        let cost = started.elapsed();
+        if expired.is_empty() {
+            return Ok(cost);
+        }
+        let plan = |draft: &mut Draft| {
+            for Expiry {
+                key,
+                stamp,
+                unhealthy,
+            } in expired.into_iter().take(4 * BATCH_MAX)
+            {
+                if draft.get(&key).is_some_and(|stored| stored.stamp == stamp) {
+                    match unhealthy {
+                        Some(record) => draft.put_json(key, &record),
+                        None => _ = draft.delete(&key),
+                    }
+                }
+            }
+            Ok(())
+        };
+        owners
+            .store
+            .stage(view, &Internal, WriteKind::Result, plan)?;
+        Ok(cost)
+    }
+
+    fn expiry(
+        &self,
+        owners: &Owners,
+        state: &mut State,
+        Service { record, stamp, .. }: &Service,
+        is_held: bool,
+    ) -> Option<Expiry> {
+        let announcement = record.announcement.as_deref()?;
+        let millis = |ms: u32| Duration::from_millis(ms.into());
+        let is_own = announcement.owner == owners.store.name;
+        let lifetime = match announcement.timeouts {
+            Some(timeouts) if is_own => millis(timeouts.removal_ms),
+            _ if is_held => return None,
+            // An earlier process with this name has registered it.
+            None if is_own => ORPHAN_DELAY,
+            _ if !self.is_orphan(announcement) => return None,
+            timeouts => {
+                let delay = millis(timeouts.unwrap_or_default().removal_ms).max(ORPHAN_DELAY);
+                delay + FALLBACK_DELAY * u32::from(!self.gateways.is_preferred(&record.node))
+            }
+        };
+        let age = self.age(state, &record.id, *stamp);
+        let mut unhealthy = None;
+        if age <= lifetime {
+            let is_overdue = is_own && age > millis(announcement.timeouts?.unhealthy_ms);
+            if !is_overdue || announcement.is_unhealthy {
+                return None;
+            }
+            unhealthy
+                .insert(record.clone())
+                .announcement
+                .as_mut()?
+                .is_unhealthy = true;
+        }
+        Some(Expiry {
+            key: owners.key(&record.id),
+            stamp: *stamp,
+            unhealthy,
+        })
+    }
+
+    /// Returns for how long a record's timer has run, and starts it if necessary.
+    fn age(&self, state: &mut State, id: &str, Stamp { registered, .. }: Stamp) -> Duration {
+        if let Some(timer) = state.timers.get_mut(id)
+            && timer.registered == registered
+        {
+            timer.used_in = self.round;
+            return timer.started.elapsed();
+        }
+        let timer = Timer {
+            started: Instant::now(),
+            registered,
+            used_in: self.round,
+        };
+        state.timers.insert(id.to_owned(), timer);
+        Duration::ZERO
+    }
+
+    fn is_orphan(&self, Announcement { owner, .. }: &Announcement) -> bool {
+        let gateways = &self.gateways;
+        *owner != gateways.own_name
+            && !owner.is_empty()
+            && gateways.settled
+            && !gateways.live.contains(owner)
+    }
+
+    /// Whether a gateway that holds this instance must replace its record.
+    fn needs_owner(&self, record: &ServiceRecord) -> bool {
+        record
+            .announcement
+            .as_ref()
+            .is_none_or(|it| self.is_orphan(it))
+    }
+
+    /// Writes held instances again. After a reload, the catalog may have older versions of them.
+    fn restore(
+        &self,
+        owners: &Owners,
+        view: &View,
+        ids: &[Arc<str>],
+        is_reloaded: bool,
+    ) -> Result<()> {
+        let state = owners.state.lock();
+        let plan = |draft: &mut Draft| {
+            for id in ids {
+                let stored = draft.get_json::<ServiceRecord>(&owners.key(id));
+                let is_wanted = is_reloaded
+                    || stored
+                        .is_none_or(|it| owners.is_for_connection(&it) || self.needs_owner(&it));
+                if is_wanted
+                    && let Some((_, record)) = state.held.get(id).and_then(|it| it.records.last())
+                {
+                    owners.put_encoded(draft, id, record.to_vec());
+                }
+            }
+            Ok(())
+        };
+        owners
+            .store
+            .stage(view, &Internal, WriteKind::Registration, plan)
+            .map(drop)
+    }
+}

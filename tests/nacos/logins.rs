@@ -1,0 +1,173 @@
+//! Who may do what.
+
+use anyhow::{Result, ensure};
+use http::Method;
+use meridian_tests::{
+    cluster::Cluster,
+    expect::same,
+    gateway::{Gateway, GatewayPlan},
+    nacos::{Nacos, healthy_ports, named},
+    release::Release,
+    users,
+    wait::poll,
+};
+use serde_json::json;
+
+use crate::fixture::{ACLS, MANAGEMENT, Single, add_login, nacos_only};
+
+/// Each request about one name, and whether it writes. Those with a blank are HTTP.
+const REQUESTS: [(&str, bool); 29] = [
+    ("ConfigQueryRequest", false),
+    ("ConfigBatchListenRequest", false),
+    ("ServiceQueryRequest", false),
+    ("SubscribeServiceRequest", false),
+    ("ConfigPublishRequest", true),
+    ("ConfigRemoveRequest", true),
+    ("InstanceRequest", true),
+    ("BatchInstanceRequest", true),
+    ("PersistentInstanceRequest", true),
+    ("GET v1/cs/configs", false),
+    ("GET v1/cs/configs?show=all", false),
+    ("GET v1/cs/configs?beta=true", false),
+    ("GET v3/client/cs/config", false),
+    ("POST v1/cs/configs/listener", false),
+    ("GET v1/ns/instance", false),
+    ("GET v1/ns/instance/list", false),
+    ("GET v1/ns/service", false),
+    ("GET v1/ns/catalog/instances", false),
+    ("POST v1/cs/configs", true),
+    ("DELETE v1/cs/configs", true),
+    ("DELETE v1/cs/configs?beta=true", true),
+    ("POST v1/ns/instance", true),
+    ("PUT v1/ns/instance", true),
+    ("PUT v1/ns/instance/beat", true),
+    ("DELETE v1/ns/instance", true),
+    ("PUT v1/ns/service", true),
+    ("DELETE v1/ns/service", true),
+    ("POST v1/console/namespaces", true),
+    ("DELETE v1/console/namespaces", true),
+];
+
+#[tokio::test]
+async fn every_request_needs_a_right_to_its_namespace_also_at_an_open_gateway_without_consul()
+-> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let reader = add_login(single.consul, "read").await?;
+    let writer = add_login(single.consul, "write").await?;
+    let (_gateway, nacos) = nacos_only(&single.home.endpoint(0), "allow_open = true").await?;
+    for password in ["wrong", "anonymous", "", &writer.accessor] {
+        let response = nacos
+            .request(
+                "POST v3/auth/user/login",
+                &format!("username=nacos&password={password}"),
+            )
+            .await?;
+        same(password, response.status, 403)?;
+    }
+    let mut forged = nacos.connect().await?;
+    forged.token = "not base64!".to_owned();
+    let clients = [
+        (nacos.connect().await?, &[][..]),
+        (forged, &[]),
+        (nacos.log_in(&reader.password).await?, &[false]),
+        (nacos.log_in(&writer.password).await?, &[false, true]),
+    ];
+    for (client, allowed) in &clients {
+        for namespace in ["dev", "Dev", "dev--x", "dev-", "public"] {
+            let name = format!("{namespace}/a");
+            let fields = json!({"content": "x", "type": "registerInstance", "instance": {"ip": "127.0.0.1", "port": 1}, "configListenContexts": [named(&name, json!({}))]});
+            let fields = named(&name, fields);
+            let form = format!(
+                "accessToken={}&namespaceId={namespace}&customNamespaceId={namespace}&group=G&dataId=a&content=x\
+                 &serviceName=a&ip=127.0.0.1&port=1&Listening-Configs=a%02G%02%02{namespace}%01",
+                client.token
+            );
+            for (request, writes) in REQUESTS {
+                let is_denied = if request.contains(' ') {
+                    nacos.request(request, &form).await?.status == 403
+                } else {
+                    client.attempt(request, &fields).await?["errorCode"] == 403
+                };
+                let is_allowed = namespace == "dev" && allowed.contains(&writes);
+                ensure!(
+                    is_denied != is_allowed,
+                    "{request} in {namespace}, with {allowed:?}"
+                );
+            }
+        }
+    }
+
+    let operator = single.nacos.log_in(MANAGEMENT).await?;
+    operator.publish("secret/secret", "x").await?;
+    operator.register("secret/secret", 1).await?;
+    for path in [
+        "cs/configs?search=blur",
+        "ns/service/list",
+        "ns/catalog/services",
+        "console/namespaces",
+    ] {
+        for (client, is_shown) in [(&operator, true), (&clients[3].0, false)] {
+            let form = format!(
+                "tenant=secret&namespaceId=secret&accessToken={}",
+                client.token
+            );
+            let list = single.nacos.send(&format!("GET v1/{path}"), &form).await?;
+            same(path, list.contains("secret"), is_shown)?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn deleted_token_gets_no_further_push() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let login = add_login(single.consul, "read").await?;
+    let operator = single.nacos.log_in(MANAGEMENT).await?;
+    let mut client = single.nacos.log_in(&login.password).await?;
+    client.subscribe("dev/web").await?;
+    client.listen("dev/app").await?;
+    client.pushes_until(&[]).await?;
+    single
+        .consul
+        .request(
+            Method::DELETE,
+            &format!("/v1/acl/token/{}?token={MANAGEMENT}", login.accessor),
+            "",
+        )
+        .await?;
+    operator.register("dev/web", 1).await?;
+    operator.publish("dev/app", "x").await?;
+    // This push comes after those that must not be sent.
+    operator.register("mark", 2).await?;
+    client.token = operator.token.clone();
+    client.subscribe("mark").await?;
+    let pushes = client.pushes_until(&[2]).await?;
+    same(
+        "pushes",
+        pushes.iter().map(healthy_ports).collect::<Vec<_>>(),
+        [[2]],
+    )
+}
+
+#[tokio::test]
+async fn etcds_authentication_closes_a_port_without_logins() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    users::enable(&home).await?;
+    let login = users::login_config(home.dir(), "root", users::PASSWORD)?;
+    for (lines, status) in [("", 403), ("allow_open = true", 404)] {
+        let nacos = Nacos::free()?;
+        let mut plan = GatewayPlan::new(home.endpoints());
+        plan.home_lines = login.clone();
+        plan.tables = format!("{}{login}\n{lines}", nacos.settings());
+        let _gateway = Gateway::start(&plan).await?;
+        poll("the gateway has decided", || async {
+            let response = nacos
+                .request("GET v1/cs/configs?group=G&dataId=a", "")
+                .await?;
+            ensure!(response.status == status, "{response:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}

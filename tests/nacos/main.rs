@@ -1,0 +1,8 @@
+//! End-to-end tests of the Nacos frontend, with real gateways and a real etcd.
+
+mod clients;
+mod configs;
+mod fixture;
+mod logins;
+mod naming;
+mod regions;
