@@ -43,7 +43,6 @@ async fn add_gateways(installation: &mut Installation) -> Result<([Nacos; 4], St
         installation.add_gateway("eu", &nacos.settings()).await?;
     }
     installation.ready().await?;
-    installation.wait_for_delegate("eu").await?;
     let consul = Consul { address };
     let query = json!({"Name": "", "Template": {"Type": "name_prefix_match"}, "Meridian": {"Global": true}, "Service": {"Service": "${name.full}", "Failover": {"NearestN": 2}}});
     let created = consul
@@ -74,6 +73,7 @@ async fn add_gateways(installation: &mut Installation) -> Result<([Nacos; 4], St
 async fn naming_works_in_a_cut_with_a_first_login_and_lost_gateways() -> Result<()> {
     let mut installation = Installation::start(&Plan::one_site(&[])?).await?;
     let ([us, one, two, three], password) = add_gateways(&mut installation).await?;
+    installation.wait_for_delegate("eu").await?;
     installation.isolate("eu", true);
 
     let mut subscriber = two.log_in(&password).await?;
@@ -125,6 +125,7 @@ async fn naming_works_in_a_cut_with_a_first_login_and_lost_gateways() -> Result<
 async fn prepared_query_moves_a_subscriber_to_another_region_and_back() -> Result<()> {
     let mut installation = Installation::start(&Plan::one_site(&[])?).await?;
     let ([us, eu, ..], password) = add_gateways(&mut installation).await?;
+    installation.wait_for_delegate("eu").await?;
     let remote = us.log_in(&password).await?;
     remote.register("dev/Web", 1).await?;
     let mut subscriber = eu.log_in(&password).await?;
