@@ -33,7 +33,8 @@ const A_THIRD: Goal = Goal::AtMostTimes(1.0 / 3.0, "nacos");
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The HTTP address of an empty Nacos server on this machine, without authentication.
+    /// The HTTP address of an empty Nacos server on this machine, without authentication. Its port must not be
+    /// 8848, which the gateway uses.
     #[arg(long, requires = "nacos_pid")]
     nacos: Option<SocketAddr>,
     /// Its process id.
@@ -117,11 +118,10 @@ impl Benchmark<'_> {
             .detail("MiB with the instances", resident_mib(pids[0])?);
 
         let content = "key=value\n".repeat(CONFIG_BYTES / 10);
-        Schedule::Count(CONFIGS as u64)
-            .run(4, async |n| {
-                clients[0].publish(&format!("name-{n}"), &content).await
-            })
-            .await?;
+        // Concurrent writes run into lock timeouts in Nacos' embedded database.
+        for n in 0..CONFIGS {
+            clients[0].publish(&format!("name-{n}"), &content).await?;
+        }
         sleep(SETTLE_TIME).await;
         for (name, kind, count) in [
             ("query", "ServiceQueryRequest", self.clients),
