@@ -461,7 +461,7 @@ impl Driver {
         problems.extend(self.unacknowledged().iter().map(|path| {
             let review = match path.extension() {
                 Some(_) => "list them with `meridian lost-writes`",
-                None => "examine or copy this etcd data directory (docs/operations.md), which can be deleted once it is acknowledged",
+                None => "examine or copy this etcd data directory (docs/runbook.md), which can be deleted once it is acknowledged",
             };
             format!(
                 "{} may have acknowledged writes that the home lacks. On that machine, {review}, then run \

@@ -81,7 +81,7 @@ function showVerdict({ level, title, detail }, facts = []) {
 
 function findingItem({ level, text, nodes, names_nodes, consequences, fix, command: line, run_on, help }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
-  const [file, section] = (help ?? "operations.md#Find what to fix").split("#");
+  const [file, section] = (help ?? "runbook.md#Find what to fix").split("#");
   const href = `docs/${file}#:~:text=${encodeURIComponent(`# ${section}`)}`;
   return h("li",
     h(`p.status.${level}`, { title: level }, names_nodes ? h("strong", text) : [names && h("strong", `${names}: `), withCode(text)]),

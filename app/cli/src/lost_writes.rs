@@ -97,7 +97,7 @@ async fn warn_of_unlisted(admin: &AdminClient, listed: Option<&String>) {
         for path in &node.status.unacknowledged {
             if !path.ends_with(".jsonl") {
                 show_warning(&format!(
-                    "not listed: the etcd data directory {path} on {name}. docs/operations.md shows how to examine it"
+                    "not listed: the etcd data directory {path} on {name}. docs/runbook.md shows how to examine it"
                 ));
             } else if name != listed.unwrap_or(&all.observer) {
                 show_warning(&format!(

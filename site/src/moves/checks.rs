@@ -231,7 +231,7 @@ async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Resul
     } else {
         refuse(
             found,
-            "Their writes after a switchover would be lost. Point them at a gateway (docs/moving.md). If they \
+            "Their writes after a switchover would be lost. Point them at a gateway (docs/adopt.md). If they \
              have stopped, retry with --allow-direct-writes",
         )
     }

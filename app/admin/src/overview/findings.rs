@@ -34,11 +34,11 @@ pub(super) const RESTORE: &str = "runbook.md#Restore writes";
 pub(super) const LOST: &str = "runbook.md#Lost machines";
 pub(super) const RECOVER: &str = "runbook.md#Recover";
 pub(super) const PROMOTE: &str = "runbook.md#Without sites";
-pub(super) const ARBITER: &str = "availability.md#Fail over by hand";
-pub(super) const ADD_SITE: &str = "moving.md#Add a site";
-pub(super) const TEST_SITE: &str = "moving.md#Monitor and test a site";
+pub(super) const ARBITER: &str = "failover.md#Fail over by hand";
+pub(super) const ADD_SITE: &str = "failover.md#Add a site";
+pub(super) const TEST_SITE: &str = "failover.md#Test a standby";
 pub(super) const FAILURES: &str = "failures.md#Failures";
-pub(super) const STANDBY: &str = "failures.md#The standby site and the link between the sites";
+pub(super) const STANDBY: &str = "runbook.md#MeridianStandbyBehind";
 
 /// Returns the findings for the nodes that respond, hubs first. With `hides_outage`, the verdict reports an outage of the home,
 /// so its effects on each node are left out.

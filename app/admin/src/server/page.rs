@@ -19,7 +19,7 @@ macro_rules! files {
 /// The paths and contents of the page's files.
 pub(crate) const FILES: &[(&str, &str)] = files! {
     page: "page.css" "page.js" "keys.js" "editor.js" "catalog.js" "icon.svg" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css" "vendor/LICENSE";
-    docs: "runbook.md" "availability.md" "failures.md" "moving.md" "operations.md"
+    docs: "runbook.md" "failover.md" "failures.md"
 };
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
