@@ -1,7 +1,7 @@
 //! Tests with a real Consul and a real client library.
 //!
 //! `steps.txt` lists requests that are sent to both servers. Responses are compared without ids, indexes and
-//! list order. A leading `~` marks a known difference (see `docs/consul.md`).
+//! list order. A leading `~` marks a known difference (see `docs/reference/consul.md`).
 
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
 

@@ -271,7 +271,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
         ("response_bytes", 16 * MIB, 64 * MIB),
         ("event_bytes", 16 * MIB, 16 * MIB),
     ];
-    // The formula of docs/limits.md, in the same order.
+    // The formula of docs/reference/limits.md, in the same order.
     let weights = [256 << 10, 64 << 10, 2 << 10, 3, 3, 3];
     let bound: usize = limits
         .iter()

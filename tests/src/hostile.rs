@@ -1,4 +1,4 @@
-//! A client that sends the most expensive requests that its limits allow. `docs/limits.md` has a row for each.
+//! A client that sends the most expensive requests that its limits allow. `docs/reference/limits.md` has a row for each.
 
 use std::{
     net::SocketAddr,

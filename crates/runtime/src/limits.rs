@@ -3,7 +3,7 @@
 //! A client is an IPv4 address or an IPv6 /64 network. All frontends share one [`Limiter`]. Each
 //! connection has an [`Account`], and whatever it holds is a [`Charge`] that is released on drop.
 //! [`serve`] applies the limits to an HTTP or gRPC request. Work is not limited but ordered: it waits in a
-//! [`FairQueue`] when the CPU or etcd is busy. `docs/limits.md` describes the rules.
+//! [`FairQueue`] when the CPU or etcd is busy. `docs/reference/limits.md` describes the rules.
 
 mod cpu;
 mod queue;
@@ -111,7 +111,7 @@ pub struct Limit {
     pub total: usize,
 }
 
-/// With this much memory, one client can take at most half of it under the default limits (`docs/limits.md`).
+/// With this much memory, one client can take at most half of it under the default limits (`docs/reference/limits.md`).
 const DEFAULTS_MEMORY_BYTES: u64 = 16 << 30;
 
 /// Every limit in bytes leaves room for the largest request that is allowed by default.
@@ -568,7 +568,7 @@ mod tests {
 
     #[test]
     fn one_client_can_take_about_half_of_the_memory() {
-        // The formula of docs/limits.md.
+        // The formula of docs/reference/limits.md.
         let weights = [
             (Resource::Connections, 256 << 10),
             (Resource::Streams, 64 << 10),

@@ -259,7 +259,7 @@ async fn execute(request: &ApiRequest, route: Option<&Route>, blocks: bool) -> R
 fn redirect_or_not_found(request: &ApiRequest) -> Response {
     let mut location = format!("{}/", request.path);
     if Route::find(&location).is_none() {
-        let text = "meridian: this gateway does not implement this endpoint of Consul's API. See \"Differences from Consul\" in docs/consul.md\n";
+        let text = "meridian: this gateway does not implement this endpoint of Consul's API. See \"Differences from Consul\" in docs/reference/consul.md\n";
         return Response::text(StatusCode::NOT_FOUND, text);
     }
     location.extend(request.uri.query().map(|query| format!("?{query}")));

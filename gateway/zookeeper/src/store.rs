@@ -1,6 +1,6 @@
 //! The ZooKeeper keys of the replica, overlaid with the writes that no checkpoint has stored yet.
 //!
-//! Keys are relative to the configured prefix. `docs/zookeeper.md` describes the layout.
+//! Keys are relative to the configured prefix. `docs/reference/zookeeper.md` describes the layout.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
