@@ -1,4 +1,4 @@
-//! `cargo xtask test`, `test-all` and `test-release`. `docs/testing.md` says what each covers.
+//! `cargo xtask test`, `test-all` and `test-release`. `CONTRIBUTING.md` says what each covers.
 
 use std::{fs::File, io::Write, path::Path};
 
