@@ -4,7 +4,7 @@
 //! the delegate, which relays the same bytes to the region's other nodes. Every node sends its calls directly to
 //! the hub. This crate is only the transport: the `site` crate decides whether a hub serves.
 //!
-//! Terms used in this crate, in addition to the glossary in `docs/concepts.md`:
+//! Terms used in this crate, in addition to the glossaries in `docs/concepts.md` and `ARCHITECTURE.md`:
 //!
 //! | term | meaning |
 //! |---|---|
