@@ -47,7 +47,7 @@ fn cli_reference_is_current() {
 fn configuration_reference_is_current() {
     let introduction = "
 In an installation, change these keys with [`meridian config set`](../settings.md); there, `:PORT` stands for each machine's own address.
-Any other node reads them from one TOML file. See [conf/examples](../../conf/examples) for complete ones.
+Any other node reads them from one TOML file. See `conf/examples` for complete ones.
 
 - `meridian config check FILE` lists every problem, or prints the effective configuration.
 - Environment variables override keys: `MERIDIAN__GATEWAY__ETCD__LISTEN` sets `gateway.etcd.listen`. Separate list entries with commas.
