@@ -59,6 +59,14 @@ pub(crate) struct Login {
 
 /// Creates a token that may `read` or `write` the namespace `dev`, as `docs/nacos.md` shows.
 pub(crate) async fn add_login(consul: Consul, access: &str) -> Result<Login> {
+    let rules = format!(
+        "key_prefix \"nacos/dev/\" {{ policy = {access:?} }}\nservice_prefix \"ns--dev--\" {{ policy = {access:?} }}"
+    );
+    add_token(consul, access, &rules).await
+}
+
+/// Creates a policy with this name, and a token that has it.
+pub(crate) async fn add_token(consul: Consul, name: &str, rules: &str) -> Result<Login> {
     let put = async |kind: &str, body: Value| {
         consul
             .put(
@@ -67,12 +75,9 @@ pub(crate) async fn add_login(consul: Consul, access: &str) -> Result<Login> {
             )
             .await
     };
-    let rules = format!(
-        "key_prefix \"nacos/dev/\" {{ policy = {access:?} }}\nservice_prefix \"ns--dev--\" {{ policy = {access:?} }}"
-    );
-    put("policy", json!({"Name": access, "Rules": rules})).await?;
+    put("policy", json!({"Name": name, "Rules": rules})).await?;
     let token: Value =
-        serde_json::from_str(&put("token", json!({"Policies": [{"Name": access}]})).await?)?;
+        serde_json::from_str(&put("token", json!({"Policies": [{"Name": name}]})).await?)?;
     let field = |name: &str| token[name].as_str().map(str::to_owned).context("no token");
     Ok(Login {
         accessor: field("AccessorID")?,

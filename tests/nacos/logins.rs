@@ -13,7 +13,7 @@ use meridian_tests::{
 };
 use serde_json::json;
 
-use crate::fixture::{ACLS, MANAGEMENT, Single, add_login, nacos_only};
+use crate::fixture::{ACLS, MANAGEMENT, Single, add_login, add_token, nacos_only};
 
 /// Each request about one name, and whether it writes. Those with a blank are HTTP.
 const REQUESTS: [(&str, bool); 29] = [
@@ -170,4 +170,55 @@ async fn etcds_authentication_closes_a_port_without_logins() -> Result<()> {
         .await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn right_to_write_nodes_reaches_no_instance() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let client = single.nacos.log_in(MANAGEMENT).await?;
+    client.register("dev/web", 1).await?;
+    let entries = single
+        .consul
+        .get(&format!(
+            "/v1/catalog/service/ns--dev--web?token={MANAGEMENT}"
+        ))
+        .await?;
+    let node = entries[0]["Node"]
+        .as_str()
+        .unwrap_or_default()
+        .to_uppercase();
+    let token = add_token(
+        single.consul,
+        "nodes",
+        r#"node_prefix "" { policy = "write" }"#,
+    )
+    .await?
+    .password;
+    let check = json!({"Node": node, "CheckID": "down", "Name": "down", "Status": "critical"});
+    for (path, body) in [
+        ("catalog/deregister", json!({"Node": node})),
+        (
+            "catalog/deregister",
+            json!({"Node": node, "ServiceID": entries[0]["ServiceID"]}),
+        ),
+        (
+            "catalog/register",
+            json!({"Node": node, "SkipNodeUpdate": true, "Check": check}),
+        ),
+        (
+            "txn",
+            json!([{"Node": {"Verb": "delete", "Node": {"Node": node}}}]),
+        ),
+        ("txn", json!([{"Check": {"Verb": "set", "Check": check}}])),
+    ] {
+        let result = single
+            .consul
+            .put(&format!("/v1/{path}?token={token}"), &body.to_string())
+            .await;
+        ensure!(
+            format!("{result:?}").contains("Permission denied"),
+            "{body}: {result:?}"
+        );
+    }
+    same("instances", client.ports("dev/web").await?, [1])
 }

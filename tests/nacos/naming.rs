@@ -1,13 +1,13 @@
 //! Instances within one region.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hickory_proto::{
     op::{Message, Query},
     rr::RecordType,
 };
 use meridian_tests::{
     expect::same,
-    nacos::{healthy_ports, named},
+    nacos::{Nacos, healthy_ports, named},
     request,
     wait::{TIMEOUT, poll, within},
 };
@@ -46,6 +46,77 @@ async fn instance_stays_while_any_connection_has_it() -> Result<()> {
         ensure!(pushes.is_sorted_by(|a, b| time(a) < time(b)), "{pushes:?}");
         drop(new);
         subscriber.pushes_until(&[]).await?;
+    }
+    Ok(())
+}
+
+/// As when a gateway thaws, and handles the request of a client that has moved on.
+#[tokio::test]
+async fn instance_stays_when_its_later_connection_ends_first() -> Result<()> {
+    let single = Single::start("").await?;
+    let (_gateway, other) = nacos_only(&single.home.endpoint(0), "").await?;
+    let home = single.home.connect(0)?;
+    let stored = async |kind: &str| {
+        home.range(request::list(&format!("meridian/v1/consul/{kind}").into()))
+            .await
+    };
+    let created_with = async |fields: &str| {
+        poll(fields, || async {
+            let records = stored("service/eu/instances-").await?.kvs;
+            let found = records
+                .iter()
+                .find(|it| String::from_utf8_lossy(&it.value).contains(fields));
+            Ok(found.context("no such record")?.create_revision)
+        })
+        .await
+    };
+    let register = async |nacos: Nacos, label: &str| {
+        let client = nacos.connect().await?;
+        let fields = json!({"type": "registerInstance", "instance": {"ip": "10.0.0.1", "port": 1, "instanceId": label}});
+        client.call("InstanceRequest", "web", fields).await?;
+        anyhow::Ok(client)
+    };
+    let mut subscriber = other.connect().await?;
+    subscriber.subscribe("web").await?;
+    poll("both gateways are known", || async {
+        same("gateways", stored("gateway/").await?.count, 2)
+    })
+    .await?;
+    let _first = register(single.nacos, "first").await?;
+    subscriber.pushes_until(&[1]).await?;
+    let second = register(other, "second").await?;
+    let created = created_with("second").await?;
+    drop(second);
+    same("its creation", created_with("first").await?, created)
+}
+
+#[tokio::test]
+async fn instances_without_a_connection_count_towards_the_limits_until_they_end() -> Result<()> {
+    let single = Single::start("[gateway.limits]\nwatches.per_client = 6").await?;
+    for is_ephemeral in [true, false] {
+        let send = async |method: &str, port: u16, more: &str| {
+            let form =
+                format!("serviceName=web&ip=127.0.0.1&port={port}&ephemeral={is_ephemeral}{more}");
+            single
+                .nacos
+                .send(&format!("{method} v1/ns/instance"), &form)
+                .await
+        };
+        for port in 1..=3 {
+            poll("the limit has room", || send("POST", port, "")).await?;
+        }
+        send("POST", 3, "").await?;
+        let large = &format!("&metadata=a%3D{}", "x".repeat(2000));
+        for (method, port, more) in [("POST", 4, ""), ("POST", 3, large), ("PUT", 3, large)] {
+            let result = send(method, port, more).await;
+            ensure!(
+                format!("{result:?}").contains("gateway.limits"),
+                "{method} {port}: {result:?}"
+            );
+        }
+        for port in 1..=3 {
+            send("DELETE", port, "").await?;
+        }
     }
     Ok(())
 }

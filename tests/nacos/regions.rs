@@ -135,6 +135,22 @@ async fn prepared_query_moves_a_subscriber_to_another_region_and_back() -> Resul
     let local = eu.log_in(&password).await?;
     local.register("dev/Web", 2).await?;
     subscriber.pushes_until(&[2]).await?;
+    let instance = json!({"ip": "10.0.0.1", "port": 4, "clusterName": "far"});
+    remote
+        .call(
+            "InstanceRequest",
+            "dev/Db",
+            json!({"type": "registerInstance", "instance": instance}),
+        )
+        .await?;
+    local.register("dev/Db", 5).await?;
+    poll("a cluster fails over by itself", || async {
+        let found = local
+            .call("ServiceQueryRequest", "dev/Db", json!({"cluster": "far"}))
+            .await?;
+        same("instances", healthy_ports(&found), [4])
+    })
+    .await?;
     drop(local);
     let pushes = subscriber.pushes_until(&[1]).await?;
     ensure!(
@@ -146,6 +162,71 @@ async fn prepared_query_moves_a_subscriber_to_another_region_and_back() -> Resul
         &pushes[pushes.len() - 1]["serviceInfo"]["hosts"][0]["metadata"]["meridian.region"],
         "us",
     )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn isolated_gateway_sends_its_clients_away_and_prefers_the_instances_that_it_has()
+-> Result<()> {
+    let mut installation = Installation::start(&Plan::one_site(&[])?).await?;
+    let ([_, lonely, other, _], password) = add_gateways(&mut installation).await?;
+    installation.wait_for_delegate("eu").await?;
+    let mut stuck = lonely.log_in(&password).await?;
+    let mut mover = lonely.log_in(&password).await?;
+    let far = other.log_in(&password).await?;
+    far.register("dev/Db", 9).await?;
+    far.register("dev/Web", 1).await?;
+    stuck.register("dev/Web", 2).await?;
+    mover.register("dev/Web", 3).await?;
+    let mut subscriber = other.log_in(&password).await?;
+    for client in [&mut stuck, &mut subscriber] {
+        client.subscribe("dev/Web").await?;
+        client.pushes_until(&[1, 2, 3]).await?;
+    }
+    let isolate = |is_cut| {
+        let own = &installation.gateways[1];
+        for machine in installation
+            .machines()
+            .into_iter()
+            .filter(|it| !std::ptr::eq(*it, own))
+        {
+            own.wan().cut(machine.wan(), is_cut);
+        }
+    };
+    isolate(true);
+
+    same(
+        "push",
+        mover.next_push().await?.metadata.kind,
+        "ConnectResetRequest",
+    )?;
+    drop(mover);
+    // A client that finds no other gateway comes back, so its instance must stay meanwhile.
+    lonely
+        .log_in(&password)
+        .await?
+        .call(
+            "InstanceRequest",
+            "dev/Other",
+            json!({"type": "registerInstance", "instance": {"ip": "10.0.0.1"}}),
+        )
+        .await?;
+    poll("later connections have ended", || async {
+        same("instances", stuck.ports("dev/Other").await?.len(), 0)
+    })
+    .await?;
+    same("instances", stuck.ports("dev/Web").await?, [1, 2, 3])?;
+    let mover = other.log_in(&password).await?;
+    mover.register("dev/Web", 3).await?;
+    stuck.pushes_until(&[2]).await?;
+    same("the last resort", stuck.ports("dev/Db").await?, [9])?;
+    let mut pushes = subscriber.pushes_until(&[1, 3]).await?;
+
+    isolate(false);
+    stuck.pushes_until(&[1, 2, 3]).await?;
+    pushes.extend(subscriber.pushes_until(&[1, 2, 3]).await?);
+    let has_both = |ports: Vec<u64>| ports.contains(&1) && ports.contains(&3);
+    ensure!(pushes.iter().map(healthy_ports).all(has_both), "{pushes:?}");
+    Ok(())
 }
 
 async fn call(consumer: SocketAddr) -> Result<String> {

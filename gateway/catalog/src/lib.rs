@@ -14,6 +14,7 @@ mod config;
 pub mod draft;
 pub mod duration;
 pub mod error;
+pub mod isolation;
 pub mod keys;
 pub mod lookup;
 pub mod metrics;

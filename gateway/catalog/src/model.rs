@@ -160,6 +160,9 @@ pub struct Announcement {
     /// The gateway that has its connection or its last heartbeat. Empty if it stays until it is removed.
     #[serde(skip_serializing_if = "is_default")]
     pub owner: String,
+    /// Whether a later owner has lost its connection, and given the instance back. It stays only if `owner` still has one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_returned: bool,
     /// Set if it lives by heartbeats, and not by a connection.
     #[serde(skip_serializing_if = "is_default")]
     pub timeouts: Option<Timeouts>,

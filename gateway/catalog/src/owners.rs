@@ -5,6 +5,7 @@
 //! undoes a registration that another gateway has made meanwhile.
 
 use std::{
+    cell::LazyCell,
     collections::{HashMap, HashSet},
     sync::Arc,
     time::{Duration, Instant},
@@ -12,6 +13,7 @@ use std::{
 
 use meridian_engine::View;
 use meridian_keyspace::fnv1a;
+use meridian_runtime::limits::{Account, Charge, LimitExceeded, Resource};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -22,6 +24,8 @@ use tokio::{
 use crate::{
     draft::Draft,
     error::Result,
+    isolation::{Isolation, Unconfirmed},
+    keys::Lowercase,
     model::{Announcement, NodeRecord, Service, ServiceRecord, to_json},
     presence::Gateways,
     stamp::{Stamp, WriteKind},
@@ -30,6 +34,7 @@ use crate::{
 
 /// The changes of one node reach the home one batch at a time, so the instances are spread over several.
 const NODES: u64 = 16;
+const NODE_PREFIX: &str = "instances-";
 
 /// The most instances that a background task changes while it blocks registrations.
 const BATCH_MAX: usize = 256;
@@ -57,17 +62,24 @@ pub fn node_of(id: &str) -> String {
     node_name(fnv1a(id.as_bytes()) % NODES)
 }
 
+/// Whether a node has the instances without an agent, which can belong to any service.
+pub fn is_shared_node(name: &str) -> bool {
+    let name = name.to_lowercase();
+    name.starts_with(NODE_PREFIX) && (0..NODES).any(|number| name == node_name(number))
+}
+
 fn node_name(number: u64) -> String {
-    format!("instances-{number:x}")
+    format!("{NODE_PREFIX}{number:x}")
 }
 
 /// The instances that this gateway owns.
 pub struct Owners {
     store: Arc<Store>,
     state: Mutex<State>,
-    /// The ids and numbers of the holds that were dropped.
-    dropped: Mutex<Vec<(Arc<str>, u64)>>,
+    dropped: Mutex<Vec<Release>>,
     wake: Notify,
+    /// Whether this gateway has lost the others.
+    pub isolation: Isolation,
 }
 
 #[derive(Default)]
@@ -77,6 +89,8 @@ struct State {
     last_number: u64,
     /// The records that are removed unless something happens, by id.
     timers: HashMap<String, Timer>,
+    /// The amount and the charge of each instance that outlives the connection of its request, by id.
+    charges: HashMap<String, (usize, Arc<Charge>)>,
 }
 
 #[derive(Default)]
@@ -85,22 +99,42 @@ struct Holders {
     records: Vec<(u64, Box<[u8]>)>,
     /// The last sweep that has found the instance in order.
     found_in: u64,
+    /// The gateway whose connection had the instance before, and may still have it.
+    previous_owner: Option<Box<str>>,
+}
+
+/// The end of a hold.
+#[derive(Clone)]
+struct Release {
+    id: Arc<str>,
+    number: u64,
+    reason: Reason,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    Deregistered,
+    Disconnected,
+    Moving,
 }
 
 /// Keeps an instance registered until it is dropped. If the gateway stops first, the instance stays for a while, so
 /// that its client can register it elsewhere.
 pub struct Hold {
     owners: Arc<Owners>,
-    id: Arc<str>,
-    number: u64,
+    release: Release,
+}
+
+impl Hold {
+    /// Makes the instance stay for a while after the drop, because its client has been sent to another gateway.
+    pub fn expect_move(&mut self) {
+        self.release.reason = Reason::Moving;
+    }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.owners
-            .dropped
-            .lock()
-            .push((self.id.clone(), self.number));
+        self.owners.dropped.lock().push(self.release.clone());
         self.owners.wake.notify_one();
     }
 }
@@ -112,6 +146,7 @@ impl Owners {
             state: Mutex::default(),
             dropped: Mutex::default(),
             wake: Notify::new(),
+            isolation: Isolation::default(),
         }
     }
 
@@ -120,16 +155,20 @@ impl Owners {
         self.store.node(&node_of(id)).service_key(id)
     }
 
-    /// Adds an instance with an announcement to a draft, and its node if necessary.
-    pub fn put(&self, draft: &mut Draft, record: &ServiceRecord) {
+    /// Adds an instance with an announcement to a draft, and its node if necessary. Returns the record that it replaces.
+    pub fn put(&self, draft: &mut Draft, record: &ServiceRecord) -> Option<ServiceRecord> {
         let stored = draft.get_json::<ServiceRecord>(&self.key(&record.id));
         // Somebody who may write another service has taken the id, and could have added checks.
-        if stored.is_some_and(|stored| stored.service != record.service) {
+        if stored
+            .as_ref()
+            .is_some_and(|stored| stored.service != record.service)
+        {
             self.store
                 .node(&record.node)
                 .delete_service(draft, &record.id);
         }
         self.put_encoded(draft, &record.id, to_json(record));
+        stored
     }
 
     fn put_encoded(&self, draft: &mut Draft, id: &str, record: Vec<u8>) {
@@ -157,31 +196,41 @@ impl Owners {
         let view = self.store.admit_regional().await?;
         let plan = |draft: &mut Draft| {
             draft.is_outdated = true;
-            records.iter().for_each(|record| self.put(draft, record));
-            Ok(())
+            let previous_owner = |record| {
+                let Announcement {
+                    owner, timeouts, ..
+                } = *self.put(draft, record)?.announcement?;
+                (timeouts.is_none() && owner != self.store.name).then(|| owner.into_boxed_str())
+            };
+            Ok(records.iter().map(previous_owner).collect::<Vec<_>>())
         };
         let mut holds = Vec::with_capacity(records.len());
         let staged = {
             let state = &mut *self.state.lock();
-            let ((), staged) = self
-                .store
-                .stage(&view, caller, WriteKind::Registration, plan)?;
-            for record in records
+            let (previous_owners, staged) =
+                self.store
+                    .stage(&view, caller, WriteKind::Registration, plan)?;
+            for (record, previous_owner) in records
                 .iter()
-                .filter(|record| self.is_for_connection(record))
+                .zip(previous_owners)
+                .filter(|(record, _)| self.is_for_connection(record))
             {
                 state.last_number += 1;
-                let hold = Hold {
-                    owners: Arc::clone(self),
+                let release = Release {
                     id: record.id.as_str().into(),
                     number: state.last_number,
+                    reason: Reason::Disconnected,
                 };
-                let holders = state.held.entry(hold.id.clone()).or_default();
+                let holders = state.held.entry(release.id.clone()).or_default();
+                holders.previous_owner = previous_owner.or(holders.previous_owner.take());
                 holders.records.reserve_exact(1);
                 holders
                     .records
-                    .push((hold.number, to_json(record).as_slice().into()));
-                holds.push(hold);
+                    .push((release.number, to_json(record).as_slice().into()));
+                holds.push(Hold {
+                    owners: Arc::clone(self),
+                    release,
+                });
             }
             staged
         };
@@ -195,10 +244,48 @@ impl Owners {
             return Ok(());
         }
         let view = self.store.admit_regional().await?;
-        let numbers: Vec<_> = holds.iter().map(|it| (it.id.clone(), it.number)).collect();
-        let staged = self.stage_release(&view, &numbers)?;
+        let release = |hold: &Hold| Release {
+            reason: Reason::Deregistered,
+            ..hold.release.clone()
+        };
+        let staged = self.stage_release(&view, &holds.iter().map(release).collect::<Vec<_>>())?;
         self.store.settle(staged, false).await;
         Ok(())
+    }
+
+    /// Counts an instance towards a client's watches for as long as it exists, unless somebody is already charged as much
+    /// for it. Keep the result until the instance is written.
+    ///
+    /// # Errors
+    /// The limit that this would exceed.
+    pub fn charge(
+        &self,
+        id: &str,
+        account: &Arc<Account>,
+        watches: usize,
+    ) -> Result<Arc<Charge>, LimitExceeded> {
+        let charges = &mut self.state.lock().charges;
+        if let Some((amount, charge)) = charges.get(id)
+            && *amount >= watches
+        {
+            return Ok(Arc::clone(charge));
+        }
+        let charge = Arc::new(account.charge(Resource::Watches, watches)?);
+        charges.insert(id.to_owned(), (watches, Arc::clone(&charge)));
+        Ok(charge)
+    }
+
+    /// Ends the charges of the instances that have gone.
+    fn end_charges(&self) {
+        let charges = &mut self.state.lock().charges;
+        self.store.catalog.read(|index| {
+            let region = index.region(&self.store.region);
+            charges.retain(|id, (_, charge)| {
+                Arc::strong_count(charge) > 1
+                    || region.node(&node_of(id)).service(id).is_some()
+                    || index.pending.is_hidden(&self.key(id))
+            });
+        });
     }
 
     /// Restarts the timeouts of an instance that this gateway owns.
@@ -214,27 +301,43 @@ impl Owners {
         announcement.is_some_and(|it| it.owner == self.store.name && it.timeouts.is_none())
     }
 
-    fn stage_release(&self, view: &View, holds: &[(Arc<str>, u64)]) -> Result<Staged> {
+    fn stage_release(&self, view: &View, releases: &[Release]) -> Result<Staged> {
+        let gateways = LazyCell::new(|| self.store.gateways());
         let held = &mut self.state.lock().held;
         let plan = |draft: &mut Draft| {
-            for (id, number) in holds {
-                let Some(Holders { records, .. }) = held.get_mut(id) else {
+            for Release { id, number, reason } in releases {
+                let Some(Holders {
+                    records,
+                    previous_owner,
+                    ..
+                }) = held.get_mut(id)
+                else {
                     continue;
                 };
                 records.retain(|(other, _)| other != number);
                 let remaining = records.last().map(|(_, record)| record.to_vec());
+                let previous_owner = previous_owner
+                    .as_deref()
+                    .filter(|it| gateways.live.contains(*it))
+                    .map(str::to_owned);
                 if remaining.is_none() {
                     held.remove(id);
                 }
                 let key = self.key(id);
-                if draft
-                    .get_json(&key)
-                    .is_some_and(|it| self.is_for_connection(&it))
-                {
-                    match remaining {
-                        Some(record) => draft.put(key, record),
-                        None => _ = draft.delete(&key),
+                let Some(mut stored) = draft.get_json(&key).filter(|it| self.is_for_connection(it))
+                else {
+                    continue;
+                };
+                match (remaining, reason, previous_owner) {
+                    (Some(record), ..) => draft.put(key, record),
+                    (None, Reason::Moving, _) => {}
+                    (None, Reason::Disconnected, Some(owner)) => {
+                        let announcement = stored.announcement.get_or_insert_default();
+                        announcement.owner = owner;
+                        announcement.is_returned = true;
+                        draft.put_json(key, &stored);
                     }
+                    (None, ..) => _ = draft.delete(&key),
                 }
             }
             Ok(())
@@ -267,6 +370,10 @@ impl Owners {
         // The gateway closes its connections only after this is cancelled.
         if self.store.draining.is_cancelled() {
             return Ok(());
+        }
+        if dropped.iter().any(|it| it.reason == Reason::Moving) {
+            // Their timers must start although the catalog does not change.
+            sweeper.inputs = Default::default();
         }
         for batch in dropped.chunks(BATCH_MAX) {
             self.stage_release(&view, batch)?;
@@ -314,6 +421,10 @@ impl Sweeper {
     async fn sweep(&mut self, owners: &Owners, view: &View) -> Result<Duration> {
         let store = &owners.store;
         self.gateways = store.gateways();
+        owners.isolation.set_active(self.is_isolated());
+        let started = Instant::now();
+        owners.end_charges();
+        let mut cost = started.elapsed();
         let indexes =
             store.read_local_region(|it| [it.services_index.get(), it.checks_index.get()]);
         let inputs = (
@@ -323,17 +434,22 @@ impl Sweeper {
         let snapshot_revision = store.catalog.read(|index| index.snapshot_revision);
         let is_reloaded = snapshot_revision != self.snapshot_revision;
         let previous = self.last_at.replace(Instant::now());
-        if inputs == self.inputs && !is_reloaded && owners.state.lock().timers.is_empty() {
-            return Ok(Duration::ZERO);
+        if inputs == self.inputs
+            && !is_reloaded
+            && !self.is_isolated()
+            && owners.state.lock().timers.is_empty()
+        {
+            return Ok(cost);
         } else if previous.is_some_and(|at| at.elapsed() > FREEZE_THRESHOLD) {
             owners.state.lock().timers.clear();
         }
         self.round += 1;
-        let mut cost = Duration::ZERO;
+        let mut unconfirmed = Unconfirmed::new();
         for node in (0..NODES).map(node_name) {
-            cost += self.sweep_node(owners, view, &node)?;
+            cost += self.sweep_node(owners, view, &node, &mut unconfirmed)?;
             yield_now().await;
         }
+        owners.isolation.set_unconfirmed(store, unconfirmed);
         let lost: Vec<_> = {
             let state = &mut *owners.state.lock();
             state.timers.retain(|_, timer| timer.used_in == self.round);
@@ -352,7 +468,13 @@ impl Sweeper {
         Ok(cost)
     }
 
-    fn sweep_node(&self, owners: &Owners, view: &View, name: &str) -> Result<Duration> {
+    fn sweep_node(
+        &self,
+        owners: &Owners,
+        view: &View,
+        name: &str,
+        unconfirmed: &mut Unconfirmed,
+    ) -> Result<Duration> {
         let node = owners.store.node(name);
         let state = &mut *owners.state.lock();
         let started = Instant::now();
@@ -368,7 +490,14 @@ impl Sweeper {
                 {
                     holders.found_in = self.round;
                 }
-                expired.extend(self.expiry(owners, state, service, is_held));
+                let expiry = self.expiry(owners, state, service, is_held);
+                if expiry.is_some() && self.is_isolated() && !self.knows_of_client(&service.record)
+                {
+                    let name = Lowercase::new(&service.record.service);
+                    unconfirmed.insert(service.record.id.clone(), (service.stamp, name));
+                } else {
+                    expired.extend(expiry);
+                }
             }
             for check in entry.checks().filter(|it| it.record.overrides.is_some()) {
                 let id = &check.record.check_id;
@@ -422,9 +551,14 @@ impl Sweeper {
         let lifetime = match announcement.timeouts {
             Some(timeouts) if is_own => millis(timeouts.removal_ms),
             _ if is_held => return None,
-            // An earlier process with this name has registered it.
+            None if is_own && announcement.is_returned => Duration::ZERO,
+            // An earlier process with this name has registered it, or its client is moving.
             None if is_own => ORPHAN_DELAY,
-            _ if !self.is_orphan(announcement) => return None,
+            _ if !self.is_orphan(announcement)
+                && !self.gateways.unheard.contains(&announcement.owner) =>
+            {
+                return None;
+            }
             timeouts => {
                 let delay = millis(timeouts.unwrap_or_default().removal_ms).max(ORPHAN_DELAY);
                 delay + FALLBACK_DELAY * u32::from(!self.gateways.is_preferred(&record.node))
@@ -432,7 +566,7 @@ impl Sweeper {
         };
         let age = self.age(state, &record.id, *stamp);
         let mut unhealthy = None;
-        if age <= lifetime {
+        if age < lifetime {
             let is_overdue = is_own && age > millis(announcement.timeouts?.unhealthy_ms);
             if !is_overdue || announcement.is_unhealthy {
                 return None;
@@ -467,6 +601,18 @@ impl Sweeper {
         Duration::ZERO
     }
 
+    fn is_isolated(&self) -> bool {
+        !self.gateways.unheard.is_empty()
+    }
+
+    /// Whether this gateway needs no other to tell that an instance has ended.
+    fn knows_of_client(&self, record: &ServiceRecord) -> bool {
+        let announcement = record.announcement.as_ref();
+        announcement.is_some_and(|it| {
+            it.owner == self.gateways.own_name && (it.timeouts.is_some() || it.is_returned)
+        })
+    }
+
     fn is_orphan(&self, Announcement { owner, .. }: &Announcement) -> bool {
         let gateways = &self.gateways;
         *owner != gateways.own_name
@@ -480,7 +626,7 @@ impl Sweeper {
         record
             .announcement
             .as_ref()
-            .is_none_or(|it| self.is_orphan(it))
+            .is_none_or(|it| it.is_returned || self.is_orphan(it))
     }
 
     /// Writes held instances again. After a reload, the catalog may have older versions of them.

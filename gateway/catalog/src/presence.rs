@@ -195,6 +195,8 @@ pub struct Gateways {
     /// Whether a gateway that is not in `live` counts as dead. The home must have been reachable for a while, or
     /// during a cut, most of the region's gateways.
     pub settled: bool,
+    /// The gateways that it does not hear, if it is isolated: in a long cut, they are at least half of the region's.
+    pub(crate) unheard: HashSet<String>,
 }
 
 impl Gateways {

@@ -721,6 +721,12 @@ impl Store {
         } else {
             settled.then_some(staleness)
         };
+        let is_isolated = self.is_linked && is_cut_off && staleness >= LONG_OUTAGE && !settled;
+        let unheard = nodes
+            .keys()
+            .filter(|name| is_isolated && **name != self.name && presence.of(name).is_none())
+            .cloned()
+            .collect();
         if is_cut_off && settled {
             nodes.clear();
         }
@@ -735,6 +741,7 @@ impl Store {
             own_node,
             delay,
             settled,
+            unheard,
             ..Gateways::default()
         };
         for (name, node) in nodes {

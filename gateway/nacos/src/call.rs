@@ -14,6 +14,7 @@ use meridian_catalog::{
     CatalogHandle,
     draft::Draft,
     error::Error as CatalogError,
+    owners::Owners,
     permissions::{Access, Resource, Rights, Token},
     store::{Caller, Store},
 };
@@ -89,6 +90,10 @@ impl Client {
 
     pub(crate) fn store(&self) -> &Store {
         &self.gateway.catalog.store
+    }
+
+    pub(crate) fn owners(&self) -> &Arc<Owners> {
+        &self.gateway.catalog.owners
     }
 
     pub(crate) fn address(&self) -> IpAddr {

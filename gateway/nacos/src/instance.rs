@@ -19,6 +19,13 @@ const METADATA_BYTES_MAX: usize = 16 << 10;
 const METADATA_ENTRIES_MAX: usize = 256;
 const LABEL_BYTES_MAX: usize = 1024;
 
+/// A subscription or an instance takes about as much memory as this many watches.
+pub(crate) const WATCHES_EACH: usize = 2;
+
+/// A gateway has about four copies of an instance, and a watch stands for 2 KiB.
+const BYTES_PER_WATCH: usize = 512;
+const METADATA_ENTRY_OVERHEAD_BYTES: usize = 48;
+
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Instance {
@@ -93,6 +100,15 @@ impl Instance {
         }))
     }
 
+    /// Returns how many watches take about as much memory as it does.
+    pub(crate) fn watches(&self) -> usize {
+        let entries = self.metadata.iter().flatten();
+        let sizes = entries.map(|(name, value)| {
+            METADATA_ENTRY_OVERHEAD_BYTES + name.len() + value.as_str().map_or(0, str::len)
+        });
+        WATCHES_EACH + (self.instance_id.len() + sizes.sum::<usize>()) / BYTES_PER_WATCH
+    }
+
     /// Returns its record, without a node. `gateway` becomes the owner, if it needs one.
     pub(crate) fn record(
         &self,
@@ -118,6 +134,7 @@ impl Instance {
             } else {
                 gateway.to_owned()
             },
+            is_returned: false,
             timeouts: (lifetime == Lifetime::Heartbeats).then(|| timeouts(&meta)),
         };
         Ok(ServiceRecord {

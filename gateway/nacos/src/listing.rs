@@ -74,10 +74,7 @@ impl Host {
         let service = &instance.service;
         let record = &service.record;
         let own = record.announcement.as_deref();
-        let cluster = own.map_or(record.meta.get(CLUSTER_KEY), |_| service.tags().first());
-        let cluster = cluster
-            .and_then(|it| names::cluster(it).ok())
-            .unwrap_or(DEFAULT_CLUSTER);
+        let cluster = cluster_of(service);
         let mut probes = instance
             .checks
             .iter()
@@ -122,6 +119,16 @@ impl Host {
             hash: fnv1a(&json),
         }
     }
+}
+
+fn cluster_of(service: &Service) -> &str {
+    let cluster = match service.record.announcement {
+        Some(_) => service.tags().first(),
+        None => service.record.meta.get(CLUSTER_KEY),
+    };
+    cluster
+        .and_then(|it| names::cluster(it).ok())
+        .unwrap_or(DEFAULT_CLUSTER)
 }
 
 /// The instances that a client asks for.
@@ -177,17 +184,17 @@ impl Selection {
     pub(crate) fn registered(&self, store: &Store) -> Listing {
         let name = &self.service.in_catalog;
         let (all, _) = store.read_local_region(|region| region.instances(name));
-        let own = all.iter().filter(|it| {
-            it.service.record.service == *name && self.has_cluster(Host::of(store, it))
-        });
+        let own = all
+            .iter()
+            .filter(|it| it.service.record.service == *name && self.has_cluster(&it.service));
         Listing {
             instances: own.cloned().collect(),
             ..Listing::default()
         }
     }
 
-    fn has_cluster(&self, host: &Host) -> bool {
-        self.clusters.is_empty() || self.clusters.split(',').any(|it| *it == *host.cluster)
+    fn has_cluster(&self, service: &Service) -> bool {
+        self.clusters.is_empty() || self.clusters.split(',').any(|it| it == cluster_of(service))
     }
 
     fn query(&self, store: &Store) -> Option<ResolvedQuery> {
@@ -220,6 +227,17 @@ impl Selection {
             .instances
             .retain(|it| Host::of(store, it).is_enabled);
         let is_healthy = |it: &Arc<Instance>| Host::of(store, it).is_healthy;
+        let isolation = &client.owners().isolation;
+        let is_confirmed = |it: &Arc<Instance>| !isolation.is_unconfirmed(&it.service);
+        // An instance that may be dead is better than none.
+        if isolation.is_active()
+            && listing
+                .instances
+                .iter()
+                .any(|it| is_healthy(it) && is_confirmed(it))
+        {
+            listing.instances.retain(is_confirmed);
+        }
         if let Some(settings) = ServiceSettings::read(view, &self.service)
             && !listing.instances.is_empty()
         {
@@ -243,11 +261,13 @@ impl Selection {
             Some(Token::Unknown) => return Listing::default(),
         };
         let wanted = &self.service.in_catalog;
-        let is_visible = |Service { region, record, .. }: &Service| {
+        let is_visible = |service @ Service { region, record, .. }: &Service| {
             // The catalog ignores case, and Nacos does not.
             let is_other_spelling =
                 record.service != *wanted && record.service.eq_ignore_ascii_case(wanted);
-            !is_other_spelling && grant.may_read_service(region, &record.service)
+            !is_other_spelling
+                && self.has_cluster(service)
+                && grant.may_read_service(region, &record.service)
         };
         let options = QueryOptions {
             region: &store.region,
@@ -258,9 +278,7 @@ impl Selection {
         let is_remote = result.failovers > 0
             || result.instances.is_empty()
             || query.prepared.definition.meridian.merge;
-        result
-            .instances
-            .retain(|it| self.has_cluster(Host::of(store, it)));
+
         // A query shuffles them, which would look like a change.
         result.instances.sort_by_key(|it| Host::of(store, it).hash);
         Listing {

@@ -12,7 +12,7 @@ use meridian_catalog::{
     owners::{Hold, node_of},
     permissions::Access,
 };
-use meridian_runtime::limits;
+use meridian_runtime::limits::{self, Charge};
 
 use crate::{
     call::Call,
@@ -100,19 +100,43 @@ async fn prepare(
     Ok(records)
 }
 
-pub(crate) async fn register_ephemeral(
+/// Registers instances that end with their holds.
+pub(crate) async fn register_for_connection(
     call: &Call<'_>,
     service: &ServiceName,
     instances: &[Instance],
-    lifetime: Lifetime,
 ) -> Result<Vec<Hold>> {
-    let records = prepare(call, service, instances, lifetime).await?;
+    let records = prepare(call, service, instances, Lifetime::Connection).await?;
+    call.client.owners().register(call, &records).await
+}
+
+/// Registers an instance that ends with its heartbeats.
+pub(crate) async fn register_for_heartbeats(
+    call: &Call<'_>,
+    service: &ServiceName,
+    instance: &Instance,
+) -> Result<()> {
+    let records = prepare(
+        call,
+        service,
+        std::slice::from_ref(instance),
+        Lifetime::Heartbeats,
+    )
+    .await?;
+    let _charge = charge(call, &records[0].id, instance)?;
     call.client
-        .gateway
-        .catalog
-        .owners
+        .owners()
         .register(call, &records)
         .await
+        .map(drop)
+}
+
+/// Counts what outlives the request's connection towards the client's limits. Keep the result until it is written.
+fn charge(call: &Call<'_>, id: &str, instance: &Instance) -> Result<Arc<Charge>> {
+    Ok(call
+        .client
+        .owners()
+        .charge(id, &call.client.account, instance.watches())?)
 }
 
 /// Registers an instance that a gateway probes over TCP.
@@ -129,6 +153,7 @@ pub(crate) async fn register_persistent(
         Lifetime::Persistent,
     )
     .await?[0];
+    let _charge = charge(call, &record.id, instance)?;
     let machine = call.client.address();
     let probe = CheckRecord {
         kind: PROBE.to_owned(),
@@ -162,7 +187,7 @@ pub(crate) async fn register_persistent(
         // A repeated registration keeps the last result.
         let stored = draft
             .get_json::<CheckRecord>(&key)
-            .filter(|it| it.definition == probe.definition);
+            .filter(|it| it.definition == probe.definition && it.service_id == record.id);
         draft.put_json(key.clone(), stored.as_ref().unwrap_or(&probe));
         Ok(())
     };
@@ -181,12 +206,7 @@ pub(crate) async fn deregister(
     lifetime: Lifetime,
 ) -> Result<()> {
     call.require_service(service, Access::Write)?;
-    let key = call
-        .client
-        .gateway
-        .catalog
-        .owners
-        .key(&instance.id(service)?);
+    let key = call.client.owners().key(&instance.id(service)?);
     let plan = |draft: &mut Draft| {
         if let Some(record) = draft.get_json::<ServiceRecord>(&key)
             && Lifetime::of(&record) == Some(lifetime)
@@ -215,7 +235,7 @@ pub(crate) async fn heartbeat(
     call.require_service(service, Access::Write)?;
     call.store.admit_regional().await?;
     let id = instance.id(service)?;
-    let owners = &call.client.gateway.catalog.owners;
+    let owners = call.client.owners();
     owners.renew(&id);
     let found = call
         .store
@@ -244,7 +264,18 @@ pub(crate) async fn update(
 ) -> Result<()> {
     call.require_service(service, Access::Write)?;
     let id = update.id(service)?;
-    let owners = &call.client.gateway.catalog.owners;
+    let owners = call.client.owners();
+    let existing: Vec<_> = call.store.read_local_region(|region| {
+        let others = (1..PER_ADDRESS_MAX).map(|n| numbered(&id, n));
+        others
+            .take_while(|id| region.node(&node_of(id)).service(id).is_some())
+            .collect()
+    });
+    let _charges = existing
+        .iter()
+        .chain([&id])
+        .map(|id| charge(call, id, update))
+        .collect::<Result<Vec<_>>>()?;
     let plan = |draft: &mut Draft| {
         let stored = (0..PER_ADDRESS_MAX)
             .map_while(|n| draft.get_json::<ServiceRecord>(&owners.key(&numbered(&id, n))));

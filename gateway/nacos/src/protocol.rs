@@ -39,6 +39,9 @@ const BIND_ATTEMPTS: usize = 32;
 const NO_ETCD_USER: &str = "Nacos clients get errors, because etcd has authentication enabled and this gateway has no user for \
     them. Set gateway.nacos.user and password_file. An installation has its own user once no protocol is open without a login";
 
+const ISOLATED: &str = "this gateway reaches neither the home nor most gateways of its region, so it asks its Nacos clients to try \
+    another. If the others work, repair its network or stop it";
+
 /// Nacos' naming and configuration, over gRPC and HTTP.
 pub struct Nacos;
 
@@ -192,6 +195,7 @@ impl Frontend for Running {
         let lacks_user = store.engine.requires_auth() && store.engine.cluster().user().is_none();
         let problems = [
             (lacks_user, NO_ETCD_USER),
+            (self.gateway.catalog.owners.isolation.is_active(), ISOLATED),
             (has_no_tokens && !self.gateway.is_open(), NO_LOGINS),
         ];
         let replica = store.engine.replica();

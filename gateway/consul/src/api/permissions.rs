@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_catalog::owners::is_shared_node;
 use meridian_engine::Level;
 
 use super::request::ApiRequest;
@@ -202,6 +203,13 @@ impl Permissions<'_> {
 
     pub(super) fn require(&self, resource: Resource, name: &str, access: Access) -> Result<()> {
         let is_allowed = self.authorizer.allows(&self.region, resource, name, access);
+        // Whoever writes such a node can fail or remove the instances of any service.
+        if is_allowed
+            && (resource, access) == (Resource::Node, Access::Write)
+            && is_shared_node(name)
+        {
+            self.require_write(Resource::Acl, "")?;
+        }
         self.verdict(is_allowed, resource, name, access)?;
         self.shared_verdict(self.veto(resource, name, access), resource, name, access)
     }

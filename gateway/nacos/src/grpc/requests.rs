@@ -22,7 +22,7 @@ use crate::{
     call::Call,
     configs::{self, Attributes, Listener, Publication},
     error::{Error, Kind, Result, ensure},
-    instance::{Instance, Lifetime},
+    instance::{Instance, Lifetime, WATCHES_EACH},
     listing::{self, Listing, Page, Selection, Subscriber},
     names::{ConfigName, ServiceName, Variant},
     naming,
@@ -40,9 +40,6 @@ const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The least time between two pushes of one list. Each has all instances, so many changes must share one.
 const PUSH_PAUSE: Duration = Duration::from_millis(50);
-
-/// A subscription or an instance takes about as much memory as this many watches.
-const WATCHES_EACH: usize = 2;
 
 /// A type of request.
 pub(super) struct Method {
@@ -383,16 +380,16 @@ async fn register(
     let mut slot = registration.slot.lock().await;
     let mut new = None;
     if !instances.is_empty() {
-        let watches = instances.len() * WATCHES_EACH + message.json.len() / 512;
+        let watches = instances.iter().map(Instance::watches).sum();
         let charge = call.client.account.charge(Resource::Watches, watches)?;
         new = Some((
-            naming::register_ephemeral(call, &service, instances, Lifetime::Connection).await?,
+            naming::register_for_connection(call, &service, instances).await?,
             charge,
         ));
     }
     // Only now, so that the service is never empty in between.
     if let Some((former, _)) = std::mem::replace(&mut *slot, new) {
-        call.client.gateway.catalog.owners.release(former).await?;
+        call.client.owners().release(former).await?;
     }
     Ok(success_with(&json!({"type": fields.action}), 0))
 }

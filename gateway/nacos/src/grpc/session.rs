@@ -32,6 +32,9 @@ use crate::{
 /// A request can overtake the setup, because some clients do not wait for a response to that.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Makes a client connect to the next server in its list. It keeps this connection until it has another.
+const RESET: &str = "ConnectResetRequest";
+
 /// The type of a push, and its fields as a JSON object without the end.
 pub(super) type Push = (&'static str, Vec<u8>);
 
@@ -59,6 +62,8 @@ struct State {
     /// Polls `pushes` after one has been added.
     waker: Option<Waker>,
     last_push: u64,
+    /// Whether the client has been asked to connect to another gateway.
+    is_moving: bool,
     /// By the catalog's name of the service.
     registrations: HashMap<String, Arc<Slot>>,
 }
@@ -94,7 +99,17 @@ struct OpenSession(Arc<Session>);
 
 impl Drop for OpenSession {
     fn drop(&mut self) {
-        let _state = self.0.state.lock().take();
+        let state = self.0.state.lock().take();
+        for slot in state
+            .iter()
+            .filter(|it| it.is_moving)
+            .flat_map(|it| it.registrations.values())
+        {
+            // A request in progress has not been acknowledged yet.
+            if let Ok(Some((holds, _))) = slot.try_lock().as_deref_mut() {
+                holds.iter_mut().for_each(Hold::expect_move);
+            }
+        }
     }
 }
 
@@ -119,6 +134,7 @@ impl Session {
         let open = state.is_none().then(|| OpenSession(self.clone()));
         state.get_or_insert_with(|| State {
             tag,
+            pushes: stream::select_all([stream::abortable(resets(self.client.clone())).0]),
             ..State::default()
         });
         self.opened.notify_waiters();
@@ -134,6 +150,7 @@ impl Session {
                 return Poll::Pending;
             };
             state.last_push += 1;
+            state.is_moving |= kind == RESET;
             json.extend(format!(r#","headers":{{}},"requestId":"{}"}}"#, state.last_push).bytes());
             Poll::Ready(Some(Message::new(kind, json).frame()))
         })
@@ -196,4 +213,13 @@ impl Session {
             }
         })
     }
+}
+
+/// Sends the client away while this gateway is isolated, because the others may be removing its instances.
+fn resets(client: Arc<Client>) -> BoxStream<'static, Push> {
+    let next = |client: Arc<Client>| async {
+        client.owners().isolation.time_to_move().await;
+        Some(((RESET, br#"{"module":"internal""#.to_vec()), client))
+    };
+    stream::unfold(client, next).boxed()
 }

@@ -84,7 +84,7 @@ pub(super) async fn register(call: &Call<'_>, request: &Request) -> Result<Respo
     } else if lifetime(request)? == Lifetime::Persistent {
         naming::register_persistent(call, &service, &instance).await?;
     } else {
-        naming::register_ephemeral(call, &service, &[instance], Lifetime::Heartbeats).await?;
+        naming::register_for_heartbeats(call, &service, &instance).await?;
     }
     Ok(request.version.data("ok"))
 }
@@ -145,7 +145,7 @@ pub(super) async fn heartbeat(call: &Call<'_>, request: &Request) -> Result<Resp
         .map(|it| it.record.meta.clone());
     if meta.is_none() && !text.is_empty() {
         meta = Some(instance::metadata(instance.metadata.as_ref())?);
-        naming::register_ephemeral(call, &service, &[instance], Lifetime::Heartbeats).await?;
+        naming::register_for_heartbeats(call, &service, &instance).await?;
     }
     let code = if meta.is_some() { RENEWED } else { UNKNOWN };
     let interval = instance::heartbeat_interval_ms(&meta.unwrap_or_default());

@@ -274,6 +274,7 @@ impl Server {
             }
         }
         for namespace in contents.namespaces.clone() {
+            let before = contents.records.len();
             let all = [("search", "accurate"), ("configDetail", "")];
             for config in self
                 .list(
@@ -310,6 +311,9 @@ impl Server {
                         self.remote.address
                     )
                 });
+            }
+            if !wanted.is_empty() && contents.records.len() == before {
+                contents.warnings.push(format!("the namespace {namespace} has nothing to copy. --namespace takes an id, not a title"));
             }
         }
         Ok(contents)
