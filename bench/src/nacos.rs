@@ -1,7 +1,7 @@
 //! Compares the Nacos frontend with a Nacos server, if one is given.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -29,6 +29,9 @@ const ROUNDS: u16 = 7;
 /// Long enough for the work that either server does after its responses.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
+/// After 20 s of silence Nacos probes a client, and under load it misses the responses.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(8);
+
 const A_THIRD: Goal = Goal::AtMostTimes(1.0 / 3.0, "nacos");
 
 #[derive(clap::Args)]
@@ -50,6 +53,7 @@ struct Benchmark<'a> {
     /// Each has a connection, and is a subscriber and a listener.
     clients: usize,
     round: Duration,
+    last_health_check: Cell<Instant>,
 }
 
 pub(crate) async fn run(
@@ -63,6 +67,7 @@ pub(crate) async fn run(
         report,
         clients: if quick { 1000 } else { 10_000 },
         round: Duration::from_millis(if quick { 500 } else { 3000 }),
+        last_health_check: Cell::new(Instant::now()),
     };
     let ours = {
         let home = launcher.cluster(1, true).await?;
@@ -120,6 +125,7 @@ impl Benchmark<'_> {
         let content = "key=value\n".repeat(CONFIG_BYTES / 10);
         // Concurrent writes run into lock timeouts in Nacos' embedded database.
         for n in 0..CONFIGS {
+            self.keep_alive(&clients).await?;
             clients[0].publish(&format!("name-{n}"), &content).await?;
         }
         sleep(SETTLE_TIME).await;
@@ -140,6 +146,7 @@ impl Benchmark<'_> {
             // The best round counts, because the first ones warm up the JVM.
             let mut least = f64::INFINITY;
             for _ in 0..ROUNDS {
+                self.keep_alive(&clients).await?;
                 let cpu = CpuTimer::start(pids.iter().copied())?;
                 let load = Schedule::For(self.round)
                     .run_with(&mut clients[..IN_FLIGHT], read)
@@ -151,7 +158,7 @@ impl Benchmark<'_> {
         }
 
         for (name, count) in [("name-1", self.clients / 10), ("name-0", self.clients)] {
-            self.notify(&mut clients[..count], nacos, name, &mut results)
+            self.notify(&mut clients, count, nacos, name, &mut results)
                 .await?;
         }
         let quarter = Goal::AtMostTimes(0.25, "nacos");
@@ -222,10 +229,28 @@ impl Benchmark<'_> {
         Ok(())
     }
 
-    /// Measures the time from a request until the last of `clients` has its push.
+    /// Sends the health checks of real clients, between two measurements.
+    async fn keep_alive(&self, clients: &[Connection]) -> Result<()> {
+        if self.last_health_check.get().elapsed() >= HEALTH_CHECK_INTERVAL {
+            let check = async |n: usize| {
+                clients[n]
+                    .exchange("HealthCheckRequest", &json!({}))
+                    .await
+                    .map(drop)
+            };
+            Schedule::Count(clients.len() as u64)
+                .run(IN_FLIGHT, check)
+                .await?;
+            self.last_health_check.set(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Measures the time from a request until `count` of the clients have their push.
     async fn notify(
         &self,
         clients: &mut [Connection],
+        count: usize,
         nacos: Nacos,
         name: &str,
         results: &mut Results,
@@ -234,13 +259,14 @@ impl Benchmark<'_> {
             clients[n].subscribe(name).await?;
             clients[n].listen(name).await
         };
-        Schedule::Count(clients.len() as u64)
+        Schedule::Count(count as u64)
             .run(IN_FLIGHT, subscribe)
             .await?;
         let mut writers = Vec::new();
         for audience in ["subscribers", "listeners"] {
             let mut millis = Vec::new();
             for port in 50_000..50_000 + ROUNDS {
+                self.keep_alive(clients).await?;
                 let writer = nacos.connect().await?;
                 sleep(SETTLE_TIME).await;
                 let started = Instant::now();
@@ -251,7 +277,7 @@ impl Benchmark<'_> {
                     writer.publish(name, &port.to_string()).await?;
                     "dataId".to_owned()
                 };
-                for client in clients.iter_mut() {
+                for client in &mut clients[..count] {
                     while !str::from_utf8(&client.next_push().await?.json)
                         .is_ok_and(|it| it.contains(&expected) && it.contains(name))
                     {
@@ -262,7 +288,7 @@ impl Benchmark<'_> {
             }
             self.report.detail(audience, &millis);
             results.push((
-                format!("a change reaches {} {audience}", clients.len()),
+                format!("a change reaches {count} {audience}"),
                 "ms",
                 Goal::AtMost(100.0),
                 median(millis),
