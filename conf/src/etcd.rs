@@ -35,7 +35,7 @@ const MANAGED_FLAGS: [&str; 21] = [
 tables! {
     /// Managed etcd.
     pub struct ManagedEtcd {
-        /// The etcd program. Defaults to `etcd` in PATH.
+        /// The etcd program. Defaults to the one in Meridian's package, or else `etcd` in PATH.
         binary: Option<PathBuf> = optional(path()),
         /// More flags for the site's member, such as higher limits.
         flags: Vec<String> = or_empty(list(string_if("--FLAG=VALUE, except for the paths, addresses and TLS that Meridian itself sets", is_free_flag))),

@@ -74,7 +74,7 @@ struct Target {
     prefix: Option<Option<OsString>>,
     #[command(flatten)]
     protocol: Flags<KeyNames>,
-    /// The datacenter of the names [default: the node's region]
+    /// The datacenter, for a protocol whose keys are regional [default: the node's region]
     #[arg(long, value_name = "NAME", requires = "regional")]
     datacenter: Option<String>,
     /// Include Meridian's own keys, under meridian/. Only for the node's user on its machine

@@ -96,7 +96,7 @@ enum Command {
     LostWrites(lost_writes::Options),
     /// Restore etcd's data from an archive, at any revision or time
     Restore(restore::Options),
-    /// Import data from the servers of another protocol
+    /// Copy the data of an existing server into Meridian
     #[command(subcommand)]
     Import(protocols::Supplied<protocols::Import>),
     /// Generate shell completions, man pages or the value of a setting

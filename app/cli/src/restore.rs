@@ -83,7 +83,7 @@ pub(crate) struct Options {
     /// Confirm --all-sites, or a restore without the home's users
     #[arg(long)]
     yes: bool,
-    /// The etcdutl program [default: etcdutl or etcdctl in PATH]
+    /// The etcdutl program [default: etcdutl or etcdctl in PATH, or the package's]
     #[arg(long, value_name = "FILE", conflicts_with = "all_sites")]
     tool: Option<PathBuf>,
     /// Read and check the archive only; change nothing

@@ -76,7 +76,7 @@ impl Kind {
 /// What a machine's settings contribute to its members.
 #[derive(Clone, Default)]
 pub struct MemberOptions {
-    /// The etcd program, unless it is the one in PATH.
+    /// The etcd program, unless it is the one of the package or in PATH.
     pub binary: Option<PathBuf>,
     /// More flags for the site's member.
     pub flags: Vec<String>,

@@ -20,7 +20,7 @@ use async_trait::async_trait;
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, address::HostPort};
 use meridian_site::disturbs_etcd;
-use meridian_standby::bootstrap::{Tool, database_revision};
+use meridian_standby::bootstrap::{ETCD_MINOR_MAX, Tool, bundled_program, database_revision};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
@@ -37,8 +37,8 @@ use super::{
 };
 use crate::disk::{Disk, LocalDisk};
 
-const INSTALL: &str = "Install etcd 3.5 or later with its tools (Debian 13: apt install etcd-server etcd-client; others: \
-    https://etcd.io/docs/latest/install/), or set etcd.binary";
+const INSTALL: &str = "Install Meridian's package, which contains etcd. Or install etcd 3.5 to 3.7 with its tools \
+    (https://etcd.io/docs/latest/install/), in PATH or at etcd.binary";
 
 /// The first argument with which the node's own program starts etcd. See [`exec_if_child`].
 const CHILD: &str = "exec-child";
@@ -103,12 +103,17 @@ fn stamp(path: &Path) -> Option<(u64, i64)> {
         .map(|file| (file.ino(), file.ctime()))
 }
 
-/// Finds etcd at `binary` or in `PATH`, and checks its version.
+fn is_bundled(path: &Path) -> bool {
+    bundled_program("etcd").is_some_and(|bundled| bundled == path)
+}
+
+/// Finds etcd at `binary`, in Meridian's package or in `PATH`, and checks its version.
 pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
     let dirs = std::env::var_os("PATH").unwrap_or_default();
     let mut paths = std::env::split_paths(&dirs).map(|dir| dir.join("etcd"));
     let path = binary
         .map(Path::to_owned)
+        .or(bundled_program("etcd"))
         .or(paths.find(|path| path.is_file()));
     let path = path.with_context(|| format!("etcd is not in PATH. {INSTALL}"))?;
     let problem = |text: String| anyhow!("{} {text}. {INSTALL}", path.display());
@@ -121,7 +126,9 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
         .lines()
         .find_map(|line| line.strip_prefix("etcd Version: "));
     let version = version.unwrap_or("unknown").to_owned();
-    if minor(&version).is_none_or(|minor| minor < 5) {
+    // After an upgrade of the package, the old node must still be able to start its member.
+    let is_known = |minor| (5..=ETCD_MINOR_MAX).contains(&minor) || is_bundled(&path);
+    if !minor(&version).is_some_and(is_known) {
         return Err(problem(format!("has version {version}")));
     }
     Ok(Binary {
@@ -134,7 +141,7 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
 /// etcd's defaults. The hubs' own writes depend on them.
 const LIMITS_MIN: [(&str, u64); 2] = [("--max-request-bytes=", 1_572_864), ("--max-txn-ops=", 128)];
 
-/// Checks that the etcd at `binary` or in `PATH` can parse `flags`, and that they lower no limit.
+/// Checks that the etcd of [`find_etcd`] can parse `flags`, and that they lower no limit.
 pub async fn check_flags(binary: Option<&Path>, flags: &[String]) -> Result<()> {
     for (name, least) in LIMITS_MIN {
         for value in flags.iter().filter_map(|flag| flag.strip_prefix(name)) {
@@ -479,7 +486,8 @@ impl Process for ChildProcess {
     }
 
     async fn new_version(&mut self) -> Result<Option<String>> {
-        if !self.binary.has_changed() {
+        // Installing a package restarts nothing: its etcd starts with its node.
+        if !self.binary.has_changed() || is_bundled(&self.binary.path) {
             return Ok(None);
         }
         let new = find_etcd(self.launch.binary.as_deref()).await?;

@@ -26,5 +26,5 @@ pub use error::{BootstrapError, MemberError};
 pub use plan::{BootstrapReport, Plan, SnapshotInfo};
 pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member, shell_command};
 pub use rewind::rewind;
-pub use snapshot::{database_revision, fuzz_database};
-pub use tool::Tool;
+pub use snapshot::{ETCD_MINOR_MAX, database_revision, fuzz_database};
+pub use tool::{Tool, bundled_program};

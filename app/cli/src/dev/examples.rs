@@ -29,7 +29,7 @@ impl FlagSet for Examples {
             for (region, offset) in regions.iter().filter(|_| example.has_address_flag) {
                 let main = example.ports[0];
                 let help = format!(
-                    "{} address of region {region}; its other ports move with it [default: 127.0.0.1:{}, or any free \
+                    "{} address of region {region}; any other port keeps its distance from it [default: 127.0.0.1:{}, or any free \
                      ports if {region} listens elsewhere]",
                     main.title,
                     main.number + offset

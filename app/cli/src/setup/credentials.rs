@@ -15,6 +15,7 @@ use meridian_installation::{
     SettingsRequest, Summary,
 };
 use meridian_runtime::unix_ms;
+use meridian_standby::bootstrap::bundled_program;
 use serde_json::json;
 
 use super::{HUB_TIMEOUT, token::date, wait_for_machines};
@@ -102,20 +103,17 @@ async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
     fs::create_dir_all(out.path("")).context("cannot create the directory of --out")?;
     add_to_list(dir, &record, entry).await?;
     let files = [("CACERT", &ca), ("CERT", &cert), ("KEY", &key)];
-    let files = files.map(|(name, path)| {
-        format!(
-            "export ETCDCTL_{name}='{}'\n",
-            path.display().to_string().replace('\'', "'\\''")
-        )
-    });
-    out.write(
-        "env",
-        format!(
-            "export ETCDCTL_ENDPOINTS='{}'\n{}",
-            endpoints.join(","),
-            files.concat()
-        ),
-    )?;
+    let quoted =
+        |path: &std::path::Path| format!("'{}'", path.display().to_string().replace('\'', "'\\''"));
+    let mut script = format!("export ETCDCTL_ENDPOINTS='{}'\n", endpoints.join(","));
+    script.extend(files.map(|(name, path)| format!("export ETCDCTL_{name}={}\n", quoted(path))));
+    if let Some(tools) = bundled_program("etcdctl")
+        .as_ref()
+        .and_then(|it| it.parent())
+    {
+        script += &format!("export PATH=\"$PATH\":{}\n", quoted(tools));
+    }
+    out.write("env", script)?;
     out.write("client.crt", &certificate)?;
     let written = match &private {
         Some(private) => {

@@ -253,7 +253,7 @@ struct Options {
     /// The port for status, metrics and commands, on 127.0.0.1 or on a loopback --address
     #[arg(long, value_name = "PORT", default_value_t = 19379)]
     admin_port: u16,
-    /// The etcd program [default: etcd in PATH]
+    /// The etcd program [default: the package's, or etcd in PATH]
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
     /// Run the checks only; change nothing

@@ -45,6 +45,10 @@ pub enum DatabaseError {
     Io(#[from] io::Error),
     #[error("the snapshot is not a supported etcd database: {0}")]
     Invalid(&'static str),
+    #[error(
+        "the database is from etcd {0}, whose format this release of Meridian does not know and will not edit. Upgrade Meridian"
+    )]
+    UnknownVersion(String),
 }
 type Result<T> = std::result::Result<T, DatabaseError>;
 

@@ -18,6 +18,9 @@ use crate::{
     leases::hold::{Hold, MARKER, hold_of_marker, marker_ttl, standby_ttl},
 };
 
+/// The newest minor release of etcd 3 whose database and peer protocol the tests cover.
+pub const ETCD_MINOR_MAX: u32 = 7;
+
 /// A snapshot ends with the SHA-256 of the database.
 pub(super) const CHECKSUM_BYTES: u64 = 32;
 pub(super) const BUFFER_BYTES: usize = 1 << 20;
@@ -59,6 +62,7 @@ pub fn database_revision(path: &Path) -> Result<Revision, BootstrapError> {
 pub(super) fn cut(path: &Path, base: Revision, revoked: &[(LeaseId, i64)]) -> Result<()> {
     let file = File::options().read(true).write(true).open(path);
     let file = file.map_err(io_error(path))?;
+    check_version(&file)?;
     let limit = base.get().to_be_bytes();
     Database::open(&file)?.truncate_bucket(b"key", &limit)?;
     Database::open(&file)?.put_bucket(b"alarm", Vec::new())?;
@@ -91,6 +95,7 @@ pub fn fuzz_database(file: File) {
 pub(super) fn prepare(path: &Path, hold: Hold) -> Result<String> {
     let file = File::options().read(true).write(true).open(path);
     let file = file.map_err(io_error(path))?;
+    check_version(&file)?;
     if read_contents(&file)?.hold.is_none() {
         add_hold(&file, hold)?;
     }
@@ -165,6 +170,24 @@ fn read_contents(file: &File) -> Result<Contents, DatabaseError> {
         _ => contents.leases += 1,
     })?;
     Ok(contents)
+}
+
+/// A later etcd may store revisions or leases in further places, which an edit would leave inconsistent.
+fn check_version(file: &File) -> Result<(), DatabaseError> {
+    let database = Database::open(file)?;
+    let meta = database.bucket(b"meta")?;
+    let entry = meta.map(|meta| database.get(&meta, b"storageVersion"));
+    // etcd stores it since 3.6.
+    let Some(Entry { value, .. }) = entry.transpose()?.flatten() else {
+        return Ok(());
+    };
+    if (0..=ETCD_MINOR_MAX).any(|minor| value.starts_with(format!("3.{minor}.").as_bytes())) {
+        Ok(())
+    } else {
+        Err(DatabaseError::UnknownVersion(
+            value.escape_ascii().take(32).map(char::from).collect(),
+        ))
+    }
 }
 
 fn add_hold(file: &File, hold: Hold) -> Result<(), DatabaseError> {
@@ -243,6 +266,38 @@ mod tests {
         })
         .unwrap();
         assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn database_of_an_unknown_etcd_is_not_edited() {
+        for (version, is_known) in [
+            ("3.7.0", true),
+            ("3.8.0", false),
+            ("3.70.0", false),
+            ("4.0.0", false),
+        ] {
+            let file = Database::temporary(0);
+            let entry = Entry {
+                is_bucket: false,
+                key: "storageVersion".into(),
+                value: version.into(),
+            };
+            Database::open(&file)
+                .unwrap()
+                .put_bucket(b"meta", vec![entry])
+                .unwrap();
+            let mut before = vec![0; file.metadata().unwrap().len() as usize];
+            file.read_exact_at(&mut before, 0).unwrap();
+            let path = &tempfile::NamedTempFile::new().unwrap().into_temp_path();
+            std::fs::write(path, &before).unwrap();
+            for result in [
+                cut(path, EMPTY_REVISION.next(), &[]),
+                prepare(path, Hold::EXTENDED).map(drop),
+            ] {
+                assert_eq!(result.is_ok(), is_known, "{version}: {result:?}");
+            }
+            assert_eq!(std::fs::read(path).unwrap() != before, is_known);
+        }
     }
 
     #[test]

@@ -41,12 +41,16 @@ pub struct Tool {
 }
 
 impl Tool {
-    /// Checks the tool at `path`, or searches `PATH` for one that suits the home's version.
+    /// Checks the tool at `path`, or searches `PATH` and then the package for one that suits the home's version.
     pub async fn find(path: Option<&Path>, home_version: &str) -> Result<Self, BootstrapError> {
         let home = Release::of(home_version);
         let candidates: Vec<PathBuf> = match path {
             Some(path) => vec![path.to_owned()],
-            None => tool_names(home_version).map(PathBuf::from).into(),
+            None => tool_names(home_version)
+                .map(PathBuf::from)
+                .into_iter()
+                .chain(bundled_program("etcdutl"))
+                .collect(),
         };
         let mut problems = Vec::new();
         for candidate in candidates {
@@ -79,6 +83,15 @@ impl Tool {
             Err(failed(output))
         }
     }
+}
+
+/// Returns the `etcd`, `etcdutl` or `etcdctl` that was installed with this program: for `PREFIX/bin/meridian`, the one in
+/// `PREFIX/lib/meridian`.
+pub fn bundled_program(name: &str) -> Option<PathBuf> {
+    let own = std::env::current_exe().ok()?;
+    // Beside any other directory, such as /tmp/downloads, somebody else could create `lib`.
+    let prefix = own.parent().filter(|dir| dir.ends_with("bin"))?.parent()?;
+    Some(prefix.join("lib/meridian").join(name)).filter(|path| path.is_file())
 }
 
 /// Returns the tools to try for a home of this version, in order.
