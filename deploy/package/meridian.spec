@@ -18,7 +18,7 @@ Summary: Multi-region gateway and mirror for etcd
 License: Apache-2.0
 AutoReqProv: no
 Requires(pre): /usr/sbin/useradd
-Recommends: etcd >= 3.5
+Provides: bundled(etcd)
 Provides: user(meridian), group(meridian)
 
 %description
@@ -57,6 +57,7 @@ fi
 %config(noreplace) /etc/meridian/meridian.toml
 %dir %attr(0700, meridian, meridian) /var/lib/meridian
 /usr/bin/meridian
+/usr/lib/meridian
 /usr/lib/systemd/system/meridian.service
 /usr/lib/sysusers.d/meridian.conf
 /usr/share/bash-completion/completions/meridian

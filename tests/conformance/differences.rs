@@ -37,9 +37,17 @@ const ETCD_3_4: &[&str] = &["etcd-3.4"];
 /// A gateway follows its home's release in these cases.
 const HOME_3_4: &[&str] = &["etcd-3.4", "gateway-3.4", "region-3.4"];
 
+const HOME_BEFORE_3_6: &[&str] = &["etcd-3.4", "gateway-3.4", "etcd-3.5", "gateway-3.5"];
+
 const DEV: &[&str] = &["dev-"];
 
 const KNOWN: &[Difference] = &[
+    Difference {
+        targets: &["etcd-3.7", "gateway-3.7", "region-3.7"],
+        cases: &["put::put_checks_the_lease_first_but_txn_the_key"],
+        error: "a txn: want InvalidArgument",
+        reason: "a transaction also checks the lease first since 3.7",
+    },
     Difference {
         targets: &["region-", "dev-"],
         cases: &["lease::longest_ttl_is_nine_billion_seconds"],
@@ -86,7 +94,7 @@ const KNOWN: &[Difference] = &[
         reason: "3.4.23 validates tokens even if authentication is disabled",
     },
     Difference {
-        targets: HOME_3_4,
+        targets: HOME_BEFORE_3_6,
         cases: &[
             "json::url_safe_base64_is_accepted",
             "json::unpadded_base64_is_accepted",
@@ -95,25 +103,25 @@ const KNOWN: &[Difference] = &[
         reason: "only padded standard base64 is accepted before 3.6",
     },
     Difference {
-        targets: HOME_3_4,
+        targets: HOME_BEFORE_3_6,
         cases: &["json::get_is_not_allowed"],
         error: "Method Not Allowed",
         reason: "the response is plain text with status 405 before 3.6",
     },
     Difference {
-        targets: HOME_3_4,
+        targets: HOME_BEFORE_3_6,
         cases: &["json::unknown_enum_name_is_ignored"],
         error: "400 Bad Request",
         reason: "rejected before 3.6",
     },
     Difference {
-        targets: HOME_3_4,
+        targets: HOME_BEFORE_3_6,
         cases: &["json::failed_precondition_is_bad_request"],
         error: "status: got 412",
         reason: "the status is 412 before 3.6",
     },
     Difference {
-        targets: HOME_3_4,
+        targets: HOME_BEFORE_3_6,
         cases: &["json::unknown_route_is_not_found"],
         error: "Not Found",
         reason: "the response is plain text before 3.6",

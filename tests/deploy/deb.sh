@@ -6,6 +6,10 @@ prepare_packages() {
     dpkg-deb -Znone --build previous root/root/previous.deb
 }
 install_package() { inside dpkg --install "/root/$1.deb"; }
+install_as_new_user() {
+    cp "$ARTIFACTS"/{install.sh,*.deb} root/root
+    inside sh /root/install.sh
+}
 remove_package() { inside dpkg --remove meridian; }
 purge_package() { inside dpkg --purge meridian; }
 

@@ -66,7 +66,6 @@ eventually grep log.colour journal.log
 step "downgrade, and run a site"
 install_package previous
 echo '127.0.0.1 localhost' >root/etc/hosts
-cp "$(command -v etcd)" "$(command -v etcdutl)" root/usr/bin
 inside meridian init --region us --name a --address 127.0.0.1 --client-port 12379 --endpoints http://localhost:2379 >/dev/null
 inside meridian credentials app --out /etc/meridian/app >/dev/null
 app=root/etc/meridian/app
@@ -100,3 +99,12 @@ step "purge"
 purge_package
 same "$(find root/etc -name '*meridian*')" root/etc/meridian
 same "$(ls root/etc/meridian)" app
+
+step "the package, init and a start are enough"
+kill %etcd
+wait %etcd || true
+install_as_new_user
+inside meridian init --region us --name a --address 127.0.0.1 >/dev/null
+inside systemctl start meridian
+inside meridian credentials app --out /etc/meridian/new >/dev/null
+eventually inside sh -c '. /etc/meridian/new/env; etcdctl put greeting hello'

@@ -9,6 +9,7 @@ prepare_packages() {
     mv meridian-0-*.rpm root/root/previous.rpm
 }
 install_package() { inside HOME=/root rpm --force-debian --upgrade --oldpackage --nodeps "/root/$1.rpm"; }
+install_as_new_user() { install_package current; }
 remove_package() { inside HOME=/root rpm --erase meridian; }
 # RPM has no purge. This is the command in docs/install.md.
 purge_package() { inside rm -r /var/lib/meridian /etc/meridian/meridian.toml.rpmsave; }

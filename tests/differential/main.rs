@@ -10,7 +10,7 @@ mod normalize;
 
 use std::time::Instant;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use meridian_etcd_api::EtcdError;
 use meridian_tests::{
     campaign::{Campaign, env_number},
@@ -44,9 +44,16 @@ async fn gateway_behind_a_delegate_matches_etcd() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn embedded_home_matches_etcd() -> Result<()> {
+    // The embedded home reports this release.
+    let found = Release::installed()?
+        .iter()
+        .find(|it| it.version.1 == 6)
+        .context("it is not installed");
+    let Some(release) = meridian_tests::prerequisite::require("etcd 3.6", found)? else {
+        return Ok(());
+    };
     // A gateway hides the key that takes etcd to the revision at which sites start.
-    let etcd = Kind::Gateway(Release::newest()?);
-    compare(etcd, Kind::DevEu).await
+    compare(Kind::Gateway(release), Kind::DevEu).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,13 +79,13 @@ async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()>
     let mut source = Generator::new(seed);
     for n in 0..env_number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
         let step = source.step();
-        let got = normalize::execute(&client, &step).await;
+        let got = normalize::execute(&client, &step, release).await;
         // The documented exception: a put that overlaps an unbounded delete in the same transaction.
         if matches!(&got, normalize::Outcome::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
         {
             continue;
         }
-        let want = normalize::execute(&plain, &step).await;
+        let want = normalize::execute(&plain, &step, release).await;
         ensure!(
             got == want,
             "MERIDIAN_SEED={seed} step {n}: {step:?}\n  got:  {got:?}\n  want: {want:?}"
@@ -139,6 +146,7 @@ async fn compare_targets(
     steps: usize,
 ) -> Result<()> {
     let started = Instant::now();
+    let release = left.kind.release().unwrap_or(Release::newest()?);
     let one = left.connect()?;
     let other = right.connect()?;
     let mut source = Generator::new(campaign.seed);
@@ -156,8 +164,8 @@ async fn compare_targets(
         }
         let step = source.step();
         let (first, second) = tokio::join!(
-            normalize::execute(&one, &step),
-            normalize::execute(&other, &step)
+            normalize::execute(&one, &step, release),
+            normalize::execute(&other, &step, release)
         );
         if first != second {
             let left = normalize::keys(&one).await;

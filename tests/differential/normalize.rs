@@ -11,7 +11,7 @@ use meridian_etcd_api::{
     },
     mvccpb::{Event, event::EventType},
 };
-use meridian_tests::{client::Client, expect, request, watching::WatchStream};
+use meridian_tests::{client::Client, expect, release::Release, request, watching::WatchStream};
 use tonic::{Code, Status};
 
 use crate::generate::Step;
@@ -56,19 +56,19 @@ macro_rules! outcome {
     }};
 }
 
-pub(crate) async fn execute(client: &Client, step: &Step) -> Outcome {
-    send(client, step.clone())
+pub(crate) async fn execute(client: &Client, step: &Step, release: &Release) -> Outcome {
+    send(client, step.clone(), release)
         .await
         .unwrap_or_else(|status| Outcome::Refused(status.code(), status.message().to_owned()))
 }
 
-async fn send(client: &Client, step: Step) -> Result<Outcome, Status> {
+async fn send(client: &Client, step: Step, release: &Release) -> Result<Outcome, Status> {
     match step {
         Step::Range(request) => outcome!(
             client
                 .range(request.clone())
                 .await
-                .map(|response| normalize_range(&request, response))
+                .map(|response| normalize_range(&request, response, release))
         ),
         Step::Put(request) => outcome!(client.put(request).await),
         Step::Delete(request) => outcome!(client.delete(request).await),
@@ -76,7 +76,7 @@ async fn send(client: &Client, step: Step) -> Result<Outcome, Status> {
             client
                 .txn(request.clone())
                 .await
-                .map(|response| normalize_txn(&request, response))
+                .map(|response| normalize_txn(&request, response, release))
         ),
         Step::Compact(request) => outcome!(client.compact(request).await),
         Step::Grant(request) => outcome!(client.lease_grant(request).await),
@@ -99,14 +99,22 @@ async fn send(client: &Client, step: Step) -> Result<Outcome, Status> {
 }
 
 /// etcd returns elements with equal sort values in any order.
-fn normalize_range(request: &RangeRequest, mut response: RangeResponse) -> RangeResponse {
+fn normalize_range(
+    request: &RangeRequest,
+    mut response: RangeResponse,
+    release: &Release,
+) -> RangeResponse {
+    // A documented difference: etcd 3.7 omits these leases, and a replica keeps them, as earlier releases do.
+    if request.keys_only && release.since(3, 7) {
+        response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
+    }
     if request.sort_target != 0 {
         response.kvs.sort_by(|one, other| one.key.cmp(&other.key));
     }
     response
 }
 
-fn normalize_txn(request: &TxnRequest, response: TxnResponse) -> TxnResponse {
+fn normalize_txn(request: &TxnRequest, response: TxnResponse, release: &Release) -> TxnResponse {
     let ops = if response.succeeded {
         &request.success
     } else {
@@ -115,7 +123,7 @@ fn normalize_txn(request: &TxnRequest, response: TxnResponse) -> TxnResponse {
     let responses = ops
         .iter()
         .zip(response.responses)
-        .map(|(op, response)| normalize_op(op, response))
+        .map(|(op, response)| normalize_op(op, response, release))
         .collect();
     TxnResponse {
         responses,
@@ -123,14 +131,14 @@ fn normalize_txn(request: &TxnRequest, response: TxnResponse) -> TxnResponse {
     }
 }
 
-fn normalize_op(op: &RequestOp, response: ResponseOp) -> ResponseOp {
+fn normalize_op(op: &RequestOp, response: ResponseOp, release: &Release) -> ResponseOp {
     let response = match (&op.request, response.response) {
-        (Some(Request::RequestRange(request)), Some(Response::ResponseRange(response))) => {
-            Some(Response::ResponseRange(normalize_range(request, response)))
-        }
-        (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(response))) => {
-            Some(Response::ResponseTxn(normalize_txn(request, response)))
-        }
+        (Some(Request::RequestRange(request)), Some(Response::ResponseRange(response))) => Some(
+            Response::ResponseRange(normalize_range(request, response, release)),
+        ),
+        (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(response))) => Some(
+            Response::ResponseTxn(normalize_txn(request, response, release)),
+        ),
         (_, response) => response,
     };
     ResponseOp { response }

@@ -1,4 +1,4 @@
-//! Upgrades three sites from an earlier release, as `docs/upgrade.md` describes.
+//! Upgrades etcd, and Meridian from an earlier release, as `docs/upgrade.md` describes.
 //!
 //! `MERIDIAN_BIN` is the earlier release, and `MERIDIAN_UPGRADE_BIN` the new one.
 
@@ -8,12 +8,17 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use meridian_etcd_api::etcdserverpb::StatusRequest;
 use meridian_tests::{
+    expect::same,
     gateway,
-    installation::{Installation, Machine, Plan, REGIONS},
+    installation::{Group, Installation, Machine, Plan, REGIONS, TOLERANT},
+    prerequisite,
+    release::Release,
+    wait::poll,
 };
 
-use crate::{load::Writer, start_watchers, switchover::check_history};
+use crate::{all_permits, load::Writer, start_watchers, switchover::check_history};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release: cargo xtask test-upgrade"]
@@ -41,6 +46,103 @@ async fn upgrade_loses_no_write() -> Result<()> {
         reports.push(report);
     }
     check_history(sites, "us", from, watchers, &reports).await
+}
+
+fn previous_etcd() -> Result<&'static Release> {
+    let minor = Release::newest()?.version.1 - 1;
+    let found = Release::installed()?
+        .iter()
+        .find(|it| it.version.1 == minor);
+    found.with_context(|| format!("etcd 3.{minor} is not installed"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_is_upgraded_member_by_member_under_load() -> Result<()> {
+    if prerequisite::require("the previous release of etcd", previous_etcd())?.is_none() {
+        return Ok(());
+    }
+    let _permits = all_permits().await;
+    let groups = [
+        Group::site("us", 3),
+        Group::site("eu", 1),
+        Group::witness("ap"),
+        Group::gateways("sa", 1),
+    ];
+    let mut plan = Plan::new(&groups).set(TOLERANT);
+    plan.initial_etcd = Some(previous_etcd()?);
+    let sites = &mut Installation::launch(&plan, Vec::new()).await?;
+    let result = upgrade_etcd(sites).await;
+    sites.explain(result)
+}
+
+async fn upgrade_etcd(sites: &mut Installation) -> Result<()> {
+    sites.fully_ready().await?;
+    sites.wait_for_protection("eu/eu-1").await?;
+    let new = Release::newest()?;
+    let from = sites.write_marker("us").await?;
+    let watchers = start_watchers(sites, from);
+    let writer = Writer::start("sa", &sites.gateways[0].endpoint());
+    let wait_for_load = async |sites: &Installation| {
+        let revision = sites.write_marker("us").await?;
+        sites
+            .wait_for_revision(&sites.sites(), revision + 100)
+            .await
+    };
+    let wait_for_version = async |machine: &Machine, release: &Release| {
+        poll(&format!("the version of {}", machine.id), || async {
+            let member = if machine.region == "ap" {
+                machine.arbiter()?
+            } else {
+                machine.site_etcd()?
+            };
+            same(
+                "version",
+                member.status(StatusRequest {}).await?.version,
+                release.version.to_string(),
+            )
+        })
+        .await
+    };
+    for machine in sites.hubs.iter().chain([sites.machine("ap/ap-1")]) {
+        wait_for_version(machine, previous_etcd()?).await?;
+    }
+    // A package's etcd starts with its node.
+    for id in ["eu/eu-1", "ap/ap-1", "us/us-3"] {
+        let machine = sites.machine_mut(id);
+        machine.process.terminate()?;
+        machine.process.wait_stopped().await?;
+        machine.install_etcd(new)?;
+        machine.start()?;
+        machine.process.fully_ready().await?;
+        wait_for_version(machine, new).await?;
+        wait_for_load(sites).await?;
+    }
+    // Any other starts when it is its member's turn.
+    let rest = ["us/us-1", "us/us-2"].map(|id| sites.machine(id));
+    for machine in rest {
+        machine.install_etcd(new)?;
+    }
+    for machine in rest {
+        wait_for_version(machine, new).await?;
+    }
+    poll("the cluster has the new format", || async {
+        let status = sites
+            .site("us")
+            .site_etcd()?
+            .status(StatusRequest {})
+            .await?;
+        same(
+            "format",
+            status.storage_version,
+            format!("3.{}.0", new.version.1),
+        )
+    })
+    .await?;
+    wait_for_load(sites).await?;
+    sites.wait_for_protection("eu/eu-1").await?;
+    sites.switch_over("us", "eu", &[]).await?;
+    wait_for_load(sites).await?;
+    check_history(sites, "eu", from, watchers, &[writer.end().await?]).await
 }
 
 async fn upgrade_one_by_one_and_roll_back(

@@ -49,7 +49,14 @@ impl Cluster {
             "--heartbeat-interval=50".to_owned(),
             "--election-timeout=500".to_owned(),
             "--bcrypt-cost=4".to_owned(),
-            format!("--experimental-watch-progress-notify-interval={PROGRESS_INTERVAL:?}"),
+            format!(
+                "--{}watch-progress-notify-interval={PROGRESS_INTERVAL:?}",
+                if config.release.since(3, 6) {
+                    ""
+                } else {
+                    "experimental-"
+                }
+            ),
         ];
         if config.release.since(3, 5) {
             flags.push("--unsafe-no-fsync".to_owned());

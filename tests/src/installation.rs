@@ -421,10 +421,14 @@ impl Installation {
         if let Some(hosts) = self.plan.hosts {
             (hosts.prepare)(&machine)?;
         }
+        let etcd = match self.plan.initial_etcd {
+            Some(release) => machine.install_etcd(release)?,
+            None => Release::newest()?.etcd.clone(),
+        };
         let mut options = vec![
             format!("--name={}", machine.name),
             format!("--address={address}"),
-            format!("--etcd={}", Release::newest()?.etcd.display()),
+            format!("--etcd={}", etcd.display()),
         ];
         // The other machines of a site get it from the first.
         if is_private && role != Role::Gateway && earlier == 0 {

@@ -5,7 +5,9 @@
 mod binary;
 mod image;
 mod packages;
+pub(crate) mod publish;
 mod release;
+mod repository;
 mod sbom;
 pub(crate) mod test;
 
@@ -13,8 +15,11 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use self::release::{Arch, Release, VERSION, copy, sha256};
-use crate::{process, workspace::Workspace};
+use self::{
+    release::{Arch, Release, VERSION, copy, sha256},
+    repository::Repository,
+};
+use crate::{process, setup, workspace::Workspace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -31,9 +36,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         options.binary.is_empty() || options.binary.len() == options.arch.len(),
         "give one --binary for each --arch"
     );
-    for tool in ["dpkg-deb", "rpmbuild"] {
-        release::require(tool)?;
-    }
+    setup::debian_programs(&[("dpkg-deb", "dpkg"), ("rpmbuild", "rpm")])?;
     rustix::process::umask(rustix::fs::Mode::WGRP | rustix::fs::Mode::WOTH);
     let mut binaries = Vec::new();
     for (n, &arch) in options.arch.iter().enumerate() {
@@ -59,9 +62,34 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         &release.source("deploy/helm/meridian"),
         &chart.join("meridian"),
     )?;
+    let repository = Repository::from_env();
+    if let Some(repository) = &repository {
+        let values = chart.join("meridian/values.yaml");
+        let line = format!("  repository: {}", repository.image());
+        fs::write(
+            &values,
+            fs::read_to_string(&values)?.replacen(r#"  repository: """#, &line, 1),
+        )?;
+    }
     let archive = release.out.join(format!("meridian-{VERSION}.tgz"));
     process::run(release.tar(&archive, &chart, 0).args(["-cz", "meridian"]))?;
 
+    let script = fs::read_to_string(release.source("deploy/package/install.sh"))?
+        .replace("@VERSION@", VERSION)
+        .replace(
+            "@DOWNLOADS@",
+            &repository.map(|it| it.downloads()).unwrap_or_default(),
+        )
+        .replace("@CHECKSUMS@", &checksums(&release)?);
+    fs::write(release.out.join("install.sh"), script)?;
+    let sums = checksums(&release)?;
+    fs::write(release.out.join("SHA256SUMS"), &sums)?;
+    println!("{sums}dist: the files are in {}", release.out.display());
+    Ok(())
+}
+
+/// Lists the files that exist so far, as `sha256sum` does.
+fn checksums(release: &Release<'_>) -> Result<String> {
     let mut files = fs::read_dir(&release.out)?.collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(fs::DirEntry::file_name);
     let mut sums = String::new();
@@ -72,7 +100,5 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             file.file_name().display()
         );
     }
-    fs::write(release.out.join("SHA256SUMS"), &sums)?;
-    println!("{sums}dist: the files are in {}", release.out.display());
-    Ok(())
+    Ok(sums)
 }

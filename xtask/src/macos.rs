@@ -1,4 +1,4 @@
-//! `cargo xtask check-macos`: runs clippy for macOS, on any system. Nothing is linked or run.
+//! `cargo xtask check-macos`: runs clippy for macOS, on any system. Only a Mac links and starts the binary too.
 
 use anyhow::{Context, Result};
 
@@ -17,6 +17,17 @@ pub(crate) fn install_target(workspace: &Workspace) -> Result<()> {
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut clippy = workspace.cargo(["clippy", "--workspace", "--all-targets", "--locked"]);
     clippy.args(["--target", TARGET, "--", "-D", "warnings"]);
+    if cfg!(target_os = "macos") {
+        process::run(&mut clippy)?;
+        return process::run(&mut workspace.cargo([
+            "run",
+            "--locked",
+            "--bin",
+            "meridian",
+            "--",
+            "--version",
+        ]));
+    }
     // The C code of dependencies needs Apple's headers, and a type check does not need that code.
     let stand_in = workspace.root().join("xtask/no-compiler");
     for tool in ["CC", "AR"] {

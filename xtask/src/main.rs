@@ -6,6 +6,7 @@
 )]
 
 mod bench;
+mod book;
 mod browser;
 mod build;
 mod campaign;
@@ -54,13 +55,17 @@ enum Command {
     Chart(chart::Options),
     /// Build the binaries, packages, image and Helm chart of a release.
     Dist(dist::Options),
+    /// Sign and upload what `dist` has built. The workflow runs this for a tag.
+    Publish,
     /// Install and run what `dist` has built. Needs root.
     TestDist(dist::test::DistOptions),
     /// Upgrade three regions from an earlier release, while clients write.
     TestUpgrade(dist::test::PreviousRelease),
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,
-    /// Type-check the workspace for macOS, on any system.
+    /// Build the docs into target/book, and check their links.
+    Book,
+    /// Type-check the workspace for macOS. On a Mac, also build and start the binary.
     CheckMacos,
     /// Check dependencies for security advisories, licences and sources.
     Deny,
@@ -95,12 +100,14 @@ fn run(cli: Cli) -> Result<()> {
         Command::TestRelease => test::run_release(&workspace),
         Command::Chart(options) => chart::run(&workspace, &options),
         Command::Dist(options) => dist::run(&workspace, &options),
+        Command::Publish => dist::publish::run(&workspace),
         Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
         Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),
         Command::Deny => deny::run(&workspace, Err),
         Command::CheckMacos => {
             macos::install_target(&workspace).and_then(|()| macos::check(&workspace))
         }
+        Command::Book => book::build(&workspace, &book::install_tools(&workspace)?),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Browser(options) => browser::run(&workspace, &options),

@@ -21,7 +21,11 @@ use crate::{
     workspace::Workspace,
 };
 
-const ETCD_VERSION: &str = "3.6.16";
+/// The etcd of the packages and of all tests.
+const ETCD_VERSION: &str = "3.7.5";
+
+/// `test-all` repeats some tests with these, and with Debian's.
+const OLDER_ETCD_VERSIONS: [&str; 2] = ["3.6.16", "3.5.37"];
 
 const NEXTEST_VERSION: &str = "0.9.132";
 
@@ -119,7 +123,7 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
         packages: &["zookeeper", "python3-kazoo"],
     },
     SystemTool {
-        name: "an older etcd",
+        name: "Debian's etcd",
         needed_by: Tests::All,
         is_installed: || {
             process::on_path("etcd").is_some() && process::on_path("etcdctl").is_some()
@@ -159,8 +163,22 @@ const LOCAL_TOOLS: &[LocalTool] = &[
     LocalTool {
         name: "etcd",
         needed_by: Tests::Unit,
-        is_installed: |workspace| has_built_etcd(&workspace.tools()),
+        is_installed: |workspace| has_etcd(&workspace.tools(), ETCD_VERSION),
         install: |workspace| etcd_for(&workspace.tools(), None).map(drop),
+    },
+    LocalTool {
+        name: "older releases of etcd",
+        needed_by: Tests::All,
+        is_installed: |workspace| {
+            OLDER_ETCD_VERSIONS
+                .iter()
+                .all(|version| has_etcd(&workspace.tools(), version))
+        },
+        install: |workspace| {
+            OLDER_ETCD_VERSIONS
+                .iter()
+                .try_for_each(|version| build_etcd(&workspace.tools(), version, None).map(drop))
+        },
     },
     LocalTool {
         name: "Porcupine",
@@ -256,7 +274,7 @@ pub(crate) fn check(workspace: &Workspace, tests: Tests) -> Result<()> {
         cfg!(target_os = "linux"),
         "the tests need Linux. Run them in a virtual machine or a container"
     );
-    if !has_built_etcd(&workspace.tools()) || !has_current_porcupine(workspace) {
+    if !has_etcd(&workspace.tools(), ETCD_VERSION) || !has_current_porcupine(workspace) {
         check_go()?;
     }
     if let Some(advice) = advice(tests).filter(|_| debian::check_can_install().is_err()) {
@@ -322,7 +340,7 @@ fn tolerate_outside_ci(name: &str, installed: Result<()>) -> Result<()> {
     Ok(())
 }
 
-fn is_ci() -> bool {
+pub(crate) fn is_ci() -> bool {
     env::var_os("CI").is_some_and(|value| value == "true")
 }
 
@@ -405,10 +423,10 @@ fn install_java_clients(workspace: &Workspace) -> Result<()> {
 
 /// Returns the path that cargo-nextest has after [`install`].
 pub(crate) fn nextest(workspace: &Workspace) -> PathBuf {
-    cargo_tool_path(workspace, "cargo-nextest", NEXTEST_VERSION)
+    tool_path(workspace, "cargo-nextest", NEXTEST_VERSION)
 }
 
-fn cargo_tool_path(workspace: &Workspace, name: &str, version: &str) -> PathBuf {
+fn tool_path(workspace: &Workspace, name: &str, version: &str) -> PathBuf {
     let installed = format!("{name}-{version}/bin/{name}");
     process::on_path(name).unwrap_or(workspace.tools().join(installed))
 }
@@ -416,7 +434,7 @@ fn cargo_tool_path(workspace: &Workspace, name: &str, version: &str) -> PathBuf 
 /// Returns the path of a cargo subcommand, and installs it if it is not in PATH.
 pub(crate) fn cargo_tool(workspace: &Workspace, name: &str, version: &str) -> Result<PathBuf> {
     let root = workspace.tools().join(format!("{name}-{version}"));
-    let program = cargo_tool_path(workspace, name, version);
+    let program = tool_path(workspace, name, version);
     // conda-forge has a binary; compiling takes minutes.
     if !program.exists() && conda_install(&root, &format!("{name}={version}")).is_err() {
         let mut compile =
@@ -430,15 +448,33 @@ pub(crate) fn cargo_tool(workspace: &Workspace, name: &str, version: &str) -> Re
     Ok(program)
 }
 
-/// Installs Prometheus, which only the tests of the alerts need.
-pub(crate) fn prometheus() -> Result<()> {
-    if ["prometheus", "promtool"]
-        .into_iter()
-        .all(|name| process::on_path(name).is_some())
-    {
+/// Returns the path of a program, and installs its conda-forge package of the same name if it is not in PATH.
+pub(crate) fn conda_program(workspace: &Workspace, name: &str, version: &str) -> Result<PathBuf> {
+    let program = tool_path(workspace, name, version);
+    if !program.exists() {
+        let prefix = workspace.tools().join(format!("{name}-{version}"));
+        conda_install(&prefix, &format!("{name}={version}"))
+            .with_context(|| format!("cannot install {name}; put it in PATH"))?;
+    }
+    Ok(program)
+}
+
+/// Installs the Debian package of each program that is not in PATH.
+pub(crate) fn debian_programs(programs: &[(&str, &str)]) -> Result<()> {
+    let missing = programs
+        .iter()
+        .filter(|(program, _)| process::on_path(program).is_none());
+    let packages: Vec<_> = missing.map(|(_, package)| *package).collect();
+    if packages.is_empty() {
         return Ok(());
     }
-    debian::install(&["prometheus"]).context("put prometheus and promtool in PATH")
+    debian::install(&packages)
+        .with_context(|| format!("install the packages {}", packages.join(" ")))
+}
+
+/// Installs Prometheus, which only the tests of the alerts need.
+pub(crate) fn prometheus() -> Result<()> {
+    debian_programs(&[("prometheus", "prometheus"), ("promtool", "prometheus")])
 }
 
 /// Installs Kubernetes' API server, controller manager and scheduler.
@@ -499,8 +535,8 @@ fn install_consul(tools: &Path) -> Result<()> {
     })
 }
 
-fn has_built_etcd(tools: &Path) -> bool {
-    let dir = tools.join(format!("etcd-{ETCD_VERSION}"));
+fn has_etcd(tools: &Path, version: &str) -> bool {
+    let dir = tools.join(format!("etcd-{version}"));
     ETCD_PROGRAMS
         .iter()
         .all(|(name, _)| dir.join(name).is_file())
@@ -508,15 +544,19 @@ fn has_built_etcd(tools: &Path) -> bool {
 
 /// Returns the directory with etcd's static programs, and builds them if necessary. `arch` is Go's name of a foreign architecture.
 pub(crate) fn etcd_for(tools: &Path, arch: Option<&str>) -> Result<PathBuf> {
-    let name = arch.map_or(format!("etcd-{ETCD_VERSION}"), |arch| {
-        format!("{arch}-etcd-{ETCD_VERSION}")
+    build_etcd(tools, ETCD_VERSION, arch)
+}
+
+fn build_etcd(tools: &Path, version: &str, arch: Option<&str>) -> Result<PathBuf> {
+    let name = arch.map_or(format!("etcd-{version}"), |arch| {
+        format!("{arch}-etcd-{version}")
     });
-    if arch.map_or(has_built_etcd(tools), |_| tools.join(&name).is_dir()) {
+    if arch.map_or(has_etcd(tools, version), |_| tools.join(&name).is_dir()) {
         return Ok(tools.join(name));
     }
     std::fs::create_dir_all(tools)?;
     let package = |module| format!("go.etcd.io/etcd/{module}/v3");
-    let packages = ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)));
+    let packages = ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{version}", package(module)));
     let sources = go_module(tools, packages)?;
     create_atomically(tools, &name, |dir| {
         for (name, module) in ETCD_PROGRAMS {
@@ -537,7 +577,7 @@ fn go_module(tools: &Path, packages: impl IntoIterator<Item = String>) -> Result
     Ok(sources)
 }
 
-fn go(module: &Path) -> Result<Command> {
+pub(crate) fn go(module: &Path) -> Result<Command> {
     let program = process::on_path("go").unwrap_or_else(|| "/usr/local/go/bin/go".into());
     ensure!(program.is_file(), "Go is not installed");
     let mut command = Command::new(program);

@@ -5,7 +5,7 @@ use std::{fs::File, io::Write, path::Path};
 use anyhow::{Context, Result};
 
 use crate::{
-    build,
+    book, build,
     campaign::{Campaign, Options, Workload},
     deny, macos,
     nextest::{self, Nextest},
@@ -35,6 +35,7 @@ pub(crate) struct AllOptions {
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(workspace, Tests::Default, |skipped| {
         lint_and_install(workspace, Tests::Default)?;
+        check_book_and_workflow(workspace, skipped)?;
         let tests = build_tests(workspace, skipped)?;
         stage("test", || process::run(&mut tests.command("default")))?;
         stage("conformance", || {
@@ -89,6 +90,7 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
 fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Result<()> {
     if options.names.is_empty() {
         lint_and_install(workspace, Tests::All)?;
+        check_book_and_workflow(workspace, skipped)?;
         check_dependencies_and_docs(workspace, skipped)?;
         stage("macos", || match macos::install_target(workspace) {
             Ok(()) => macos::check(workspace),
@@ -132,6 +134,26 @@ pub(crate) fn lint_and_install(workspace: &Workspace, tests: Tests) -> Result<()
         },
         || stage("setup", || setup::install(workspace, tests)),
     )
+}
+
+fn check_book_and_workflow(workspace: &Workspace, skipped: &Path) -> Result<()> {
+    let skip_outside_ci = |name, needed, error| {
+        if setup::is_ci() {
+            Err(error)
+        } else {
+            skip(skipped, name, needed, &error)
+        }
+    };
+    stage("book", || match book::install_tools(workspace) {
+        Ok(tools) => book::build(workspace, &tools),
+        Err(error) => skip_outside_ci("book", "mdbook and lychee", error),
+    })?;
+    stage("workflow", || {
+        match setup::conda_program(workspace, "actionlint", "1.7.12") {
+            Ok(program) => process::run(workspace.program(program).arg(".github/workflows/ci.yml")),
+            Err(error) => skip_outside_ci("workflow", "actionlint", error),
+        }
+    })
 }
 
 fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<()> {

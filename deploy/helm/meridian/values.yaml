@@ -8,7 +8,7 @@ region: ""
 address: ""
 
 image:
-  # Required: the repository to which you have copied the image.
+  # The image's repository. Only a published chart has a default.
   repository: ""
   # Default: the chart's version.
   tag: ""

@@ -20,6 +20,7 @@ use crate::{
     node::NodeProcess,
     pki::{Authority, NodeCertificate},
     plain_http::{self, admin_json},
+    release::Release,
     wait::{TIMEOUT, eventually, poll, within},
     wan::{Host, Port, UdpWan},
 };
@@ -75,6 +76,14 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Replaces its own etcd and the tools at once. Returns the path of the server.
+    pub fn install_etcd(&self, release: &Release) -> Result<PathBuf> {
+        let [dir, next] = ["tools", "next"].map(|it| self.dir.with_extension(it));
+        std::os::unix::fs::symlink(release.etcd.with_file_name(""), &next)?;
+        std::fs::rename(next, &dir)?;
+        Ok(dir.join("etcd"))
+    }
+
     /// Changes settings, given as TOML, from the next start on. Skips those that this machine's role does not have.
     ///
     /// All settings of all tests pass through here.

@@ -34,6 +34,8 @@ pub struct Plan {
     pub etcd: Option<EtcdConfig>,
     /// In place of `etcd`: the client addresses of each site's cluster, which the caller runs.
     pub endpoints: Vec<Vec<SocketAddr>>,
+    /// The release of managed etcd, if a test replaces it with [`Machine::install_etcd`].
+    pub initial_etcd: Option<&'static Release>,
     /// Puts an emulator between the nodes, with these conditions between regions, per direction.
     pub wan: Option<Conditions>,
     /// The emulator's seed.

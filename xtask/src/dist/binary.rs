@@ -8,15 +8,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use super::release::{Arch, require};
-use crate::{process, workspace::Workspace};
+use super::release::Arch;
+use crate::{process, setup, workspace::Workspace};
 
 pub(super) fn build(workspace: &Workspace, arch: Arch) -> Result<PathBuf> {
     let target = arch.target();
     // Rust brings its own musl, so only the C dependencies need musl's compiler wrapper.
     let [compiler, linker] = ["musl", "gnu"].map(|libc| format!("{}-linux-{libc}-gcc", arch.cpu()));
-    require(&compiler)?;
-    require(&linker)?;
+    let musl = format!("musl-dev:{}", arch.name());
+    let gcc = format!("gcc-{}-linux-gnu", arch.cpu().replace('_', "-"));
+    setup::debian_programs(&[(&compiler, &musl), (&linker, &gcc)])?;
     let sysroot = process::output(workspace.program("rustc").arg("--print=sysroot"))?;
     let libraries = Path::new(sysroot.trim()).join("lib/rustlib");
     if !libraries.join(&target).exists() {

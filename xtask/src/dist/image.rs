@@ -76,10 +76,7 @@ pub(super) fn build(release: &Release<'_>, binaries: &[(Arch, PathBuf)]) -> Resu
 fn layer(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<PathBuf> {
     let root = release.scratch(&format!("layer-{}", arch.name()))?;
     copy(binary, &root.join("usr/bin/meridian"))?;
-    let etcd = crate::setup::etcd_for(
-        &release.workspace.tools(),
-        (!arch.is_native()).then(|| arch.name()),
-    )?;
+    let etcd = release.etcd(arch)?;
     for program in ["etcd", "etcdutl"] {
         copy(&etcd.join(program), &root.join("usr/bin").join(program))?;
     }

@@ -30,8 +30,9 @@ const COMPLETIONS: [(&str, &str); 3] = [
 const DOC_DIR: &str = "usr/share/doc/meridian";
 
 /// These keep their relative paths, so that the links between them work.
-const DOCS: [&str; 6] = [
+const DOCS: [&str; 7] = [
     "README.md",
+    "SECURITY.md",
     "CHANGELOG.md",
     "LICENSE",
     "docs",
@@ -72,6 +73,7 @@ pub(super) fn build(
     let root = release.scratch(arch.name())?;
     copy(shared, &root)?;
     copy(binary, &root.join("usr/bin/meridian"))?;
+    copy(&release.etcd(arch)?, &root.join("usr/lib/meridian"))?;
     copy(sbom, &root.join(DOC_DIR).join("sbom.cdx.json"))?;
 
     let archive = release

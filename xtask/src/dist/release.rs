@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::{process, workspace::Workspace};
+use crate::{process, setup, workspace::Workspace};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -98,6 +98,14 @@ impl<'a> Release<'a> {
         self.workspace.root().join(path)
     }
 
+    /// Returns the directory with etcd's programs.
+    pub(super) fn etcd(&self, arch: Arch) -> Result<PathBuf> {
+        setup::etcd_for(
+            &self.workspace.tools(),
+            (!arch.is_native()).then(|| arch.name()),
+        )
+    }
+
     /// Creates a temporary directory.
     pub(super) fn scratch(&self, name: &str) -> Result<PathBuf> {
         let path = self.scratch.path().join(name);
@@ -132,6 +140,16 @@ impl<'a> Release<'a> {
         let date = process::output(self.tool("date").args(["--utc", &time, "+%FT%TZ"]))?;
         Ok(date.trim().to_owned())
     }
+}
+
+/// Returns this version's section of the changelog, without its heading.
+pub(super) fn notes(changelog: &str) -> Result<&str> {
+    let section = changelog
+        .split("\n## ")
+        .find_map(|text| text.strip_prefix(VERSION)?.strip_prefix('\n'));
+    section
+        .map(str::trim)
+        .with_context(|| format!("CHANGELOG.md has no section for {VERSION}"))
 }
 
 pub(super) fn require(program: &str) -> Result<PathBuf> {

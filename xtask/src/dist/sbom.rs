@@ -1,4 +1,4 @@
-//! Writes a software bill of materials in CycloneDX format: what is linked into the binary.
+//! Writes a software bill of materials in CycloneDX format: what is linked into the binary and into etcd.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,10 +7,11 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::release::{Arch, Release, VERSION, sha256};
 use crate::process;
+use crate::setup;
 
 pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<PathBuf> {
     // Unlike `cargo metadata`, this leaves out features that only tests enable.
@@ -54,6 +55,7 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
             }));
         }
     }
+    components.extend(go_modules(&release.etcd(arch)?)?);
     let document = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -75,6 +77,28 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
         .join(format!("meridian-{VERSION}-linux-{}.cdx.json", arch.name()));
     fs::write(&path, format!("{document:#}\n"))?;
     Ok(path)
+}
+
+/// Returns a component for each Go module in the programs of a directory.
+fn go_modules(dir: &Path) -> Result<Vec<Value>> {
+    let text = process::output(setup::go(dir)?.args(["version", "-m", "."]))?;
+    let modules: BTreeSet<_> = text
+        .lines()
+        .filter_map(|line| match line.split('\t').collect::<Vec<_>>()[..] {
+            [_, "mod" | "dep", name, version, ..] => Some((name, version)),
+            [heading] => Some(("stdlib", heading.split_once(": go")?.1)),
+            _ => None,
+        })
+        .collect();
+    let component = |(name, version): (&str, &str)| {
+        json!({
+            "type": "library",
+            "name": name,
+            "version": version,
+            "purl": format!("pkg:golang/{name}@{}", version.replace('+', "%2B")),
+        })
+    };
+    Ok(modules.into_iter().map(component).collect())
 }
 
 /// Returns the name, version and licence in a line such as `MIT|bytes v1.10.0 (*)`.

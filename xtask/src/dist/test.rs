@@ -8,7 +8,15 @@ use super::release::{VERSION, output_dir};
 use crate::{build, chart, process, workspace::Workspace};
 
 /// The scripts in `tests/deploy`.
-const SUITES: [&str; 6] = ["deb", "rpm", "image", "chart", "kubernetes", "patroni"];
+const SUITES: [&str; 7] = [
+    "archive",
+    "deb",
+    "rpm",
+    "image",
+    "chart",
+    "kubernetes",
+    "patroni",
+];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DistOptions {
@@ -94,10 +102,10 @@ mod tests {
         let versions = format!("\nversion: {VERSION}\nappVersion: {VERSION}\n");
         assert!(read("deploy/helm/meridian/Chart.yaml").contains(&versions));
         let changelog = read("CHANGELOG.md");
-        let mut sections = changelog.split("\n## ").skip(1);
-        let newest = sections
-            .find(|text| !text.starts_with("Unreleased"))
-            .unwrap();
-        assert!(newest.starts_with(VERSION) && newest.contains("### What you must do"));
+        assert!(
+            super::super::release::notes(&changelog)
+                .unwrap()
+                .contains("### What you must do")
+        );
     }
 }

@@ -26,6 +26,12 @@ pub(super) fn check_can_install() -> Result<()> {
 
 pub(super) fn install(packages: &[&str]) -> Result<()> {
     check_can_install()?;
+    for (_, arch) in packages
+        .iter()
+        .filter_map(|package| package.split_once(':'))
+    {
+        process::run(Command::new("dpkg").args(["--add-architecture", arch]))?;
+    }
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     without_services(Path::new("/usr/sbin/policy-rc.d"), || {
         // On a new machine, the package lists are often missing or outdated.
