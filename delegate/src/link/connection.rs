@@ -3,7 +3,10 @@
 use std::{
     fmt,
     net::SocketAddr,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -49,6 +52,7 @@ struct Inner {
     quotas: Arc<Quotas>,
     _slot: Option<Reservation>,
     pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>>,
+    has_migrated: AtomicBool,
     _closed: CountOnDrop,
 }
 
@@ -81,6 +85,7 @@ impl Link {
             socket,
             peer,
             pending: tokio::sync::Mutex::default(),
+            has_migrated: AtomicBool::new(false),
             _closed: CountOnDrop(metrics::LINKS_CLOSED),
         };
         metrics::count(metrics::LINKS_OPENED);
@@ -146,7 +151,13 @@ impl Link {
         if let Some(carrier) = other.carrier() {
             let alias = self.inner.connection.remote_address();
             self.inner.socket.switch(alias, carrier);
+            self.inner.has_migrated.store(true, Relaxed);
         }
+    }
+
+    /// Returns whether it has changed its path since the last call.
+    pub(crate) fn take_migration(&self) -> bool {
+        self.inner.has_migrated.swap(false, Relaxed)
     }
 
     /// Opens a stream, waiting if the peer's stream limit is reached. Sends nothing before the first write.

@@ -81,6 +81,8 @@ pub(crate) enum Event {
     /// A hub session has started. A change of hubs is reported as `HubDown`, then `HubUp`.
     HubUp,
     HubDown,
+    /// The hub has completed a handshake on another path, and the link now uses that.
+    HubMigrated,
     /// An assignment from the hub.
     Assigned(Assignment),
     /// An unverified assignment from another node. A delegate that has lost its hub finds its successor this way.
@@ -156,6 +158,8 @@ struct HubState {
     failures: u32,
     /// Whether the current assignment is from this hub. Terms of different hubs are not comparable.
     has_assigned: bool,
+    /// Whether `last_contact` is the time of a migration.
+    has_migrated: bool,
 }
 
 #[derive(Debug, Default)]
@@ -235,6 +239,13 @@ impl SourceChooser {
                 });
             }
             Event::HubDown => self.on_hub_down(now),
+            // Finding the path has used up most of the timeout. A second time would hide a hub that only shakes hands.
+            Event::HubMigrated => {
+                if let Some(hub) = self.hub.as_mut().filter(|hub| !hub.has_migrated) {
+                    hub.last_contact = now;
+                    hub.has_migrated = true;
+                }
+            }
             Event::Assigned(assignment) => self.on_assigned(now, assignment),
             Event::Gossip(assignment) => self.on_gossip(now, assignment),
             Event::DelegateUp(name) => {
@@ -462,6 +473,7 @@ impl SourceChooser {
         }
         if let Some(hub) = self.hub_for(source) {
             hub.last_contact = now;
+            hub.has_migrated = false;
         } else if let Some(delegate) = self.delegate_for(source) {
             delegate.last_contact = now;
         }

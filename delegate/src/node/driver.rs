@@ -212,6 +212,10 @@ impl Driver {
         self.leave_silent_former_hub();
         self.node.neighbours.set_has_hub(self.has_direct_hub());
         self.step_hubs(hubs::Event::Tick);
+        let link = self.current_hub.and_then(|index| self.link(index));
+        if link.is_some_and(|link| link.take_migration()) {
+            self.step_source(source::Event::HubMigrated);
+        }
         self.step_source(source::Event::Tick);
     }
 

@@ -32,9 +32,6 @@ use crate::{
 /// A request can overtake the setup, because some clients do not wait for a response to that.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes a client connect to the next server in its list. It keeps this connection until it has another.
-const RESET: &str = "ConnectResetRequest";
-
 /// The type of a push, and its fields as a JSON object without the end.
 pub(super) type Push = (&'static str, Vec<u8>);
 
@@ -62,8 +59,6 @@ struct State {
     /// Polls `pushes` after one has been added.
     waker: Option<Waker>,
     last_push: u64,
-    /// Whether the client has been asked to connect to another gateway.
-    is_moving: bool,
     /// By the catalog's name of the service.
     registrations: HashMap<String, Arc<Slot>>,
 }
@@ -99,17 +94,7 @@ struct OpenSession(Arc<Session>);
 
 impl Drop for OpenSession {
     fn drop(&mut self) {
-        let state = self.0.state.lock().take();
-        for slot in state
-            .iter()
-            .filter(|it| it.is_moving)
-            .flat_map(|it| it.registrations.values())
-        {
-            // A request in progress has not been acknowledged yet.
-            if let Ok(Some((holds, _))) = slot.try_lock().as_deref_mut() {
-                holds.iter_mut().for_each(Hold::expect_move);
-            }
-        }
+        let _state = self.0.state.lock().take();
     }
 }
 
@@ -134,7 +119,6 @@ impl Session {
         let open = state.is_none().then(|| OpenSession(self.clone()));
         state.get_or_insert_with(|| State {
             tag,
-            pushes: stream::select_all([stream::abortable(resets(self.client.clone())).0]),
             ..State::default()
         });
         self.opened.notify_waiters();
@@ -150,7 +134,6 @@ impl Session {
                 return Poll::Pending;
             };
             state.last_push += 1;
-            state.is_moving |= kind == RESET;
             json.extend(format!(r#","headers":{{}},"requestId":"{}"}}"#, state.last_push).bytes());
             Poll::Ready(Some(Message::new(kind, json).frame()))
         })
@@ -213,13 +196,4 @@ impl Session {
             }
         })
     }
-}
-
-/// Sends the client away while this gateway is isolated, because the others may be removing its instances.
-fn resets(client: Arc<Client>) -> BoxStream<'static, Push> {
-    let next = |client: Arc<Client>| async {
-        client.owners().isolation.time_to_move().await;
-        Some(((RESET, br#"{"module":"internal""#.to_vec()), client))
-    };
-    stream::unfold(client, next).boxed()
 }
