@@ -113,9 +113,9 @@ impl Demo {
         if let Some(proxy) = site.proxy.take() {
             proxy.stop(COMPONENT_STOP_TIMEOUT).await;
         }
-        site.placeholders.clear();
         // A new port at each start, because the previous hub's socket may still be open.
         let hub = free_udp()?;
+        site.placeholders.clear();
         let proxy = self.root.child("wan");
         wan::start(site.public_address, hub, self.one_way, &proxy).await?;
         site.proxy = Some(proxy);
@@ -223,16 +223,21 @@ impl Site {
         let (_, files) = links.identity(region, true)?;
         let ports = [reserve_tcp(ANY_PORT)?, reserve_tcp(ANY_PORT)?];
         let [cluster_address, admin_address] = ports.each_ref().map(|port| port.0);
+        let public = UdpSocket::bind(ANY_PORT).context("cannot find a free port")?;
+        let public_address = public.local_addr()?;
         Ok(Self {
             region,
             dir: dir.join(region),
             files,
-            public_address: free_udp()?,
+            public_address,
             hub_address: ANY_PORT,
             proxy: None,
             cluster_address,
             admin_address,
-            placeholders: ports.into(),
+            placeholders: ports
+                .into_iter()
+                .chain([(public_address, public.into())])
+                .collect(),
             disk: MemoryDisk::default(),
             cluster: None,
             hub: None,
