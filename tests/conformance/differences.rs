@@ -61,19 +61,19 @@ const KNOWN: &[Difference] = &[
         reason: "a home with standbys leaves 4 KiB of the limit for their mirrors",
     },
     Difference {
-        targets: ETCD_3_4,
+        targets: &["etcd-3.4", "etcd-3.5"],
         cases: &["range::unknown_sort_order_is_refused"],
         error: "unexpected success: RangeResponse",
-        reason: "3.4.23 does not validate the sort order",
+        reason: "3.4.23 and 3.5.37 do not validate the sort order",
     },
     Difference {
-        targets: ETCD_3_4,
+        targets: &["etcd-3.4", "etcd-3.5"],
         cases: &[
             "range::unknown_sort_target_is_refused",
             "range::unknown_sort_target_inside_a_txn_is_refused",
         ],
         error: "transport error",
-        reason: "3.4.23 panics, so a gateway must not forward this request",
+        reason: "3.4.23 and 3.5.37 panic, so a gateway must not forward this request",
     },
     Difference {
         targets: ETCD_3_4,
@@ -115,10 +115,10 @@ const KNOWN: &[Difference] = &[
         reason: "rejected before 3.6",
     },
     Difference {
-        targets: HOME_BEFORE_3_6,
+        targets: HOME_3_4,
         cases: &["json::failed_precondition_is_bad_request"],
         error: "status: got 412",
-        reason: "the status is 412 before 3.6",
+        reason: "the status is 412 in 3.4.23",
     },
     Difference {
         targets: HOME_BEFORE_3_6,

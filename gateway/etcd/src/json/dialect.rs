@@ -100,7 +100,7 @@ impl Dialect {
                 StatusCode::from_u16(499).expect("499 is between 100 and 999")
             }
             Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-            Code::FailedPrecondition if !self.is_gateway_v2() => StatusCode::PRECONDITION_FAILED,
+            Code::FailedPrecondition if !self.since(5, 0) => StatusCode::PRECONDITION_FAILED,
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 StatusCode::BAD_REQUEST
             }
