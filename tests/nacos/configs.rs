@@ -221,7 +221,12 @@ async fn import_checks_copies_and_compares() -> Result<()> {
         "dev/DEFAULT_GROUP/7: its content differs. Pass --overwrite",
     )?;
     import("--overwrite --dry-run", 0, "119 new, 1 different")?;
-    import("--namespace typo --dry-run", 0, "typo has nothing to copy")?;
+    import("--namespace typo", 1, "nothing to copy")?;
+    import(
+        "--namespace empty --namespace typo --dry-run",
+        0,
+        "typo has nothing to copy",
+    )?;
     import("--check", 1, "119 new, 1 different")?;
     import("--overwrite", 0, "120 equal")?;
     same(

@@ -190,13 +190,21 @@ async fn right_to_write_nodes_reaches_no_instance() -> Result<()> {
     let token = add_token(
         single.consul,
         "nodes",
-        r#"node_prefix "" { policy = "write" }"#,
+        r#"node_prefix "" { policy = "write" } service "mine" { policy = "write" }"#,
     )
     .await?
     .password;
     let check = json!({"Node": node, "CheckID": "down", "Name": "down", "Status": "critical"});
     for (path, body) in [
         ("catalog/deregister", json!({"Node": node})),
+        (
+            "catalog/register",
+            json!({"Node": node, "SkipNodeUpdate": true, "Service": {"Service": "mine"}}),
+        ),
+        (
+            "txn",
+            json!([{"Service": {"Verb": "set", "Node": node, "Service": {"Service": "mine"}}}]),
+        ),
         (
             "catalog/deregister",
             json!({"Node": node, "ServiceID": entries[0]["ServiceID"]}),

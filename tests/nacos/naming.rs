@@ -54,7 +54,7 @@ async fn instance_stays_while_any_connection_has_it() -> Result<()> {
 #[tokio::test]
 async fn instance_stays_when_its_later_connection_ends_first() -> Result<()> {
     let single = Single::start("").await?;
-    let (_gateway, other) = nacos_only(&single.home.endpoint(0), "").await?;
+    let (mut gateway, other) = nacos_only(&single.home.endpoint(0), "").await?;
     let home = single.home.connect(0)?;
     let stored = async |kind: &str| {
         home.range(request::list(&format!("meridian/v1/consul/{kind}").into()))
@@ -84,10 +84,35 @@ async fn instance_stays_when_its_later_connection_ends_first() -> Result<()> {
     .await?;
     let _first = register(single.nacos, "first").await?;
     subscriber.pushes_until(&[1]).await?;
-    let second = register(other, "second").await?;
-    let created = created_with("second").await?;
-    drop(second);
-    same("its creation", created_with("first").await?, created)
+    for end in ["disconnect", "deregister", "restart"] {
+        let second = register(other, "second").await?;
+        let created = created_with("second").await?;
+        match end {
+            "disconnect" => drop(second),
+            "deregister" => {
+                _ = second
+                    .call(
+                        "InstanceRequest",
+                        "web",
+                        json!({"type": "deregisterInstance"}),
+                    )
+                    .await?
+            }
+            _ => {
+                gateway.restart()?;
+                gateway.ready().await?;
+            }
+        }
+        same(end, created_with("first").await?, created)?;
+        poll("the other gateway has seen it", || async {
+            let listed = other
+                .send("GET v1/ns/instance/list?serviceName=web", "")
+                .await?;
+            same("its label", listed.contains("first"), true)
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -170,18 +170,19 @@ async fn isolated_gateway_sends_its_clients_away_and_prefers_the_instances_that_
     let mut installation = Installation::start(&Plan::one_site(&[])?).await?;
     let ([_, lonely, other, _], password) = add_gateways(&mut installation).await?;
     installation.wait_for_delegate("eu").await?;
-    let mut stuck = lonely.log_in(&password).await?;
     let mut mover = lonely.log_in(&password).await?;
     let far = other.log_in(&password).await?;
     far.register("dev/Db", 9).await?;
     far.register("dev/Web", 1).await?;
-    stuck.register("dev/Web", 2).await?;
     mover.register("dev/Web", 3).await?;
     let mut subscriber = other.log_in(&password).await?;
-    for client in [&mut stuck, &mut subscriber] {
-        client.subscribe("dev/Web").await?;
-        client.pushes_until(&[1, 2, 3]).await?;
-    }
+    subscriber.subscribe("dev/Web").await?;
+    subscriber.pushes_until(&[1, 3]).await?;
+    let listed = async |name| lonely.log_in(&password).await?.ports(name).await;
+    poll("both have all instances", || async {
+        same("instances", listed("dev/Web").await?, [1, 3])
+    })
+    .await?;
     let isolate = |is_cut| {
         let own = &installation.gateways[1];
         for machine in installation
@@ -199,31 +200,29 @@ async fn isolated_gateway_sends_its_clients_away_and_prefers_the_instances_that_
         mover.next_push().await?.metadata.kind,
         "ConnectResetRequest",
     )?;
-    drop(mover);
+    // Some clients ignore that request.
+    let end = mover.next_push().await.map(drop);
+    ensure!(format!("{end:?}").contains("has ended"), "{end:?}");
     // A client that finds no other gateway comes back, so its instance must stay meanwhile.
-    lonely
-        .log_in(&password)
-        .await?
-        .call(
-            "InstanceRequest",
-            "dev/Other",
-            json!({"type": "registerInstance", "instance": {"ip": "10.0.0.1"}}),
-        )
-        .await?;
-    poll("later connections have ended", || async {
-        same("instances", stuck.ports("dev/Other").await?.len(), 0)
-    })
-    .await?;
-    same("instances", stuck.ports("dev/Web").await?, [1, 2, 3])?;
+    let form = format!("password={password}&namespaceId=dev&serviceName=Web&ip=10.0.0.1&port=2");
+    let heartbeat = || lonely.send("POST v1/ns/instance", &form);
+    heartbeat().await?;
+    same("instances", listed("dev/Web").await?, [1, 2, 3])?;
     let mover = other.log_in(&password).await?;
     mover.register("dev/Web", 3).await?;
-    stuck.pushes_until(&[2]).await?;
-    same("the last resort", stuck.ports("dev/Db").await?, [9])?;
-    let mut pushes = subscriber.pushes_until(&[1, 3]).await?;
+    let wait_for = async |ports: &[u64]| {
+        poll("the list changes", || async {
+            heartbeat().await?;
+            same("instances", listed("dev/Web").await?, ports)
+        })
+        .await
+    };
+    wait_for(&[2]).await?;
+    same("the last resort", listed("dev/Db").await?, [9])?;
 
     isolate(false);
-    stuck.pushes_until(&[1, 2, 3]).await?;
-    pushes.extend(subscriber.pushes_until(&[1, 2, 3]).await?);
+    wait_for(&[1, 2, 3]).await?;
+    let pushes = subscriber.pushes_until(&[1, 2, 3]).await?;
     let has_both = |ports: Vec<u64>| ports.contains(&1) && ports.contains(&3);
     ensure!(pushes.iter().map(healthy_ports).all(has_both), "{pushes:?}");
     Ok(())

@@ -19,6 +19,9 @@ use crate::{catalog::Topic, keys::Lowercase, model::Service, stamp::Stamp, store
 const STAY_MIN: Duration = Duration::from_secs(4);
 const STAY_MAX: Duration = Duration::from_secs(120);
 
+/// How long a client may take to find another gateway.
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The stamps and service names of the instances whose owner has been silent for too long, by their id.
 pub(crate) type Unconfirmed = HashMap<String, (Stamp, Lowercase)>;
 
@@ -26,6 +29,7 @@ pub(crate) type Unconfirmed = HashMap<String, (Stamp, Lowercase)>;
 #[derive(Default)]
 pub struct Isolation {
     since: watch::Sender<Option<Instant>>,
+    last_active: RwLock<Option<Instant>>,
     unconfirmed: RwLock<Unconfirmed>,
 }
 
@@ -59,7 +63,18 @@ impl Isolation {
         }
     }
 
+    /// Whether a client that disconnects may have been asked to, and will register again.
+    pub(crate) fn expects_moves(&self) -> bool {
+        self.last_active
+            .read()
+            .is_some_and(|at| at.elapsed() < MOVE_TIMEOUT)
+    }
+
     pub(crate) fn set_active(&self, is_active: bool) {
+        if is_active {
+            *self.last_active.write() = Some(Instant::now());
+        }
+
         if is_active != self.is_active() {
             self.since.send_replace(is_active.then(Instant::now));
         }

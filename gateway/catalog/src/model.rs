@@ -160,12 +160,21 @@ pub struct Announcement {
     /// The gateway that has its connection or its last heartbeat. Empty if it stays until it is removed.
     #[serde(skip_serializing_if = "is_default")]
     pub owner: String,
-    /// Whether a later owner has lost its connection, and given the instance back. It stays only if `owner` still has one.
+    /// Set if its connection has ended. Any gateway that has another one for it becomes the owner.
     #[serde(skip_serializing_if = "is_default")]
-    pub is_returned: bool,
+    pub vacancy: Option<Vacancy>,
     /// Set if it lives by heartbeats, and not by a connection.
     #[serde(skip_serializing_if = "is_default")]
     pub timeouts: Option<Timeouts>,
+}
+
+/// Why an instance may have no connection to its owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Vacancy {
+    /// Its owner has none, as after a restart, and will remove it soon.
+    Open,
+    /// A later owner has given it back. Without a connection, this owner removes it at once.
+    Returned,
 }
 
 /// Milliseconds after an instance's last heartbeat.

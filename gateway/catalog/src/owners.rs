@@ -26,7 +26,7 @@ use crate::{
     error::Result,
     isolation::{Isolation, Unconfirmed},
     keys::Lowercase,
-    model::{Announcement, NodeRecord, Service, ServiceRecord, to_json},
+    model::{Announcement, NodeRecord, Service, ServiceRecord, Vacancy, to_json},
     presence::Gateways,
     stamp::{Stamp, WriteKind},
     store::{Caller, Internal, Staged, Store},
@@ -44,6 +44,9 @@ const ORPHAN_DELAY: Duration = Duration::from_secs(30);
 
 /// How much longer the other gateways wait than the preferred one.
 const FALLBACK_DELAY: Duration = Duration::from_secs(5);
+
+/// The name of the check that has an operator's values for an instance.
+pub const OVERRIDES: &str = "overrides";
 
 /// How long an operator's values outlive their instance.
 const OVERRIDES_DELAY: Duration = Duration::from_secs(60);
@@ -108,14 +111,6 @@ struct Holders {
 struct Release {
     id: Arc<str>,
     number: u64,
-    reason: Reason,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reason {
-    Deregistered,
-    Disconnected,
-    Moving,
 }
 
 /// Keeps an instance registered until it is dropped. If the gateway stops first, the instance stays for a while, so
@@ -123,13 +118,6 @@ enum Reason {
 pub struct Hold {
     owners: Arc<Owners>,
     release: Release,
-}
-
-impl Hold {
-    /// Makes the instance stay for a while after the drop, because its client has been sent to another gateway.
-    pub fn expect_move(&mut self) {
-        self.release.reason = Reason::Moving;
-    }
 }
 
 impl Drop for Hold {
@@ -219,7 +207,6 @@ impl Owners {
                 let release = Release {
                     id: record.id.as_str().into(),
                     number: state.last_number,
-                    reason: Reason::Disconnected,
                 };
                 let holders = state.held.entry(release.id.clone()).or_default();
                 holders.previous_owner = previous_owner.or(holders.previous_owner.take());
@@ -244,11 +231,8 @@ impl Owners {
             return Ok(());
         }
         let view = self.store.admit_regional().await?;
-        let release = |hold: &Hold| Release {
-            reason: Reason::Deregistered,
-            ..hold.release.clone()
-        };
-        let staged = self.stage_release(&view, &holds.iter().map(release).collect::<Vec<_>>())?;
+        let releases: Vec<_> = holds.iter().map(|it| it.release.clone()).collect();
+        let staged = self.stage_release(&view, &releases, false)?;
         self.store.settle(staged, false).await;
         Ok(())
     }
@@ -281,8 +265,10 @@ impl Owners {
         self.store.catalog.read(|index| {
             let region = index.region(&self.store.region);
             charges.retain(|id, (_, charge)| {
+                let node = region.node(&node_of(id));
                 Arc::strong_count(charge) > 1
-                    || region.node(&node_of(id)).service(id).is_some()
+                    || node.service(id).is_some()
+                    || node.check(&format!("{OVERRIDES}:{id}")).is_some()
                     || index.pending.is_hidden(&self.key(id))
             });
         });
@@ -301,11 +287,12 @@ impl Owners {
         announcement.is_some_and(|it| it.owner == self.store.name && it.timeouts.is_none())
     }
 
-    fn stage_release(&self, view: &View, releases: &[Release]) -> Result<Staged> {
+    /// The instances of a client that `is_moving` stay for a while.
+    fn stage_release(&self, view: &View, releases: &[Release], is_moving: bool) -> Result<Staged> {
         let gateways = LazyCell::new(|| self.store.gateways());
         let held = &mut self.state.lock().held;
         let plan = |draft: &mut Draft| {
-            for Release { id, number, reason } in releases {
+            for Release { id, number } in releases {
                 let Some(Holders {
                     records,
                     previous_owner,
@@ -328,16 +315,16 @@ impl Owners {
                 else {
                     continue;
                 };
-                match (remaining, reason, previous_owner) {
-                    (Some(record), ..) => draft.put(key, record),
-                    (None, Reason::Moving, _) => {}
-                    (None, Reason::Disconnected, Some(owner)) => {
+                match (remaining, previous_owner) {
+                    (Some(record), _) => draft.put(key, record),
+                    (None, _) if is_moving => {}
+                    (None, Some(owner)) => {
                         let announcement = stored.announcement.get_or_insert_default();
                         announcement.owner = owner;
-                        announcement.is_returned = true;
+                        announcement.vacancy = Some(Vacancy::Returned);
                         draft.put_json(key, &stored);
                     }
-                    (None, ..) => _ = draft.delete(&key),
+                    (None, None) => _ = draft.delete(&key),
                 }
             }
             Ok(())
@@ -371,12 +358,13 @@ impl Owners {
         if self.store.draining.is_cancelled() {
             return Ok(());
         }
-        if dropped.iter().any(|it| it.reason == Reason::Moving) {
+        let is_moving = self.isolation.expects_moves();
+        if is_moving {
             // Their timers must start although the catalog does not change.
             sweeper.inputs = Default::default();
         }
         for batch in dropped.chunks(BATCH_MAX) {
-            self.stage_release(&view, batch)?;
+            self.stage_release(&view, batch, is_moving)?;
             yield_now().await;
         }
         if Instant::now() >= *due {
@@ -401,7 +389,7 @@ struct Expiry {
     key: Vec<u8>,
     stamp: Stamp,
     /// `None` removes it.
-    unhealthy: Option<ServiceRecord>,
+    replacement: Option<ServiceRecord>,
 }
 
 /// Compares the catalog with the holds and the timers.
@@ -507,7 +495,7 @@ impl Sweeper {
                     expired.push(Expiry {
                         key: node.check_key(id),
                         stamp: check.stamp,
-                        unhealthy: None,
+                        replacement: None,
                     });
                 }
             }
@@ -520,11 +508,11 @@ impl Sweeper {
             for Expiry {
                 key,
                 stamp,
-                unhealthy,
+                replacement,
             } in expired.into_iter().take(4 * BATCH_MAX)
             {
                 if draft.get(&key).is_some_and(|stored| stored.stamp == stamp) {
-                    match unhealthy {
+                    match replacement {
                         Some(record) => draft.put_json(key, &record),
                         None => _ = draft.delete(&key),
                     }
@@ -551,7 +539,7 @@ impl Sweeper {
         let lifetime = match announcement.timeouts {
             Some(timeouts) if is_own => millis(timeouts.removal_ms),
             _ if is_held => return None,
-            None if is_own && announcement.is_returned => Duration::ZERO,
+            None if is_own && announcement.vacancy == Some(Vacancy::Returned) => Duration::ZERO,
             // An earlier process with this name has registered it, or its client is moving.
             None if is_own => ORPHAN_DELAY,
             _ if !self.is_orphan(announcement)
@@ -565,22 +553,27 @@ impl Sweeper {
             }
         };
         let age = self.age(state, &record.id, *stamp);
-        let mut unhealthy = None;
+        let mut replacement = None;
         if age < lifetime {
-            let is_overdue = is_own && age > millis(announcement.timeouts?.unhealthy_ms);
-            if !is_overdue || announcement.is_unhealthy {
+            let is_due = match announcement.timeouts {
+                Some(timeouts) => age > millis(timeouts.unhealthy_ms) && !announcement.is_unhealthy,
+                None => {
+                    age > ORPHAN_DELAY / 2 && announcement.vacancy.is_none() && !self.is_isolated()
+                }
+            };
+            if !is_own || !is_due {
                 return None;
             }
-            unhealthy
-                .insert(record.clone())
-                .announcement
-                .as_mut()?
-                .is_unhealthy = true;
+            let changed = replacement.insert(record.clone()).announcement.as_mut()?;
+            match changed.timeouts {
+                Some(_) => changed.is_unhealthy = true,
+                None => changed.vacancy = Some(Vacancy::Open),
+            }
         }
         Some(Expiry {
             key: owners.key(&record.id),
             stamp: *stamp,
-            unhealthy,
+            replacement,
         })
     }
 
@@ -609,7 +602,8 @@ impl Sweeper {
     fn knows_of_client(&self, record: &ServiceRecord) -> bool {
         let announcement = record.announcement.as_ref();
         announcement.is_some_and(|it| {
-            it.owner == self.gateways.own_name && (it.timeouts.is_some() || it.is_returned)
+            it.owner == self.gateways.own_name
+                && (it.timeouts.is_some() || it.vacancy == Some(Vacancy::Returned))
         })
     }
 
@@ -626,7 +620,7 @@ impl Sweeper {
         record
             .announcement
             .as_ref()
-            .is_none_or(|it| it.is_returned || self.is_orphan(it))
+            .is_none_or(|it| it.vacancy.is_some() || self.is_orphan(it))
     }
 
     /// Writes held instances again. After a reload, the catalog may have older versions of them.

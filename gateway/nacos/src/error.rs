@@ -68,7 +68,8 @@ impl Kind {
                 (StatusCode::BAD_REQUEST, 20002)
             }
             Self::Denied => (StatusCode::FORBIDDEN, 10001),
-            Self::NotFound | Self::UnknownType => (StatusCode::NOT_FOUND, 20004),
+            Self::NotFound => (StatusCode::NOT_FOUND, 20004),
+            Self::UnknownType => (StatusCode::NOT_FOUND, 30000),
             Self::Conflict => (StatusCode::INTERNAL_SERVER_ERROR, 20005),
             Self::Failed => (StatusCode::INTERNAL_SERVER_ERROR, 30000),
             Self::Loading => (StatusCode::SERVICE_UNAVAILABLE, 30000),

@@ -5,15 +5,16 @@ mod requests;
 mod session;
 
 use std::{
+    future::ready,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response, header};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_catalog::model::to_json;
+use meridian_catalog::{isolation::MOVE_TIMEOUT, model::to_json};
 use meridian_runtime::{
     accept::{self, Connection},
     browser::HEALTH_CHECK_HEADER,
@@ -21,7 +22,7 @@ use meridian_runtime::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use self::{
     body::{Body, Code},
@@ -184,6 +185,9 @@ async fn set_up(session: Arc<Session>, mut body: Incoming) -> Result<Body> {
         Message::new("SetupAckRequest", to_json(&fields)).frame()
     });
     let pushes = session.open(setup.labels.unwrap_or_default().tag.0);
+    let pushes = stream::select(pushes.map(Some), resets(session.client.clone()))
+        .take_while(|push| ready(push.is_some()))
+        .filter_map(ready);
     let end = session
         .draining
         .clone()
@@ -193,4 +197,23 @@ async fn set_up(session: Arc<Session>, mut body: Incoming) -> Result<Body> {
             .chain(pushes.take_until(end))
             .boxed(),
     ))
+}
+
+/// Sends a client away while this gateway is isolated, because the others may be removing its instances.
+///
+/// Most clients follow a request, and keep this connection until they have another. For the rest, `None` ends it.
+fn resets(client: Arc<Client>) -> impl Stream<Item = Option<bytes::Bytes>> {
+    stream::unfold((client, false), |(client, was_asked)| async move {
+        let isolation = &client.owners().isolation;
+        if was_asked {
+            sleep(MOVE_TIMEOUT).await;
+            if isolation.is_active() {
+                return Some((None, (client, true)));
+            }
+        }
+        isolation.time_to_move().await;
+        let fields = json!({"module": "internal", "headers": {}, "requestId": "0"});
+        let request = Message::new("ConnectResetRequest", to_json(&fields));
+        Some((Some(request.frame()), (client, true)))
+    })
 }

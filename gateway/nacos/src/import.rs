@@ -143,6 +143,10 @@ impl Import {
             .read(&self.namespace, &mut progress)
             .await
             .context("--from")?;
+        ensure!(
+            !wanted.records.is_empty(),
+            "--from has nothing to copy. Check --from-login-file, and that --namespace is an id, not a title"
+        );
         let present = target
             .read(&wanted.namespaces, &mut progress)
             .await

@@ -134,7 +134,7 @@ impl Instance {
             } else {
                 gateway.to_owned()
             },
-            is_returned: false,
+            vacancy: None,
             timeouts: (lifetime == Lifetime::Heartbeats).then(|| timeouts(&meta)),
         };
         Ok(ServiceRecord {

@@ -9,7 +9,7 @@ use meridian_catalog::{
         is_localhost,
     },
     nodes::host_port,
-    owners::{Hold, node_of},
+    owners::{Hold, OVERRIDES, node_of},
     permissions::Access,
 };
 use meridian_runtime::limits::{self, Charge};
@@ -21,9 +21,8 @@ use crate::{
     names::ServiceName,
 };
 
-/// The names of an instance's checks.
+/// The name of a persistent instance's check.
 const PROBE: &str = "tcp";
-const OVERRIDES: &str = "overrides";
 
 const PROBE_INTERVAL_NANOS: i64 = 3_000_000_000;
 const PROBE_TIMEOUT_NANOS: i64 = 2_000_000_000;

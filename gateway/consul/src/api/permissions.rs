@@ -203,12 +203,8 @@ impl Permissions<'_> {
 
     pub(super) fn require(&self, resource: Resource, name: &str, access: Access) -> Result<()> {
         let is_allowed = self.authorizer.allows(&self.region, resource, name, access);
-        // Whoever writes such a node can fail or remove the instances of any service.
-        if is_allowed
-            && (resource, access) == (Resource::Node, Access::Write)
-            && is_shared_node(name)
-        {
-            self.require_write(Resource::Acl, "")?;
+        if is_allowed && (resource, access) == (Resource::Node, Access::Write) {
+            self.require_if_shared(name)?;
         }
         self.verdict(is_allowed, resource, name, access)?;
         self.shared_verdict(self.veto(resource, name, access), resource, name, access)
@@ -312,6 +308,14 @@ impl Permissions<'_> {
         }
     }
 
+    /// Whoever writes a shared node, or takes an id on it, can fail or remove the instances of any service.
+    fn require_if_shared(&self, node: &str) -> Result<()> {
+        if is_shared_node(node) {
+            self.require_write(Resource::Acl, "")?;
+        }
+        Ok(())
+    }
+
     /// Requires the right to write a node, under its stored spelling too.
     pub(super) fn require_node(&self, draft: &mut Draft, node: NodeRef<'_>) -> Result<()> {
         self.require_write(Resource::Node, node.name)?;
@@ -328,6 +332,7 @@ impl Permissions<'_> {
         node: NodeRef<'_>,
         service: &ServiceRecord,
     ) -> Result<()> {
+        self.require_if_shared(node.name)?;
         self.require_write(Resource::Service, &service.service)?;
         if let Some(destination) = service.proxy_destination() {
             self.require_write(Resource::Service, destination)?;
@@ -355,6 +360,7 @@ impl Permissions<'_> {
         node: NodeRef<'_>,
         check: &CheckRecord,
     ) -> Result<()> {
+        self.require_if_shared(node.name)?;
         match check.service_id.as_str() {
             "" => self.require_node(draft, node)?,
             id => self.require_stored_service(draft, node, id)?,
