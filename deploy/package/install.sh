@@ -31,7 +31,7 @@ choose() {
         "Linux aarch64") arch=arm64 ;;
         *) fail "there is no build for $(uname -sm). Compile Meridian with cargo" ;;
     esac
-    if [ -z "$prefix" ] && has apt-get; then
+    if [ -z "$prefix" ] && [ -f /etc/debian_version ]; then
         suffix=_$arch.deb
     elif [ -z "$prefix" ] && has rpm; then
         suffix=.$(uname -m).rpm
