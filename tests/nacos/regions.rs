@@ -200,9 +200,18 @@ async fn isolated_gateway_sends_its_clients_away_and_prefers_the_instances_that_
         mover.next_push().await?.metadata.kind,
         "ConnectResetRequest",
     )?;
-    // Some clients ignore that request.
+    // Some clients ignore that request, and a stream that ends without an error.
     let end = mover.next_push().await.map(drop);
-    ensure!(format!("{end:?}").contains("has ended"), "{end:?}");
+    ensure!(
+        format!("{end:?}").contains(r#""grpc-status": "14""#),
+        "{end:?}"
+    );
+    poll("the connection is closed too", || async {
+        let response = mover.attempt("HealthCheckRequest", &json!({})).await;
+        ensure!(response.is_err(), "{response:?}");
+        Ok(())
+    })
+    .await?;
     // A client that finds no other gateway comes back, so its instance must stay meanwhile.
     let form = format!("password={password}&namespaceId=dev&serviceName=Web&ip=10.0.0.1&port=2");
     let heartbeat = || lonely.send("POST v1/ns/instance", &form);

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use h2::{
     RecvStream, SendStream,
@@ -80,7 +80,12 @@ impl Nacos {
         let setup = json!({"clientVersion": "Nacos-Java-Client:v3.1.0", "labels": {"source": "sdk", "module": "naming"}, "abilityTable": {}});
         outgoing.send_data(message("ConnectionSetupRequest", &setup).frame(), false)?;
         let (queue, pushes) = mpsc::channel(PUSHES_MAX);
-        tasks.spawn(receive_pushes(response, outgoing, queue));
+        tasks.spawn(async move {
+            if let Err(error) = receive_pushes(response, outgoing, &queue).await {
+                let _ = queue.send(Err(error)).await;
+            }
+            Ok(())
+        });
         let mut connection = Connection {
             sender,
             token: String::new(),
@@ -113,7 +118,7 @@ impl Nacos {
 pub struct Connection {
     sender: SendRequest<Bytes>,
     pub token: String,
-    pushes: mpsc::Receiver<Message>,
+    pushes: mpsc::Receiver<Result<Message>>,
     _tasks: JoinSet<Result<()>>,
 }
 
@@ -230,7 +235,7 @@ impl Connection {
     pub async fn next_push(&mut self) -> Result<Message> {
         within(TIMEOUT, "a push", self.pushes.recv())
             .await?
-            .context("the connection has ended")
+            .context("the connection has ended")?
     }
 
     /// Waits for a push with these healthy instances. Returns all pushes up to that one.
@@ -279,7 +284,9 @@ async fn next_message(body: &mut RecvStream, buffer: &mut BytesMut) -> Result<Me
             return Message::decode(buffer.split_to(end).freeze().slice(PREFIX_BYTES..))
                 .context("the message is malformed");
         }
-        let chunk = body.data().await.context("the stream has ended")??;
+        let Some(chunk) = body.data().await.transpose()? else {
+            bail!("the stream has ended with {:?}", body.trailers().await?);
+        };
         body.flow_control().release_capacity(chunk.len())?;
         buffer.extend_from_slice(&chunk);
     }
@@ -288,7 +295,7 @@ async fn next_message(body: &mut RecvStream, buffer: &mut BytesMut) -> Result<Me
 async fn receive_pushes(
     response: ResponseFuture,
     mut outgoing: SendStream<Bytes>,
-    queue: mpsc::Sender<Message>,
+    queue: &mpsc::Sender<Result<Message>>,
 ) -> Result<()> {
     let mut body = response.await?.into_body();
     let mut buffer = BytesMut::new();
@@ -304,7 +311,7 @@ async fn receive_pushes(
         }
         if push.metadata.kind != "ClientDetectionRequest" {
             queue
-                .send(push)
+                .send(Ok(push))
                 .await
                 .ok()
                 .context("the connection was dropped")?;

@@ -20,7 +20,7 @@ const STAY_MIN: Duration = Duration::from_secs(4);
 const STAY_MAX: Duration = Duration::from_secs(120);
 
 /// How long a client may take to find another gateway.
-pub const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stamps and service names of the instances whose owner has been silent for too long, by their id.
 pub(crate) type Unconfirmed = HashMap<String, (Stamp, Lowercase)>;

@@ -5,7 +5,6 @@ mod requests;
 mod session;
 
 use std::{
-    future::ready,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,7 +13,7 @@ use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Request, Response, header};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_catalog::{isolation::MOVE_TIMEOUT, model::to_json};
+use meridian_catalog::model::to_json;
 use meridian_runtime::{
     accept::{self, Connection},
     browser::HEALTH_CHECK_HEADER,
@@ -39,6 +38,9 @@ use crate::{
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a client that was asked to move keeps its connection. The other gateways may soon remove its instances.
+const RESET_TIMEOUT: Duration = Duration::from_secs(3);
+
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAMS_MAX: u32 = 1024;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -48,7 +50,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, connection: Connection) {
     let session = Session::new(
         Client::new(gateway, connection.account),
         connection.peer,
-        connection.draining,
+        connection.draining.child_token(),
     );
     let service = service_fn(|request: Request<Incoming>| {
         executor.expect_short(request.uri().path() == REQUEST_PATH);
@@ -185,9 +187,7 @@ async fn set_up(session: Arc<Session>, mut body: Incoming) -> Result<Body> {
         Message::new("SetupAckRequest", to_json(&fields)).frame()
     });
     let pushes = session.open(setup.labels.unwrap_or_default().tag.0);
-    let pushes = stream::select(pushes.map(Some), resets(session.client.clone()))
-        .take_while(|push| ready(push.is_some()))
-        .filter_map(ready);
+    let pushes = stream::select(pushes, resets(session.clone()));
     let end = session
         .draining
         .clone()
@@ -201,19 +201,20 @@ async fn set_up(session: Arc<Session>, mut body: Incoming) -> Result<Body> {
 
 /// Sends a client away while this gateway is isolated, because the others may be removing its instances.
 ///
-/// Most clients follow a request, and keep this connection until they have another. For the rest, `None` ends it.
-fn resets(client: Arc<Client>) -> impl Stream<Item = Option<bytes::Bytes>> {
-    stream::unfold((client, false), |(client, was_asked)| async move {
-        let isolation = &client.owners().isolation;
+/// Most clients follow a request. The rest move when the connection closes.
+fn resets(session: Arc<Session>) -> impl Stream<Item = bytes::Bytes> {
+    stream::unfold((session, false), |(session, was_asked)| async move {
+        let isolation = &session.client.owners().isolation;
         if was_asked {
-            sleep(MOVE_TIMEOUT).await;
+            sleep(RESET_TIMEOUT).await;
             if isolation.is_active() {
-                return Some((None, (client, true)));
+                session.draining.cancel();
+                return None;
             }
         }
         isolation.time_to_move().await;
         let fields = json!({"module": "internal", "headers": {}, "requestId": "0"});
         let request = Message::new("ConnectResetRequest", to_json(&fields));
-        Some((Some(request.frame()), (client, true)))
+        Some((request.frame(), (session, true)))
     })
 }

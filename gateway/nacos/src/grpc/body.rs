@@ -32,6 +32,7 @@ pub(super) enum Code {
     InvalidArgument = 3,
     ResourceExhausted = 8,
     Unimplemented = 12,
+    Unavailable = 14,
 }
 
 pub(super) enum Body {
@@ -56,7 +57,11 @@ impl http_body::Body for Body {
             ),
             Self::Stream(frames) => match ready!(frames.poll_next_unpin(cx)) {
                 Some(bytes) => return Poll::Ready(Some(Ok(Frame::data(bytes)))),
-                None => (trailers(Code::Ok, ""), Self::Ended),
+                // After `Ok`, Python's client would neither reconnect nor register its instances again.
+                None => (
+                    trailers(Code::Unavailable, "the connection is closing"),
+                    Self::Ended,
+                ),
             },
             Self::Status(code, message) => (trailers(*code, message), Self::Ended),
             Self::Ended => return Poll::Ready(None),

@@ -46,6 +46,7 @@ pub(super) enum Subject {
 pub(super) struct Session {
     pub(super) client: Arc<Client>,
     pub(super) peer: SocketAddr,
+    /// Closes this connection after its current requests.
     pub(super) draining: CancellationToken,
     state: Mutex<Option<State>>,
     opened: Notify,
