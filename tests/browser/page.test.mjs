@@ -109,7 +109,7 @@ test("an operator browses hostile keys, sees who deleted them, and undoes that",
   await press(page, "Browse");
   await see(page, "#keys-outcome.critical", "reserved");
   await page.getByLabel("Names").selectOption("services");
-  await see(page, "#keys-outcome.critical", "does not serve Consul");
+  await see(page, "#keys-outcome.critical", "does not serve service discovery");
 });
 
 test("healthy sites need no attention", async () => {
@@ -197,8 +197,8 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   await see(page, "h1", "Yes, automatically");
   signal("arbiter", "SIGSTOP");
   await see(page, "h1", "No: a failover needs the arbiter");
-  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Fail over by hand").first().click()]);
-  await see(help, "body", "# Fail over by hand");
+  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Recover").first().click()]);
+  await see(help, "body", "# Recover");
   await help.close();
   signal("eu");
   await see(page, "h1", "The home is unavailable");
