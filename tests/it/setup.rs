@@ -88,6 +88,11 @@ fn secured_cluster_is_adopted_without_a_failed_write() -> Result<()> {
 }
 
 #[test]
+fn adopted_cluster_stays_the_home_through_restarts_of_its_hub() -> Result<()> {
+    run("adopt_slowly")
+}
+
+#[test]
 fn own_ca_and_reusable_tokens_work_for_real_clients() -> Result<()> {
     run("identity")
 }

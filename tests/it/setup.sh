@@ -659,6 +659,24 @@ settings() {
     eventually prints OK etcdctl put after all
 }
 
+# A client that has not moved to a gateway yet writes too rarely to be noticed.
+adopt_slowly() {
+    etcd --data-dir old &>old.txt &
+    eventually etcdctl put old data
+    on us-1 && sudo meridian init --region us --endpoints http://127.0.0.1:2379 && systemctl
+    sudo meridian token --site eu
+    on eu-1 && sudo meridian join && systemctl
+    on us-1 && eventually meridian move switchover --to eu --dry-run
+    prints 'Restarting us/us-1' meridian config set node.drain_timeout=20s
+    eventually meridian move switchover --to eu --dry-run
+    kill "${pid[us-1]}" && wait "${pid[us-1]}"
+    systemctl
+    etcdctl put direct kept
+    on eu-1 && eventually meridian credentials app && . app/env
+    eventually prints kept etcdctl get direct
+    lacks epoch=2 us-1.log eu-1.log
+}
+
 adopt() {
     printf '127.0.0.1 localhost etcd-1\n' >hosts && mount --bind hosts /etc/hosts
     certify() { openssl req -x509 -config /dev/null -newkey ec -pkeyopt group:P-256 -noenc -keyout "$1.key" -out "$1.crt" -subj "${@:2}" 2>/dev/null; }

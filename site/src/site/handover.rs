@@ -282,6 +282,11 @@ async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     if cx.parts.pause.is_paused() {
         return Err(Outcome::Impossible("automatic moves are paused".to_owned()));
     }
+    // Until the operator has turned on automatic failover, clients may still use an adopted cluster directly.
+    if !cx.parts.config.is_managed && !cx.parts.config.failover.has_arbiter {
+        let reason = "without automatic failover, the home leaves your own etcd only on command";
+        return Err(Outcome::Impossible(reason.to_owned()));
+    }
     let standbys = &cx.parts.standbys;
     let in_sync = cx.arbiter.status().in_sync;
     let stopping = standbys.stopping();
