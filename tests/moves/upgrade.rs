@@ -117,6 +117,13 @@ async fn upgrade_etcd(sites: &mut Installation) -> Result<()> {
         wait_for_version(machine, new).await?;
         wait_for_load(sites).await?;
     }
+    // The home can return to the older release, as it must to an adopted cluster.
+    sites.wait_for_protection("eu/eu-1").await?;
+    sites.switch_over("us", "eu", &[]).await?;
+    wait_for_load(sites).await?;
+    sites.wait_for_protection("eu/eu-1").await?;
+    sites.switch_over("eu", "us", &[]).await?;
+    wait_for_load(sites).await?;
     // Any other starts when it is its member's turn.
     let rest = ["us/us-1", "us/us-2"].map(|id| sites.machine(id));
     for machine in rest {

@@ -129,6 +129,12 @@ pub struct HostReport {
     pub shared_settings: BTreeMap<String, String>,
 }
 
+impl HostReport {
+    pub(crate) fn manages_etcd(&self) -> bool {
+        self.free_disk_bytes.is_some()
+    }
+}
+
 /// A hub's details of past moves. The topology record has neither times nor failed moves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -475,10 +475,15 @@ impl Process for ChildProcess {
             .replace(&*self.launch.dir.to_string_lossy(), "")
             .to_lowercase();
         let has_any = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        let advice = if text.contains("incompatible with current running cluster") {
+            "Give this machine the same minor version of etcd as the others, in etcd.binary. "
+        } else {
+            ""
+        };
         Some(Exit {
             is_damaged: has_any(&DAMAGE) && !has_any(&NO_DAMAGE),
             message: format!(
-                "etcd ended ({}). See {}",
+                "etcd ended ({}). {advice}See {}",
                 fatal.unwrap_or(status.to_string()),
                 self.log_path.display()
             ),

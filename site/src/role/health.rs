@@ -100,7 +100,7 @@ impl SiteHealth {
     }
 
     /// Returns the member with the lowest version, which determines the cluster's features.
-    pub(crate) fn oldest_member(&self) -> Option<&MemberHealth> {
+    pub fn oldest_member(&self) -> Option<&MemberHealth> {
         self.responding().min_by_key(|member| member.major_minor())
     }
 
@@ -136,10 +136,9 @@ impl SiteHealth {
     }
 
     /// Checks that this site can be the target of a switchover from `home`.
+    ///
+    /// Its etcd may be older. Otherwise the home could not return to an adopted cluster after a restart of its hub.
     pub(crate) fn check_target(&self, region: &str, home: &Self) -> Result<(), Refusal> {
-        if let Some(problem) = self.version_problem(region, home.oldest_member()) {
-            return refuse(problem, "Upgrade all of its members, then retry");
-        }
         if let Some(problem) =
             self.space_problem(region, home.oldest_member(), QUOTA_REFUSAL_PERCENT)
             // The clients of a full home lose nothing.
@@ -260,7 +259,7 @@ impl SiteHealth {
         });
         let warnings = errors
             .map(|error| format!("a member of {region}'s etcd: {error}"))
-            .chain(self.version_problem(region, home))
+            .chain(home.and_then(|home| self.version_warning(region, "the home", home)))
             .chain(self.quota_warning(region, home))
             .map(|warning| format!("warning: {warning}"));
         let mut lines: Vec<_> = summary.into_iter().chain(warnings).collect();
@@ -342,13 +341,18 @@ impl SiteHealth {
         Some(format!("{region}'s etcd {}. {fix}", effects.join(", and ")))
     }
 
-    fn version_problem(&self, region: &str, home: Option<&MemberHealth>) -> Option<String> {
+    /// Returns a warning if this site's etcd has an older minor version than `member`, which belongs to `other`.
+    pub fn version_warning(
+        &self,
+        region: &str,
+        other: &str,
+        member: &MemberHealth,
+    ) -> Option<String> {
         let own = self.oldest_member()?;
-        let home = home?;
         let old = &own.version;
-        let new = &home.version;
-        (own.major_minor() < home.major_minor())
-            .then(|| format!("{region}'s etcd ({old}) is older than the home's ({new})"))
+        let new = &member.version;
+        (own.major_minor() < member.major_minor())
+            .then(|| format!("{region}'s etcd ({old}) is older than {other}'s ({new})"))
     }
 
     pub(crate) fn space_advice(&self) -> &'static str {
@@ -421,9 +425,8 @@ mod tests {
     }
 
     #[test]
-    fn older_full_or_different_targets_are_refused() {
+    fn full_or_different_targets_are_refused() {
         for (target, expected) in [
-            (site("3.5.30", 50, 100), "older than the home's"),
             (site("3.6.0", 96, 100), "needs 96 MiB"),
             (site("3.6.0", 1, 40), "needs 50 MiB"),
             (verified(1, VerifyVerdict::Different), "differed"),
@@ -488,6 +491,7 @@ mod tests {
         degraded.members.push(Err("timed out".to_owned()));
         for (target, expected) in [
             (site("3.10.0", 85, 100), "needs 85 MiB"),
+            (site("3.5.30", 50, 100), "older than the home's"),
             (degraded, "timed out"),
             (healthy(), "never been verified"),
             (
@@ -496,7 +500,8 @@ mod tests {
             ),
         ] {
             target.check_target("eu", &healthy()).unwrap();
-            let text = target.describe("eu", None).concat() + &target.describe_verification("eu");
+            let text = target.describe("eu", healthy().oldest_member()).concat()
+                + &target.describe_verification("eu");
             assert!(text.contains(expected), "{text}");
         }
     }

@@ -28,7 +28,7 @@ pub(super) fn cluster(observation: &Observation, nodes: &[&ObservedNode]) -> Opt
             version: endpoint.version.clone(),
         }));
     }
-    let is_managed = hub.status.host.free_disk_bytes.is_some();
+    let is_managed = hub.status.host.manages_etcd();
     for machine in observation.machines.iter().filter(|_| is_managed) {
         // A hub learns the other members only from a quorum.
         if let Some(name) = machine.name.strip_prefix(&format!("{}/", hub.region))

@@ -32,6 +32,7 @@ pub(super) const DOCTOR: &str = "meridian doctor";
 
 pub(super) const RESTORE: &str = "runbook.md#Restore writes";
 pub(super) const LOST: &str = "runbook.md#Lost machines";
+pub(super) const REBUILD: &str = "runbook.md#Rebuild a site";
 pub(super) const RECOVER: &str = "runbook.md#Recover";
 pub(super) const PROMOTE: &str = "runbook.md#Without sites";
 pub(super) const ARBITER: &str = "failover.md#Fail over by hand";
@@ -270,6 +271,23 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
             None,
             STANDBY,
         );
+    }
+    if let Some(((site, home), home_region)) = sites.zip(installation.home) {
+        let pairs = [
+            (Level::Warning, (region, site), (home_region, home)),
+            // This is the usual state of an adopted cluster.
+            (Level::Notice, (home_region, home), (region, site)),
+        ];
+        for (level, (region, site), (other_region, other)) in pairs {
+            if let Some(member) = other.health.oldest_member()
+                && let Some(warning) = site.health.version_warning(region, other_region, member)
+            {
+                let text = format!(
+                    "{warning}. Upgrade it, because a rebuild after a failover would give it a newer snapshot"
+                );
+                add(level, text, None, REBUILD);
+            }
+        }
     }
     let verified = standby
         .mirror

@@ -47,6 +47,10 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
                 "{region} has lost its majority. Start its machines. If they are lost for good, recover to rebuild it from the home."
             )
         } else if own.iter().all(differs) {
+            // `recover` cannot replace an operator's own etcd. The site's finding has the command for that.
+            if !own.iter().any(|(node, _)| node.status.host.manages_etcd()) {
+                continue;
+            }
             format!("{region} differs from the home. Recover to rebuild it.")
         } else {
             continue;

@@ -10,6 +10,7 @@ use meridian_site::{
     Stage, Takeover,
 };
 use meridian_standby::status::{MirrorStatus, State};
+use serde_json::json;
 
 use super::{Survivability::*, *};
 use crate::{Check, ListedMachine, NodeStatus};
@@ -111,6 +112,13 @@ impl Hubs {
     fn lose_majority(&mut self, index: usize) {
         self.lose_quorum(index);
         self.site(index).election.hubs.retain(|name| name == "hub");
+    }
+
+    fn diverge(&mut self, index: usize) {
+        self.site(index).mirror = Some(MirrorStatus {
+            state: State::Diverged,
+            ..MirrorStatus::default()
+        });
     }
 
     fn lose_arbiter(&mut self) {
@@ -528,18 +536,17 @@ fn failover_is_not_advised_while_the_home_is_running() {
 
 #[test]
 fn recover_is_advised_on_the_machine_where_it_helps() {
-    let faults: [(Fault, &[&str]); 9] = [
+    let faults: [(Fault, &[&str]); 10] = [
         (Hubs::lose_home, &[]),
         (|hubs| hubs.lose_quorum(EU), &[]),
         (|hubs| hubs.site(US).failover.arbiter_reachable = false, &[]),
         (Hubs::lose_arbiter, &["us/hub"]),
         (|hubs| hubs.lose_majority(EU), &["eu/hub"]),
+        (|hubs| hubs.diverge(AP), &[]),
         (
             |hubs| {
-                hubs.site(AP).mirror = Some(MirrorStatus {
-                    state: State::Diverged,
-                    ..MirrorStatus::default()
-                })
+                hubs.diverge(AP);
+                hubs.node(AP).host.free_disk_bytes = Some(1 << 40);
             },
             &["ap/hub"],
         ),
@@ -716,10 +723,27 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
 }
 
 #[test]
+fn older_etcd_is_reported_before_a_move_and_after_it() {
+    for older in [US, EU] {
+        let mut hubs = Hubs::healthy(&with_arbiter());
+        for at in [US, EU] {
+            let version = if at == older { "3.5.37" } else { "3.7.5" };
+            let member = json!({"version": version, "is_leader": true, "db_bytes": 0, "db_in_use": 0, "errors": []});
+            let health = json!({"members": [{"Ok": member}], "urls": []});
+            hubs.site(at).health = serde_json::from_value(health).unwrap();
+        }
+        let expected = format!("{}'s etcd (3.5.37) is older", REGIONS[older]);
+        let all = hubs.assess().attention;
+        let found = all.iter().filter(|it| it.text.starts_with(&expected));
+        assert_eq!(found.count(), 1, "{all:?}");
+    }
+}
+
+#[test]
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
     use findings::*;
     for help in [
-        RESTORE, LOST, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
+        RESTORE, LOST, REBUILD, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
     ] {
         let (file, section) = help.split_once('#').unwrap();
         let mut files = crate::server::page::FILES.iter();
