@@ -47,7 +47,7 @@ fetch() {
     if [ -f "$0" ] && [ -f "$(dirname "$0")/$file" ]; then
         cp "$(dirname "$0")/$file" "$dir"
     elif [ -z "$downloads" ]; then
-        fail "this build is not published. Copy $file into the directory of this script"
+        fail "this build is not published. Put $file beside this script, and run 'sh install.sh'"
     elif has curl; then
         curl --fail --location --retry 3 --speed-time 60 --progress-bar --output "$dir/$file" "$downloads/$file"
     else
@@ -57,10 +57,26 @@ fetch() {
         fail "$file has the wrong checksum, so nothing was installed. Get it again"
 }
 
+# unpack PREFIX: installs file by file, because tar would replace links to directories, and change their modes.
+unpack() {
+    umask 022
+    mkdir "$dir/files"
+    tar -xzof "$dir/$file" -C "$dir/files"
+    (cd "$dir/files" && find . -type f) | while read -r path; do
+        mkdir -p -- "$1/${path%/*}"
+        # A running node can start its etcd at any time, so no file may be incomplete.
+        cp -p -- "$dir/files/$path" "$1/$path.new"
+        mv -f -- "$1/$path.new" "$1/$path"
+    done
+    [ -f "$1/bin/../lib/meridian/etcd" ] ||
+        echo "warning: $1/bin is a link, so pass --etcd $1/lib/meridian/etcd to init and join" >&2
+}
+
 main() {
     case "$#:${1-}:${2-}" in
         0::) prefix= ;;
         2:--prefix:?*) prefix=$2 ;;
+        1:--prefix=?*:) prefix=${1#*=} ;;
         1:--help: | 1:-h:) usage && exit ;;
         *) usage >&2 && exit 2 ;;
     esac
@@ -68,13 +84,13 @@ main() {
     choose
     dir=$(mktemp -d)
     trap 'rm -r "$dir"' EXIT
+    trap 'exit 130' INT TERM
     fetch
     case $file in
         *.deb) dpkg --force-confold --install "$dir/$file" ;;
         *.rpm) rpm --upgrade --oldpackage --replacepkgs "$dir/$file" ;;
         *)
-            mkdir -p "${prefix:=/usr/local}"
-            tar -xzof "$dir/$file" -C "$prefix"
+            unpack "${prefix:=/usr/local}"
             echo "Installed $prefix/bin/meridian. Next: $prefix/share/doc/meridian/docs/install.md"
             ;;
     esac

@@ -11,10 +11,14 @@ echo >>"changed/$archive"
 prints 'wrong checksum' sh changed/install.sh --prefix "my prefix"
 not test -e "my prefix"
 
-step "download"
+step "download, and keep the directories that exist"
+mkdir -m 700 "my prefix" "my prefix/bin" elsewhere
+ln -s ../elsewhere "my prefix/share"
 python3 -m http.server --bind 127.0.0.1 --directory "$ARTIFACTS" 8000 &>http.log &
 eventually curl --noproxy '*' -fs 127.0.0.1:8000
 sed 's|^downloads=.*|downloads=http://127.0.0.1:8000|' "$ARTIFACTS/install.sh" | no_proxy='*' sh -s -- --prefix "my prefix"
+same "$(stat -c %a "my prefix/bin")" 700
+test -f elsewhere/doc/meridian/docs/install.md
 
 step "a site needs no other program, also behind a link"
 ln -s "my prefix/bin/meridian" meridian
