@@ -11,6 +11,11 @@ install_as_new_user() {
     inside sh /root/install.sh
 }
 remove_package() { inside dpkg --remove meridian; }
-purge_package() { inside dpkg --purge meridian; }
+purge_package() {
+    inside dpkg --purge meridian
+    # A site's data may be the last copy, so only the operator deletes it.
+    test -f root/var/lib/meridian/site/site.json
+    rm -r root/var/lib/meridian
+}
 
 source tests/deploy/package.sh

@@ -108,3 +108,10 @@ inside meridian init --region us --name a --address 127.0.0.1 >/dev/null
 inside systemctl start meridian
 inside meridian credentials app --out /etc/meridian/new >/dev/null
 eventually inside sh -c '. /etc/meridian/new/env; etcdctl put greeting hello'
+
+step "the service can write a backup to a mounted directory"
+inside sh -ec 'mkdir /mnt/backup; mount -t tmpfs tmpfs /mnt/backup; install -d -o meridian /mnt/backup /opt/backup'
+inside systemctl restart meridian
+prints ReadWritePaths inside meridian config set archive.url=file:///opt/backup
+inside meridian config set archive.url=file:///mnt/backup
+eventually prints "keys equal the home's" inside meridian status --details

@@ -415,6 +415,11 @@ fn explain(error: &Error) -> String {
     }
     if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
         text += ". Name the server's CA with --archive-ca or archive.ca";
+    } else if cause.contains("Read-only file system") {
+        text += ". The systemd service can write below /mnt, /srv and /var/backups. \
+                 For another directory, add ReadWritePaths=DIRECTORY with `systemctl edit meridian`, and restart it";
+    } else if cause.contains("Permission denied (os error") {
+        text += ". Make the node's user the owner of that directory and its files";
     } else if matches!(error, Error::InvalidPath { .. }) {
         text += ". Remove that object";
     } else {
