@@ -88,7 +88,7 @@ impl Frontend for FrontendHandle {
         });
         let exposed = is_exposed.then_some(
             "Consul ACLs are enabled but etcd authentication is not, so any etcd client can get all Consul tokens \
-             from a snapshot. Enable etcd authentication",
+             from a snapshot. Enable etcd authentication (docs/security.md)",
         );
         let unrecorded = is_unrecorded.then_some(
             "The Consul ACL settings are not stored at the home, so other gateways may not enforce them. \
