@@ -48,6 +48,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             .arg(format!("-artifact_prefix={}-", generated.display()))
             .arg(format!("-max_total_time={seconds}"))
             .arg(format!("-seed={}", options.seed))
+            // With the features of a whole gateway, the default schedule takes far longer than the inputs.
+            .arg("-entropic=0")
             .args(["-timeout=30", "-rss_limit_mb=1024"]);
         process::run_within(
             &mut command,
