@@ -74,8 +74,9 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     }).collect();
     report(
         &format!(
-            "{}\nerrors: {errors}, warnings: {warnings}",
-            render(&findings, options.verbose)
+            "{}\n{}",
+            render(&findings, options.verbose),
+            totals(&findings)
         ),
         json!({ "errors": errors, "warnings": warnings, "findings": listed }),
     );
@@ -170,6 +171,13 @@ fn count(findings: &[Finding], level: Level) -> usize {
         .iter()
         .filter(|finding| finding.level == level)
         .count()
+}
+
+/// Counts a finding that several nodes share once, as [`render`] lists it.
+fn totals(findings: &[Finding]) -> String {
+    let merged = Finding::merge(findings.iter().cloned(), usize::MAX);
+    let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&merged, level));
+    format!("errors: {errors}, warnings: {warnings}")
 }
 
 fn label(level: Level) -> &'static str {
@@ -270,5 +278,6 @@ mod tests {
         let report = render(&findings, false);
         assert!(report.contains("WARNING  eu/a, us/b: low\n"), "{report}");
         assert_eq!(report.matches("WARNING").count(), 2, "{report}");
+        assert_eq!(totals(&findings), "errors: 0, warnings: 2");
     }
 }
