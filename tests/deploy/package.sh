@@ -104,6 +104,11 @@ step "the package, init and a start are enough"
 kill %etcd
 wait %etcd || true
 install_as_new_user
+trial=(inside meridian init --region us --name a --address 127.0.0.1 --dry-run)
+inside install -d -o meridian /opt/trial /var/tmp/trial
+prints "cannot see /home/etcd" "${trial[@]}" --etcd /home/etcd
+prints "cannot write to /opt/trial" "${trial[@]}" --archive file:///opt/trial
+prints "systemd deletes" "${trial[@]}" --archive file:///var/tmp/trial
 inside meridian init --region us --name a --address 127.0.0.1 >/dev/null
 inside systemctl start meridian
 inside meridian credentials app --out /etc/meridian/new >/dev/null
@@ -113,5 +118,6 @@ step "the service can write a backup to a mounted directory"
 inside sh -ec 'mkdir /mnt/backup; mount -t tmpfs tmpfs /mnt/backup; install -d -o meridian /mnt/backup /opt/backup'
 inside systemctl restart meridian
 prints ReadWritePaths inside meridian config set archive.url=file:///opt/backup
+prints "systemd deletes" inside meridian config set archive.url=file:///var/tmp --dry-run
 inside meridian config set archive.url=file:///mnt/backup
 eventually prints "keys equal the home's" inside meridian status --details

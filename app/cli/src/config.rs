@@ -23,7 +23,7 @@ use toml::{Table, Value};
 
 use crate::{
     command::{Exit, block_on, report, show_error, show_note, show_warning, with_config},
-    setup::become_owner,
+    setup::{become_owner, check_archive_lasts},
     status::overview::table,
 };
 
@@ -310,7 +310,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
             all => format!("Applied on {applied} of {all} machines."),
         };
         report(&outcome, &summary);
-        show_caveats(&summary);
+        show_caveats(&dir, &summary);
         if !options.dry_run {
             show_archive_key(&dir, &summary);
         }
@@ -389,7 +389,12 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
     }
 }
 
-fn show_caveats(summary: &Summary) {
+fn show_caveats(dir: &Directory, summary: &Summary) {
+    for change in &summary.changes {
+        if let ("archive.url", Some(url)) = (split_name(&change.name).1, &change.new) {
+            check_archive_lasts(dir, url.trim_matches(['"', '\'']));
+        }
+    }
     let mut new_values = summary
         .changes
         .iter()

@@ -5,6 +5,7 @@ mod archive;
 mod credentials;
 mod machine;
 mod remove;
+mod service;
 mod token;
 
 use std::{
@@ -24,6 +25,7 @@ use serde_json::json;
 pub(crate) use self::{
     archive::ArchiveInUse,
     machine::{PORT, Prepared, Start, found},
+    service::check_archive_lasts,
     token::record_at_home,
 };
 use crate::command::{Exit, block_on, report, show_note, show_warning};

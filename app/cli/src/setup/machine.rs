@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use crate::{
     command::{Signals, block_on, report, show_warning},
     doctor::probes::PATH_FIX,
-    setup::{archive, become_owner, name},
+    setup::{archive, become_owner, name, service},
 };
 
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
@@ -340,6 +340,9 @@ pub(crate) fn found(
         login = json!({ "user": user, "password_file": absolute(file)? });
     }
     let archives = init.archives.open(dir)?;
+    if let Some(url) = &init.archives.archive {
+        service::check_archive(dir, url);
+    }
     if let Some(key) = &archives.key {
         plan.files.push((Directory::ARCHIVE_KEY, key.clone()));
     }
@@ -696,7 +699,9 @@ impl Plan {
             })?;
         }
         if let Some(binary) = options.etcd.as_ref().filter(|_| role != Role::Gateway) {
-            config["etcd"]["binary"] = json!(absolute(binary)?);
+            let binary = absolute(binary)?;
+            service::check_program(dir, &binary);
+            config["etcd"]["binary"] = json!(binary);
         }
         Ok(Self {
             machine,
