@@ -1,6 +1,7 @@
-//! `cargo xtask bench`: builds optimized binaries and runs `meridian-bench`.
+//! `cargo xtask bench`: builds optimized binaries and runs `meridian-bench`. `MERIDIAN_BIN` names another `meridian`
+//! to measure, such as that of a package.
 
-use std::env;
+use std::{env, path};
 
 use anyhow::Result;
 
@@ -23,7 +24,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     } else {
         "dist"
     };
-    let meridian = build::optimized(workspace, profile, "meridian")?;
+    let meridian = match env::var_os(build::BINARY_VARIABLE) {
+        Some(given) => path::absolute(given)?,
+        None => build::optimized(workspace, profile, "meridian")?,
+    };
     let mut command = workspace.program(build::optimized(workspace, profile, "meridian-bench")?);
     command
         .current_dir(env::current_dir()?)
