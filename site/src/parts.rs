@@ -139,6 +139,7 @@ impl Parts {
             etcd: clusters.clients.clone(),
             users: users.clone(),
             authority: authority.clone(),
+            send_grace: config.timeouts.send_grace,
             tasks: threads.clients.clone(),
         });
         let uplink = Uplink {

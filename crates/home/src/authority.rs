@@ -79,6 +79,13 @@ pub struct Validity {
     pub history: History,
 }
 
+impl Validity {
+    /// The time after which no write may be sent to the own cluster. `grace` extends only the election.
+    pub fn send_deadline(self, grace: Duration) -> Deadline {
+        self.lease.min(self.election.extended_by(grace))
+    }
+}
+
 /// The end of a period. Later deadlines compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Deadline {

@@ -1,9 +1,10 @@
-//! Finishes a change of users whose client has given up.
+//! Finishes a change of users whose client has given up, or that takes longer than one period of the hub's leases.
 //!
 //! Without etcd's response, the hub's copy of the users would be wrong. No standby would then be in sync until the hub
 //! has read a snapshot, which can take minutes.
 
 use std::{
+    future::pending,
     pin::pin,
     sync::{
         Arc,
@@ -15,23 +16,56 @@ use std::{
 use async_trait::async_trait;
 use meridian_home::{
     Call, CallError, Home, Outcome, ReadIndex, Replies, Reply, ResponseHeader, StreamCall,
+    authority::{Deadline, HubState},
     cluster::UserCache,
 };
 use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
 use tokio::{
-    sync::oneshot,
+    sync::{oneshot, watch},
     time::{Instant, timeout_at},
 };
 
 /// Longer than etcd's own limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Where a change learns that the hub's authority has been renewed. Hashing a password can take longer than a lease.
+pub(crate) struct Renewals {
+    pub(crate) states: watch::Receiver<HubState>,
+    pub(crate) send_grace: Duration,
+}
+
+impl Renewals {
+    /// Extends `send_by` for as long as the hub leads without a gap. After one, another hub may have made a later
+    /// change of the same user. Never returns.
+    async fn extend(mut self, send_by: &Mutex<Option<Instant>>) {
+        let epoch = self.states.borrow().authority.epoch();
+        loop {
+            let authority = self.states.borrow_and_update().authority.clone();
+            if !authority.leads() || authority.epoch() != epoch {
+                break;
+            }
+            let renewed = authority.validity().send_deadline(self.send_grace);
+            if let (Some(end), Deadline::At(renewed)) = (&mut *send_by.lock(), renewed)
+                && Instant::now() < *end
+            {
+                *end = renewed.max(*end);
+            }
+            if self.states.changed().await.is_err() {
+                break;
+            }
+        }
+        pending().await
+    }
+}
+
 /// Like [`UserCache::forward`], but neither the call's deadline nor its cancellation interrupts a change that has begun.
-/// [`Call::send_by`] still applies.
+/// [`Call::send_by`] still applies, as extended by `renewals`.
 pub(crate) async fn forward(
     cache: Arc<UserCache>,
     etcd: Arc<dyn Home>,
     call: Call,
+    renewals: Renewals,
     tasks: &TaskGroup,
 ) -> Result<Reply, CallError> {
     let deadline = call.deadline;
@@ -40,14 +74,22 @@ pub(crate) async fn forward(
         let etcd = UninterruptedWrites {
             etcd,
             has_begun: AtomicBool::new(false),
+            send_by: Mutex::new(call.send_by),
         };
         let mut change = pin!(cache.forward(&etcd, call));
+        let finish = async {
+            tokio::select! {
+                biased;
+                () = sender.closed() => if etcd.has_begun.load(Relaxed) {
+                    let _ = change.await;
+                },
+                result = &mut change => drop(sender.send(result)),
+            }
+        };
         tokio::select! {
             biased;
-            () = sender.closed() => if etcd.has_begun.load(Relaxed) {
-                let _ = change.await;
-            },
-            result = &mut change => drop(sender.send(result)),
+            () = renewals.extend(&etcd.send_by) => {}
+            () = finish => {}
         }
     };
     let stop = tasks.token();
@@ -67,11 +109,13 @@ pub(crate) async fn forward(
 struct UninterruptedWrites {
     etcd: Arc<dyn Home>,
     has_begun: AtomicBool,
+    send_by: Mutex<Option<Instant>>,
 }
 
 #[async_trait]
 impl Home for UninterruptedWrites {
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
+        call.send_by = *self.send_by.lock();
         if call.method.is_write() {
             self.has_begun.store(true, Relaxed);
             call.deadline = Some(Instant::now() + WRITE_TIMEOUT);
@@ -90,8 +134,13 @@ impl Home for UninterruptedWrites {
 
 #[cfg(test)]
 mod tests {
-    use meridian_etcd_api::etcdserverpb::AuthRoleAddRequest;
-    use meridian_home::{Method, cluster::Users};
+    use meridian_etcd_api::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest};
+    use meridian_home::{
+        Method, VirtualCluster,
+        authority::{Authority, RequiredStandbys, Validity, Writes},
+        cluster::Users,
+    };
+    use meridian_revlog::Epoch;
     use tokio::time::{sleep, timeout};
 
     use super::*;
@@ -107,6 +156,7 @@ mod tests {
     #[async_trait]
     impl Home for SlowEtcd {
         async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+            call.check_sendable()?;
             self.has_changed.fetch_or(call.method.is_write(), Relaxed);
             sleep(LATENCY).await;
             if call.deadline.is_some_and(|end| end < Instant::now()) {
@@ -127,6 +177,85 @@ mod tests {
         }
     }
 
+    fn renewals(states: &watch::Sender<HubState>) -> Renewals {
+        Renewals {
+            states: states.subscribe(),
+            send_grace: Duration::ZERO,
+        }
+    }
+
+    /// Shorter than one call.
+    const LEASE: Duration = Duration::from_millis(350);
+    const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
+
+    fn renewed(epoch: u64, writes: Writes) -> Authority {
+        Authority::Serve {
+            cluster: VirtualCluster {
+                id: 1,
+                epoch: Epoch::new(epoch),
+            },
+            validity: Validity {
+                election: Deadline::Never,
+                lease: Deadline::At(Instant::now() + LEASE),
+                ..Validity::default()
+            },
+            writes,
+            required: RequiredStandbys::Any,
+        }
+    }
+
+    /// Adds a user with a password, and returns whether the copy has it. While etcd handles the first of the two writes,
+    /// the hub has the authority `meanwhile` for `duration`.
+    async fn add_user(meanwhile: fn() -> Authority, duration: Duration) -> bool {
+        let mut users = Users::default();
+        // `$2a$04$` in Base64, which sets the cost.
+        users.passwords.insert("root".into(), "JDJhJDA0JA==".into());
+        let cache = Arc::<UserCache>::default();
+        cache.insert(1, users).await;
+        let etcd = Arc::<SlowEtcd>::default();
+        let states = watch::Sender::<HubState>::default();
+        let hold = async |authority, duration| {
+            states.send_modify(|state| state.authority = authority);
+            sleep(duration).await;
+        };
+        let renew = async {
+            while !etcd.has_changed.load(Relaxed) {
+                hold(renewed(1, Writes::Open), RENEWAL_INTERVAL).await;
+            }
+            hold(meanwhile(), duration).await;
+            loop {
+                hold(renewed(1, Writes::Open), RENEWAL_INTERVAL).await;
+            }
+        };
+        let user = AuthUserAddRequest {
+            name: "new".into(),
+            password: "secret".into(),
+            ..Default::default()
+        };
+        let call = Call {
+            send_by: Some(Instant::now() + LEASE),
+            ..Call::encode(Method::AuthUserAdd, &user)
+        };
+        let tasks = TaskGroup::root("test");
+        let change = forward(cache.clone(), etcd.clone(), call, renewals(&states), &tasks);
+        tokio::select! {
+            () = renew => {}
+            result = change => drop(result.unwrap()),
+        }
+        cache.known().users.unwrap().passwords.contains_key("new")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_outlasts_a_lease_only_while_the_hub_leads_without_a_gap() {
+        assert!(add_user(|| renewed(1, Writes::Open), RENEWAL_INTERVAL).await);
+        assert!(add_user(|| renewed(1, Writes::Paused), RENEWAL_INTERVAL).await);
+
+        assert!(!add_user(|| renewed(1, Writes::Open), LEASE * 2).await);
+        assert!(!add_user(|| renewed(1, Writes::Drained), RENEWAL_INTERVAL).await);
+        assert!(!add_user(|| renewed(2, Writes::Open), RENEWAL_INTERVAL).await);
+        assert!(!add_user(|| Authority::Closed, RENEWAL_INTERVAL).await);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn the_copy_follows_etcd_whenever_the_client_gives_up() {
         // The first call only checks the client's rights.
@@ -141,7 +270,8 @@ mod tests {
                     ..Call::encode(Method::AuthRoleAdd, &role)
                 };
                 let tasks = TaskGroup::root("test");
-                let change = forward(cache.clone(), etcd.clone(), call, &tasks);
+                let renewals = renewals(&watch::Sender::default());
+                let change = forward(cache.clone(), etcd.clone(), call, renewals, &tasks);
                 if has_deadline {
                     assert!(change.await.is_err());
                 } else {

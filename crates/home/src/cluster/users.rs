@@ -540,11 +540,11 @@ impl UserCache {
         };
         let reply = as_client(first).await?;
         // If the second call fails, the user has the same password with etcd's own hash.
-        let is_complete = match change.second_call() {
-            Some(second) => as_client(second).await.is_ok(),
-            None => true,
-        };
-        if is_complete {
+        if let Some(second) = change.second_call()
+            && let Err(error) = as_client(second).await
+        {
+            tracing::warn!(%error, "the standbys get a new user only after a snapshot of etcd");
+        } else {
             self.apply(&change);
         }
         Ok(reply)

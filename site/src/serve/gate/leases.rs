@@ -579,8 +579,7 @@ impl Gate {
     /// The time after which no write may be sent to the own cluster.
     pub(super) fn send_deadline(&self) -> Deadline {
         let validity = self.authority.state().authority.validity();
-        let election = validity.election.extended_by(self.send_grace);
-        validity.lease.min(election)
+        validity.send_deadline(self.send_grace)
     }
 }
 

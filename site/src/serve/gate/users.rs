@@ -1,6 +1,6 @@
 //! The gate's last layer before etcd: it follows changes of users, notes logins, and replaces the tokens of former homes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt};
@@ -28,6 +28,7 @@ pub(crate) struct UserLayer {
     pub(crate) etcd: Arc<dyn Home>,
     pub(crate) users: Arc<UserState>,
     pub(crate) authority: Arc<Publisher>,
+    pub(crate) send_grace: Duration,
     pub(crate) tasks: TaskGroup,
 }
 
@@ -45,7 +46,18 @@ impl UserLayer {
             own, store, cache, ..
         } = &*self.users;
         own.admit(&call, &*self.etcd, store).await?;
-        change::forward(cache.clone(), self.etcd.clone(), call, &self.tasks).await
+        let renewals = change::Renewals {
+            states: self.authority.subscribe(),
+            send_grace: self.send_grace,
+        };
+        change::forward(
+            cache.clone(),
+            self.etcd.clone(),
+            call,
+            renewals,
+            &self.tasks,
+        )
+        .await
     }
 
     async fn log_in(&self, call: Call) -> Result<Reply, CallError> {
