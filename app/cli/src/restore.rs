@@ -14,7 +14,7 @@ use meridian_conf::Login;
 use meridian_installation::{Directory, Order, prepare_image};
 use meridian_node::{NodeSpec, RECOVER_PATH, archive_owner};
 use meridian_standby::bootstrap::{
-    BootstrapOptions, Commands, Fetch, Image, LocalMembers, Member, Tool,
+    BootstrapOptions, Commands, Fetch, Image, LocalMembers, Member, Tool, bundled_program,
 };
 use serde_json::json;
 use tokio::task::block_in_place;
@@ -198,6 +198,9 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
                 "\nOn each member's machine, run `etcdutl snapshot restore {}` with the member's flags.",
                 file.display()
             );
+            if let Some(tool) = bundled_program("etcdutl") {
+                text += &format!(" Meridian's package has {}.", tool.display());
+            }
         }
     }
     let mut result = serde_json::to_value(&plan)?;

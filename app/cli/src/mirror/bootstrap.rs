@@ -13,7 +13,7 @@ use meridian_node::{HomeClient, NodeSpec};
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     BootstrapOptions, BootstrapProgress, BootstrapReport, Commands, Fetch, LocalMembers, Member,
-    Plan,
+    Plan, bundled_program,
 };
 use serde_json::{Value, json};
 
@@ -326,6 +326,14 @@ fn member_commands(commands: &[Commands]) -> Vec<String> {
         lines.push(format!("run on the machine of member {}:", member.member));
         let all = member.restore.iter().chain([&member.start]);
         lines.extend(all.map(|command| format!("  {command}")));
+    }
+    if let Some(tool) = bundled_program("etcdutl")
+        && commands.iter().any(|member| member.restore.is_some())
+    {
+        lines.push(format!(
+            "Meridian's package has {}, and etcd beside it",
+            tool.display()
+        ));
     }
     if commands
         .iter()

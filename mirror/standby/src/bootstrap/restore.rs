@@ -217,6 +217,9 @@ impl BootstrapOptions {
     ) -> Vec<Commands> {
         let cluster = self.initial_cluster();
         let token = self.token_for(sha256);
+        // PATH may have no etcd, or one that is older than the data that the tool writes.
+        let etcd = Some(tool.with_file_name("etcd")).filter(|beside| beside.is_file());
+        let etcd = etcd.unwrap_or("etcd".into());
         let commands = self.members.iter().enumerate().map(|(index, member)| {
             let dir = self.data_dir(member);
             let mut restore = restore_arguments(&self.file, member, &cluster, &token, &dir);
@@ -224,13 +227,13 @@ impl BootstrapOptions {
             Commands {
                 member: member.name.clone(),
                 restore: (!restored.contains(&dir)).then(|| shell_command(&restore)),
-                start: shell_command(&self.start_command(index, &token, quota)),
+                start: shell_command(&self.start_command(&etcd, index, &token, quota)),
             }
         });
         commands.collect()
     }
 
-    fn start_command(&self, index: usize, token: &str, quota: i64) -> Vec<String> {
+    fn start_command(&self, etcd: &Path, index: usize, token: &str, quota: i64) -> Vec<String> {
         let member = &self.members[index];
         let peer = &member.peer_url;
         let dir = self.data_dir(member);
@@ -243,7 +246,7 @@ impl BootstrapOptions {
             let default = |url: Endpoint| format!("{scheme}://{}", url.address().with_port(2379));
             peer.parse().map(default).unwrap_or_default()
         };
-        let mut words = vec!["etcd".to_owned()];
+        let mut words = vec![etcd.display().to_string()];
         for (flag, value) in [
             ("name", member.name.as_str()),
             ("data-dir", &dir.display().to_string()),
@@ -397,6 +400,19 @@ mod tests {
             tool: None,
             fetch: Fetch::Fresh,
         }
+    }
+
+    #[test]
+    fn member_starts_with_the_etcd_beside_the_tool() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = options(&["a=http://10.0.0.1:2380"], "a");
+        let program = || {
+            let commands = options.commands(&dir.path().join("etcdutl"), "ff", &[], 7);
+            PathBuf::from(commands[0].start.split(' ').next().unwrap())
+        };
+        assert_eq!(program(), Path::new("etcd"));
+        fs::write(dir.path().join("etcd"), "").unwrap();
+        assert_eq!(program(), dir.path().join("etcd"));
     }
 
     #[test]
