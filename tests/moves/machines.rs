@@ -180,6 +180,36 @@ async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rollout_warns_if_the_home_does_not_return() -> Result<()> {
+    let groups = [Group::site("us", 1), Group::site("eu", 1)];
+    with_machines(&groups, async |sites| {
+        let [home, standby] = [HOME[0], STANDBY].map(|id| sites.machine(id));
+        let restart_home = async |setting| {
+            standby.wait_for_stage("following").await?;
+            let command = ["config", "set", "--region", "us", setting];
+            standby.attempt(&command).await?.expect_success()
+        };
+        let output = restart_home("etcd.flags=--bcrypt-cost=5").await?;
+        ensure!(!output.contains("the home has moved"), "{output}");
+
+        // A home whose etcd gets direct writes refuses a switchover.
+        let prevent_return = async {
+            standby.wait_for_stage("leading").await?;
+            standby.site_etcd()?.write("direct", "").await
+        };
+        standby.wait_for_stage("following").await?;
+        let (output, _) =
+            tokio::try_join!(restart_home("etcd.flags=--bcrypt-cost=6"), prevent_return)?;
+        ensure!(
+            output.contains("the home has moved from us to eu"),
+            "{output}"
+        );
+        home.wait_for_stage("following").await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_another_address_joins_again() -> Result<()> {
     let groups = [Group::site("us", 1), Group::gateways("sa", 1)];
     with_machines(&groups, async |sites| {

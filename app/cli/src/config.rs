@@ -294,6 +294,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
             .machines
             .iter()
             .all(|one| one.progress == RolloutProgress::Applied);
+        let former_home = summary.home.clone();
         if !options.dry_run && !summary.machines.is_empty() {
             wait_for_rollout(&dir, &mut summary).await?;
         }
@@ -310,6 +311,13 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
             all => format!("Applied on {applied} of {all} machines."),
         };
         report(&outcome, &summary);
+        if let (Some(former), Some(home)) = (&former_home, &summary.home)
+            && former != home
+        {
+            show_warning(&format!(
+                "the home has moved from {former} to {home}. To move it back, run `meridian move switchover --to {former}` on a machine of {home}"
+            ));
+        }
         show_caveats(&dir, &summary);
         if !options.dry_run {
             show_archive_key(&dir, &summary);
@@ -318,7 +326,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
     })
 }
 
-/// Shows the progress until all reachable machines have the settings, and updates the machines in `summary`.
+/// Shows the progress until all reachable machines have the settings, and updates the machines and the home in `summary`.
 async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> {
     let mut last_progress = Instant::now();
     let mut restarting = BTreeMap::new();
@@ -378,6 +386,7 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
         // Another hub may respond, which does not have the change yet.
         if let Some(current) = newest.filter(|newest| newest.version >= summary.version) {
             summary.machines = current.machines;
+            summary.home = current.home;
             for change in &summary.changes {
                 ensure!(
                     current.values.get(&change.name) == change.new.as_ref(),

@@ -106,6 +106,8 @@ pub struct Summary {
     pub changes: Vec<Difference>,
     /// The machines that have ever started.
     pub machines: Vec<MachineSummary>,
+    /// The region that is or is becoming the home, if the hub knows it.
+    pub home: Option<String>,
 }
 
 impl Summary {

@@ -93,6 +93,7 @@ impl Editor {
             values: new.displayed(),
             changes,
             machines: Vec::new(),
+            home: None,
         })
     }
 

@@ -122,6 +122,7 @@ impl HubMachine {
             values: settings.displayed(),
             changes,
             machines: self.machines(server),
+            home: self.hub.newest_home().map(|(_, region)| region),
         }
     }
 
