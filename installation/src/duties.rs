@@ -293,6 +293,12 @@ impl Driver {
         Ok(driver)
     }
 
+    /// Returns the version of the program that this machine's members use, if it is installed.
+    pub(crate) async fn etcd_version(&self) -> Option<String> {
+        let binary = self.member_options.binary.as_deref();
+        self.etcd.version(binary).await.ok()
+    }
+
     /// Gives the driver its machine's hub. Later calls are ignored.
     pub fn attach(&self, hub: SiteHub) {
         self.attach_hub(Arc::new(hub));

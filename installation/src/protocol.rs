@@ -282,6 +282,8 @@ pub struct Reply {
     pub password: Option<String>,
     /// The key of [`Record::archive`], for a new hub.
     pub archive_key: Option<String>,
+    /// The version of the hub's etcd program, for a site's machine or a witness that checks whether it can join.
+    pub etcd_version: Option<String>,
     /// The answer to [`HubRequest::LastRecovery`].
     pub recovery: Option<LastRecovery>,
     /// The settings that the caller may have, if it has asked for them or joins.

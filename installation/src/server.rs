@@ -138,7 +138,12 @@ impl Server {
                     local.report_second_home(caller, &local.me);
                 }
             }
-            HubRequest::Join { .. } => reply = self.join(key, source, &request, commit).await?,
+            HubRequest::Join { machine, .. } => {
+                reply = self.join(key, source, &request, commit).await?;
+                if commit == Commit::DryRun && machine.role != Role::Gateway {
+                    reply.etcd_version = self.machine.driver.etcd_version().await;
+                }
+            }
             _ => {
                 let caller = known.machine(key).ok_or(Refusal::Removed)?;
                 reply = self.respond_to_member(caller, &request, commit).await?;

@@ -4,10 +4,11 @@
 
 use std::{
     env,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::StatusRequest;
 use meridian_tests::{
     expect::same,
@@ -73,6 +74,36 @@ async fn etcd_is_upgraded_member_by_member_under_load() -> Result<()> {
     let sites = &mut Installation::launch(&plan, Vec::new()).await?;
     let result = upgrade_etcd(sites).await;
     sites.explain(result)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn join_warns_of_another_minor_version_of_etcd() -> Result<()> {
+    let Some(old) = prerequisite::require("the previous release of etcd", previous_etcd())? else {
+        return Ok(());
+    };
+    let _permits = all_permits().await;
+    let mut sites = Installation::launch(&Plan::new(&[Group::site("us", 1)]), Vec::new()).await?;
+    sites.fully_ready().await?;
+    let hub = sites.site("us");
+    for (role, release, warns) in [
+        ("--site", old, true),
+        ("--witness", old, true),
+        ("--gateway", old, false),
+        ("--site", Release::newest()?, false),
+    ] {
+        let printed = hub.run_json(&["token", role, "eu"]).await?;
+        let token = printed["tokens"][0]["token"].as_str().context("no token")?;
+        let dir = format!("--dir={}", sites.dir().join("new").display());
+        let address = format!("--address={}", Ipv4Addr::from(hub.address.to_bits() + 1));
+        let etcd = format!("--etcd={}", release.etcd.display());
+        let command = ["join", token, "--dry-run", &dir, &address, &etcd];
+        let output = hub.attempt(&command).await?.expect_success()?;
+        ensure!(
+            output.contains("but the hub has") == warns,
+            "{role}: {output}"
+        );
+    }
+    Ok(())
 }
 
 async fn upgrade_etcd(sites: &mut Installation) -> Result<()> {

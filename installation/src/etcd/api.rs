@@ -21,6 +21,9 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[async_trait]
 pub(crate) trait Etcd: Send + Sync {
+    /// Returns the version of `binary`, or of the default program.
+    async fn version(&self, binary: Option<&Path>) -> Result<String>;
+
     /// Finds the program, and keeps other nodes out of the member's directory from now on.
     async fn prepare(&self, launch: &Launch) -> Result<()>;
 

@@ -91,6 +91,11 @@ impl Binary {
         Ok(())
     }
 
+    /// Whether it differs from `version`, such as `3.6.5`, by at most the patch level.
+    pub fn has_minor_of(&self, version: &str) -> bool {
+        minor(&self.version) == minor(version)
+    }
+
     /// Whether the file has been replaced since it was examined.
     fn has_changed(&self) -> bool {
         stamp(&self.path) != self.stamp
@@ -240,6 +245,10 @@ impl StockEtcd {
 
 #[async_trait]
 impl Etcd for StockEtcd {
+    async fn version(&self, binary: Option<&Path>) -> Result<String> {
+        Ok(find_etcd(binary).await?.version)
+    }
+
     async fn prepare(&self, launch: &Launch) -> Result<()> {
         let dir = member_dir(launch);
         let is_current = |binary: &Binary| {

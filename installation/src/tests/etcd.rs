@@ -212,8 +212,14 @@ fn unstarted(id: u64, peer_url: String, is_learner: bool) -> MemberInfo {
     }
 }
 
+const VERSION: &str = "3.6.0";
+
 #[async_trait]
 impl Etcd for Env {
+    async fn version(&self, _: Option<&Path>) -> Result<String> {
+        Ok(VERSION.to_owned())
+    }
+
     async fn prepare(&self, _: &Launch) -> Result<()> {
         Ok(())
     }
@@ -401,7 +407,7 @@ impl Client for Connection {
         let handle = |state: &mut State, host| {
             let member = state.member(host, self.kind)?;
             Some(Ok(Status {
-                version: "3.6.0".to_owned(),
+                version: VERSION.to_owned(),
                 has_leader: state.voting(host, self.kind).is_some(),
                 is_learner: state.voters(member.cluster).all(|id| id != member.id),
             }))

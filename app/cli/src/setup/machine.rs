@@ -740,15 +740,16 @@ impl Plan {
         };
         let call =
             async |request| call_any(&self.node_key, &token.root, &hubs, &request, limit).await;
-        let skew = call(HubRequest::DryRun(Box::new(request.clone())))
-            .await?
-            .time
-            - unix_ms();
+        let checked = call(HubRequest::DryRun(Box::new(request.clone()))).await?;
+        let skew = checked.time - unix_ms();
         ensure!(
             skew.abs() <= CLOCK_SKEW_MAX_MS,
             "this machine's clock differs from the hub's by {} s. Synchronize the clocks, for example with NTP",
             skew.abs() / 1000
         );
+        if let Some(theirs) = &checked.etcd_version {
+            compare_etcd(dir, options, theirs).await?;
+        }
         if options.dry_run {
             return Ok(());
         }
@@ -877,6 +878,20 @@ impl Plan {
         let _ = fs::remove_file(dir.path(Directory::FORMER_CONFIG));
         Ok(())
     }
+}
+
+/// Warns unless this machine's etcd has the minor version of the hub's. Versions differ during an upgrade, so that is no error.
+async fn compare_etcd(dir: &Directory, options: &Options, theirs: &str) -> Result<()> {
+    let own = etcd::find_etcd(options.etcd.as_deref()).await?;
+    if !own.has_minor_of(theirs) {
+        show_warning(&format!(
+            "this machine has etcd {}, but the hub has {theirs}. The older one cannot join a site or an arbiter that the newer one \
+             has created. Unless you are upgrading, install {theirs} and set etcd.binary in {} before you start the node",
+            own.version,
+            dir.path(Directory::CONFIG).display()
+        ));
+    }
+    Ok(())
 }
 
 fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
