@@ -23,11 +23,13 @@ use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{oneshot, watch},
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 /// Longer than etcd's own limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Much shorter than a lease.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a change learns that the hub's authority has been renewed. Hashing a password can take longer than a lease.
 pub(crate) struct Renewals {
@@ -51,7 +53,8 @@ impl Renewals {
             {
                 *end = renewed.max(*end);
             }
-            if self.states.changed().await.is_err() {
+            // Only a gap or another change wakes the receiver. A renewal does not.
+            if let Ok(Err(_)) = timeout(POLL_INTERVAL, self.states.changed()).await {
                 break;
             }
         }
@@ -135,15 +138,16 @@ impl Home for UninterruptedWrites {
 #[cfg(test)]
 mod tests {
     use meridian_etcd_api::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest};
-    use meridian_home::{
-        Method, VirtualCluster,
-        authority::{Authority, RequiredStandbys, Validity, Writes},
-        cluster::Users,
-    };
-    use meridian_revlog::Epoch;
-    use tokio::time::{sleep, timeout};
+    use meridian_home::{Method, cluster::Users};
+    use meridian_keyspace::Revision;
+    use meridian_revlog::topology::Topology;
+    use tokio::time::sleep;
 
     use super::*;
+    use crate::role::{
+        authority::{Election, Facts, Policy, Publisher, Tenure},
+        machine::Role,
+    };
 
     const LATENCY: Duration = Duration::from_secs(1);
 
@@ -177,9 +181,9 @@ mod tests {
         }
     }
 
-    fn renewals(states: &watch::Sender<HubState>) -> Renewals {
+    fn renewals(publisher: &Publisher) -> Renewals {
         Renewals {
-            states: states.subscribe(),
+            states: publisher.subscribe(),
             send_grace: Duration::ZERO,
         }
     }
@@ -188,43 +192,48 @@ mod tests {
     const LEASE: Duration = Duration::from_millis(350);
     const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
-    fn renewed(epoch: u64, writes: Writes) -> Authority {
-        Authority::Serve {
-            cluster: VirtualCluster {
-                id: 1,
-                epoch: Epoch::new(epoch),
-            },
-            validity: Validity {
-                election: Deadline::Never,
-                lease: Deadline::At(Instant::now() + LEASE),
-                ..Validity::default()
-            },
-            writes,
-            required: RequiredStandbys::Any,
+    fn first_record() -> Topology {
+        Topology::first("us", Revision::new(1), 7, Default::default())
+    }
+
+    /// The facts of a home that has just renewed its lease.
+    fn renewed(record: Topology) -> Facts {
+        let policy = Policy {
+            lease: Deadline::At(Instant::now() + LEASE),
+            ..Policy::default()
+        };
+        let mut tenure = Tenure::default();
+        tenure.valid_until = Deadline::Never;
+        tenure.policy = Some((record.epoch, policy));
+        tenure.role = Role::Leading(record);
+        Facts {
+            election: Election::Elected(Box::new(tenure)),
+            ..Facts::default()
         }
     }
 
     /// Adds a user with a password, and returns whether the copy has it. While etcd handles the first of the two writes,
-    /// the hub has the authority `meanwhile` for `duration`.
-    async fn add_user(meanwhile: fn() -> Authority, duration: Duration) -> bool {
+    /// the hub's facts are changed by `meanwhile`, and not renewed for `duration`.
+    async fn add_user(meanwhile: fn(&mut Facts), duration: Duration) -> bool {
         let mut users = Users::default();
         // `$2a$04$` in Base64, which sets the cost.
         users.passwords.insert("root".into(), "JDJhJDA0JA==".into());
         let cache = Arc::<UserCache>::default();
         cache.insert(1, users).await;
         let etcd = Arc::<SlowEtcd>::default();
-        let states = watch::Sender::<HubState>::default();
-        let hold = async |authority, duration| {
-            states.send_modify(|state| state.authority = authority);
-            sleep(duration).await;
-        };
-        let renew = async {
+        let publisher = Publisher::new(|| 0);
+        let renew = || publisher.update(|facts| *facts = renewed(first_record()));
+        renew();
+        let lead = async {
             while !etcd.has_changed.load(Relaxed) {
-                hold(renewed(1, Writes::Open), RENEWAL_INTERVAL).await;
+                sleep(RENEWAL_INTERVAL).await;
+                renew();
             }
-            hold(meanwhile(), duration).await;
+            publisher.update(meanwhile);
+            sleep(duration).await;
             loop {
-                hold(renewed(1, Writes::Open), RENEWAL_INTERVAL).await;
+                renew();
+                sleep(RENEWAL_INTERVAL).await;
             }
         };
         let user = AuthUserAddRequest {
@@ -237,9 +246,10 @@ mod tests {
             ..Call::encode(Method::AuthUserAdd, &user)
         };
         let tasks = TaskGroup::root("test");
-        let change = forward(cache.clone(), etcd.clone(), call, renewals(&states), &tasks);
+        let renewals = renewals(&publisher);
+        let change = forward(cache.clone(), etcd.clone(), call, renewals, &tasks);
         tokio::select! {
-            () = renew => {}
+            () = lead => {}
             result = change => drop(result.unwrap()),
         }
         cache.known().users.unwrap().passwords.contains_key("new")
@@ -247,13 +257,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn change_outlasts_a_lease_only_while_the_hub_leads_without_a_gap() {
-        assert!(add_user(|| renewed(1, Writes::Open), RENEWAL_INTERVAL).await);
-        assert!(add_user(|| renewed(1, Writes::Paused), RENEWAL_INTERVAL).await);
+        assert!(add_user(|_| {}, RENEWAL_INTERVAL).await);
+        assert!(add_user(|facts| facts.pauses = 1, RENEWAL_INTERVAL).await);
 
-        assert!(!add_user(|| renewed(1, Writes::Open), LEASE * 2).await);
-        assert!(!add_user(|| renewed(1, Writes::Drained), RENEWAL_INTERVAL).await);
-        assert!(!add_user(|| renewed(2, Writes::Open), RENEWAL_INTERVAL).await);
-        assert!(!add_user(|| Authority::Closed, RENEWAL_INTERVAL).await);
+        assert!(!add_user(|_| {}, LEASE * 2).await);
+        let interruptions: [fn(&mut Facts); 3] = [
+            |facts| facts.drained_pauses = 1,
+            |facts| facts.election = Election::Waiting,
+            |facts| *facts = renewed(first_record().successor("us", Revision::new(2), false)),
+        ];
+        for interruption in interruptions {
+            assert!(!add_user(interruption, RENEWAL_INTERVAL).await);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -270,7 +285,7 @@ mod tests {
                     ..Call::encode(Method::AuthRoleAdd, &role)
                 };
                 let tasks = TaskGroup::root("test");
-                let renewals = renewals(&watch::Sender::default());
+                let renewals = renewals(&Publisher::new(|| 0));
                 let change = forward(cache.clone(), etcd.clone(), call, renewals, &tasks);
                 if has_deadline {
                     assert!(change.await.is_err());
