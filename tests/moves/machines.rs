@@ -184,13 +184,20 @@ async fn rollout_warns_if_the_home_does_not_return() -> Result<()> {
     let groups = [Group::site("us", 1), Group::site("eu", 1)];
     with_machines(&groups, async |sites| {
         let [home, standby] = [HOME[0], STANDBY].map(|id| sites.machine(id));
-        let restart_home = async |setting| {
-            standby.wait_for_stage("following").await?;
+        let set = async |setting| {
             let command = ["config", "set", "--region", "us", setting];
             standby.attempt(&command).await?.expect_success()
         };
-        let output = restart_home("etcd.flags=--bcrypt-cost=5").await?;
-        ensure!(!output.contains("the home has moved"), "{output}");
+        let repeat_meanwhile = async |setting| {
+            standby.wait_for_stage("leading").await?;
+            set(setting).await
+        };
+        let setting = "etcd.flags=--bcrypt-cost=5";
+        standby.wait_for_stage("following").await?;
+        let outputs = tokio::try_join!(set(setting), repeat_meanwhile(setting))?;
+        for output in <[_; 2]>::from(outputs) {
+            ensure!(!output.contains("the home has moved"), "{output}");
+        }
 
         // A home whose etcd gets direct writes refuses a switchover.
         let prevent_return = async {
@@ -198,8 +205,7 @@ async fn rollout_warns_if_the_home_does_not_return() -> Result<()> {
             standby.site_etcd()?.write("direct", "").await
         };
         standby.wait_for_stage("following").await?;
-        let (output, _) =
-            tokio::try_join!(restart_home("etcd.flags=--bcrypt-cost=6"), prevent_return)?;
+        let (output, _) = tokio::try_join!(set("etcd.flags=--bcrypt-cost=6"), prevent_return)?;
         ensure!(
             output.contains("the home has moved from us to eu"),
             "{output}"

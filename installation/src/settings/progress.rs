@@ -106,7 +106,7 @@ pub struct Summary {
     pub changes: Vec<Difference>,
     /// The machines that have ever started.
     pub machines: Vec<MachineSummary>,
-    /// The region that is or is becoming the home, if the hub knows it.
+    /// The region that is or is becoming the home. Not set while a machine restarts, because another site may stand in for it.
     pub home: Option<String>,
 }
 

@@ -108,7 +108,11 @@ impl HubMachine {
                 .record();
             }
         }
-        Ok(self.summary(server, &new, changes))
+        Ok(Summary {
+            // Reports on the earlier settings do not count after the change, so a restart shows only before it.
+            home: self.settled_home(&machines),
+            ..self.summary(server, &new, changes)
+        })
     }
 
     fn summary(
@@ -117,13 +121,23 @@ impl HubMachine {
         settings: &SharedSettings,
         changes: Vec<Difference>,
     ) -> Summary {
+        let machines = self.machines(server);
         Summary {
             version: settings.version(),
             values: settings.displayed(),
             changes,
-            machines: self.machines(server),
-            home: self.hub.newest_home().map(|(_, region)| region),
+            home: self.settled_home(&machines),
+            machines,
         }
+    }
+
+    /// See [`Summary::home`].
+    fn settled_home(&self, machines: &[MachineSummary]) -> Option<String> {
+        let is_restarting = machines
+            .iter()
+            .any(|one| one.progress == RolloutProgress::Restarting);
+        let home = self.hub.newest_home().filter(|_| !is_restarting);
+        home.map(|(_, region)| region)
     }
 
     fn machines(&self, server: &SettingsServer) -> Vec<MachineSummary> {
