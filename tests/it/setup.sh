@@ -206,6 +206,13 @@ restore() {
     eventually prints 'kept-1 on us/us-1' meridian lost-writes
     prints 'acknowledged on this node: 1' meridian lost-writes --machine us/us-1 --acknowledge
     eventually prints 'without losing a write' meridian status
+
+    echo "$SECONDS s: a site that loses no write in a restore repairs itself too"
+    eventually is_archived "$(revision newest write)"
+    meridian restore --all-sites --yes
+    eventually prints OK etcdctl put after restore
+    eventually prints restore anonymous --endpoints "https://${address[us-1]}:7381" --cacert us-1/ca.crt --cert us-1/node.crt --key us-1/node.key get after --rev "$(revision after restore)"
+    eventually prints 'without losing a write' meridian status
     etcdctl --command-timeout 30s user add root:secret
     etcdctl --command-timeout 30s auth enable
     export ETCDCTL_USER=root:secret ETCDCTL_ENDPOINTS=https://${address[eu-1]}:2379

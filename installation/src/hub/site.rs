@@ -110,8 +110,14 @@ impl SiteHub {
     }
 
     /// Until a recovery, the topology record does not show that a cluster was restored from a backup.
-    async fn find_restore(&self, comparison: Comparison, home: &Cluster) -> Result<HomeState> {
+    async fn find_restore(
+        &self,
+        comparison: Comparison,
+        home: &Cluster,
+        record: &Topology,
+    ) -> Result<HomeState> {
         match comparison {
+            Comparison::Outdated(last) if has_epoch_after(record, last) => Ok(HomeState::Elsewhere),
             Comparison::Outdated(last) if !has_write_after(home, last).await? => {
                 Ok(HomeState::Restored)
             }
@@ -239,7 +245,7 @@ impl Hub for SiteHub {
         let known = self.site.host().topology().clone();
         Ok(match stored {
             Ok(Some(record)) if !is_here(&record) && !self.site.is_home() => {
-                self.find_restore(comparison, &remote.home).await?
+                self.find_restore(comparison, &remote.home, &record).await?
             }
             _ if known.as_ref().is_some_and(is_here) => HomeState::Here,
             Ok(_) => HomeState::Unavailable("no other site is the home".to_owned()),
@@ -365,6 +371,16 @@ async fn bootstrap_options(
     })
 }
 
+/// Whether an epoch has begun soon after `last`, and no later one has gone back further. The home's history then
+/// includes `last`, even if that epoch began with a restore.
+fn has_epoch_after(record: &Topology, last: Revision) -> bool {
+    let newest_first = record.succession.iter().rev();
+    newest_first
+        .map(|entry| entry.base - last.get())
+        .take_while(|gap| *gap > 0)
+        .any(|gap| gap <= GAP_MAX)
+}
+
 /// Whether the revisions that `home` has compacted include a write soon after `last`. Those that a restore skips
 /// include none.
 async fn has_write_after(home: &Cluster, last: Revision) -> Result<bool> {
@@ -402,4 +418,30 @@ impl bootstrap::BootstrapProgress for Log {
     }
 
     fn bytes(&self, _: u64, _: u64) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_epoch_soon_after_a_copy_shows_that_the_home_has_its_writes() {
+        const SKIPPED: i64 = GAP_MAX * 10;
+        let last = Revision::new(50);
+        let first = Topology::first("us", Revision::new(1), 7, Default::default());
+        let restored = |earlier: &Topology, shared| {
+            let epoch = earlier.claimable_epoch(earlier.epoch, "us");
+            let base = Revision::new(earlier.base + SKIPPED);
+            earlier.restored_at(epoch, "us", Revision::new(shared), base)
+        };
+        assert!(has_epoch_after(&restored(&first, 50), last));
+        assert!(has_epoch_after(&restored(&first, 60), last));
+
+        assert!(!has_epoch_after(&first, last));
+        assert!(!has_epoch_after(&restored(&first, 49), last));
+        assert!(!has_epoch_after(&restored(&restored(&first, 60), 40), last));
+        // A switchover follows a restore that no recovery has recorded.
+        let moved = first.successor("eu", Revision::new(SKIPPED), false);
+        assert!(!has_epoch_after(&moved, last));
+    }
 }
