@@ -41,16 +41,12 @@ pub struct Tool {
 }
 
 impl Tool {
-    /// Checks the tool at `path`, or searches `PATH` and then the package for one that suits the home's version.
+    /// Checks the tool at `path`, or searches `PATH` and the package for one that suits the home's version.
     pub async fn find(path: Option<&Path>, home_version: &str) -> Result<Self, BootstrapError> {
         let home = Release::of(home_version);
         let candidates: Vec<PathBuf> = match path {
             Some(path) => vec![path.to_owned()],
-            None => tool_names(home_version)
-                .map(PathBuf::from)
-                .into_iter()
-                .chain(bundled_program("etcdutl"))
-                .collect(),
+            None => default_tools(home_version, bundled_program("etcdutl")),
         };
         let mut problems = Vec::new();
         for candidate in candidates {
@@ -100,6 +96,16 @@ pub(super) fn tool_names(home_version: &str) -> [&'static str; 2] {
         Some(Release(3, ..5)) => ["etcdctl", "etcdutl"],
         _ => ["etcdutl", "etcdctl"],
     }
+}
+
+/// Returns the tools of [`tool_names`], and the package's `etcdutl` directly after the one in `PATH`.
+fn default_tools(home_version: &str, mut bundled: Option<PathBuf>) -> Vec<PathBuf> {
+    let mut tools = Vec::new();
+    for name in tool_names(home_version) {
+        tools.push(name.into());
+        tools.extend(bundled.take_if(|_| name == "etcdutl"));
+    }
+    tools
 }
 
 async fn check_tool(
@@ -161,4 +167,22 @@ async fn execute(
     let from = output.len().saturating_sub(OUTPUT_BYTES_MAX);
     let from = output.ceil_char_boundary(from);
     Ok((result.status.success(), output[from..].trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcdctl_precedes_the_package_only_for_a_home_that_needs_it() {
+        let bundled = "/usr/lib/meridian/etcdutl";
+        for (version, expected) in [
+            ("3.4.23", ["etcdctl", "etcdutl", bundled]),
+            ("3.7.5", ["etcdutl", bundled, "etcdctl"]),
+            ("of any version", ["etcdutl", bundled, "etcdctl"]),
+        ] {
+            let tools = default_tools(version, Some(bundled.into()));
+            assert_eq!(tools, expected.map(PathBuf::from));
+        }
+    }
 }
