@@ -77,8 +77,8 @@ main() {
         0::) prefix= ;;
         2:--prefix:?*) prefix=$2 ;;
         1:--prefix=?*:) prefix=${1#*=} ;;
-        1:--help: | 1:-h:) usage && exit ;;
-        *) usage >&2 && exit 2 ;;
+        1:--help: | 1:-h:) usage; exit ;;
+        *) usage >&2; exit 2 ;;
     esac
     [ -n "$prefix" ] || [ "$(id -u)" = 0 ] || fail "run this as root, or pass --prefix DIR"
     choose

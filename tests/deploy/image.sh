@@ -14,7 +14,8 @@ for platform in $platforms; do
         "$(jq -r '.metadata.component.hashes[0].content' "$ARTIFACTS"/*-"$platform".cdx.json)  -"
     user=$(jq -r '.process.user | "\(.uid):\(.gid)"' bundle/config.json)
     same "$user $(stat -c %u $root/var/lib/meridian)" "65532:65532 65532"
-    mapfile -t command < <(jq -r '.process.args[]' bundle/config.json)
+    arguments=$(jq -r '.process.args[]' bundle/config.json)
+    mapfile -t command <<<"$arguments"
     if [ "$platform" != "$arch" ]; then
         cp "$(command -v "qemu-$(sed 's/amd64/x86_64/; s/arm64/aarch64/' <<<"$platform")-static")" $root/qemu
         command=(/qemu "${command[@]}")

@@ -1,5 +1,6 @@
 # Runs the scenario $1 in the current directory, with its own network. All processes end with the script.
 set -euo pipefail
+shopt -s inherit_errexit
 # An ordinary user who appeared as root would take root's socket directory, /tmp/meridian-0.
 [ $$ = 1 ] || exec unshare --map-current-user --keep-caps --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
 ip link set lo up
@@ -10,8 +11,12 @@ trap '[ $? = 0 ] || tail -vn 25 ./*.log' EXIT
 prints() { "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected '$1' from ${*:2}, got: $(<out)"; return 1; }; }
 # refuses TEXT COMMAND...: the command fails and prints TEXT.
 refuses() { ! "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected the error '$1' from ${*:2}, got: $(<out)"; return 1; }; }
-# lacks TEXT PATH...: no file has TEXT.
-lacks() { ! grep -rF -- "$@"; }
+# lacks TEXT PATH...: all files can be read, and none has TEXT.
+lacks() {
+    local status=0
+    grep -rF -- "$@" || status=$?
+    [ $status = 1 ]
+}
 eventually() {
     local end=$((SECONDS + 180))
     until "$@" >last; do
@@ -26,7 +31,7 @@ page() {
     while IFS= read -u 3 line; do
         case $in_block$line in
         "## ${2:-}") break ;;
-        'On `'*'`:') line=${line#*\`} && on "${line%\`:}" ;;
+        'On `'*'`:') line=${line#*\`}; on "${line%\`:}" ;;
         '```sh') in_block=+ ;;
         '+```') in_block= ;;
         +*)
@@ -59,14 +64,17 @@ sudo() {
     [ "$1" != -u ] || shift 2
     case "$1 $2" in
     'meridian token') "$@" | grep -o '[a-z]*:[a-z]*:.*' >>tokens ;;
-    'meridian join') meridian join "$(head -n 1 tokens)" --name "$machine" --address "${address[$machine]}" && sed -i 1d tokens ;;
+    'meridian join')
+        meridian join "$(head -n 1 tokens)" --name "$machine" --address "${address[$machine]}" || return
+        sed -i 1d tokens
+        ;;
     'meridian init') "$@" --name "$machine" --address "${address[$machine]}" ;;
     *) "$@" ;;
     esac
 }
 anonymous() { env --unset=ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY} etcdctl --command-timeout 1s --dial-timeout 1s "$@"; }
 # http PATH: gets a page from the current machine's admin port.
-http() { { printf 'GET /%s HTTP/1.0\r\nHost: localhost\r\n\r\n' "$1" >&0 && cat; } <>"/dev/tcp/${address[$machine]}/19379"; }
+http() { { printf 'GET /%s HTTP/1.0\r\nHost: localhost\r\n\r\n' "$1" >&0; cat; } <>"/dev/tcp/${address[$machine]}/19379"; }
 has_ended() { ! kill -0 "${pid[$1]}" 2>/dev/null; }
 lists() { meridian status >out && grep -qE "^$1" out; }
 is_protected() { prints 'automatically and without losing' meridian status; }
@@ -83,7 +91,7 @@ readme() {
     page ../README.md 'Run it in three regions' <<<y
     prints 'Using `meridian dev`' meridian status
     refuses 'no change of these keys' meridian undo --prefix other/ --revision last
-    kill "${pid[dev]}" && wait "${pid[dev]}"
+    kill "${pid[dev]}"; wait "${pid[dev]}"
     refuses 'cannot query' meridian status
     lacks 'meridian dev' out
 
@@ -109,7 +117,7 @@ readme() {
 
 install() {
     page install.md 'The service'
-    on sa-1 && rm tokens
+    on sa-1; rm tokens
     eventually has_ended sa-1
     refuses 'was removed' meridian run
     local first=${pid[eu-1]} hub=(--cacert eu-1/ca.crt --cert eu-1/node.crt --key eu-1/node.key)
@@ -128,11 +136,11 @@ install() {
     prints witness meridian status
 
     echo "$SECONDS s: the verdict depends on the witness"
-    on eu-1 && eventually lists 'ap/ap-1 +witness .* ready'
+    on eu-1; eventually lists 'ap/ap-1 +witness .* ready'
     kill -9 "${pid[ap-1]}"
-    on eu-1 && eventually prints 'the arbiter lacks a member' meridian status
-    on ap-1 && systemctl
-    on eu-1 && eventually is_protected
+    on eu-1; eventually prints 'the arbiter lacks a member' meridian status
+    on ap-1; systemctl
+    on eu-1; eventually is_protected
 
     echo "$SECONDS s: the first machine is lost for good, and a witness renews its certificate without it"
     kill -9 "${pid[us-1]}"
@@ -145,13 +153,14 @@ install() {
     refuses 'last hub' meridian leave
     meridian remove us/us-1
     refuses Error anonymous "${arbiter[@]}" member list
-    on us-1 && systemctl
+    on us-1; systemctl
     eventually has_ended us-1
 
     echo "$SECONDS s: a token admits one machine, and join continues after a kill at any step"
-    on eu-1 && sudo meridian token --site us
+    on eu-1; sudo meridian token --site us
     on us-2
-    local token=$(<tokens) options=(--name us-2 --address "${address[us-2]}")
+    local token options=(--name us-2 --address "${address[us-2]}")
+    token=$(<tokens)
     refuses 'cannot bind' meridian join "$token" --address "${address[eu-1]}"
     refuses 'token is not valid' meridian join "${token/site:us/site:eu}" "${options[@]}"
     prints '"dry_run"' meridian join "$token" "${options[@]}" --dry-run --json
@@ -178,12 +187,12 @@ install() {
 restore() {
     is_archived() { meridian status --json >out && grep -qE "\"last\": ?${1:?}\b" out; }
     revision() { etcdctl --command-timeout 30s --dial-timeout 30s put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
-    mkdir mnt && mount --bind mnt /mnt
-    on us-1 && sudo meridian init --region us
+    mkdir mnt; mount --bind mnt /mnt
+    on us-1; sudo meridian init --region us
     meridian config set etcd.flags=--bcrypt-cost=4 quotas.team.prefix=team/ quotas.team.keys=0
     refuses 'endpoint' meridian config set 'archive.url=s3://backups/us?endpoint=127.0.0.1:1'
     refuses 'archive.url' meridian config set archive.url=file:///proc/backup
-    systemctl && client
+    systemctl; client
     eventually prints OK etcdctl put greeting early
     section backup.md 'Set up an archive'
     cp us-1/archive.key .
@@ -192,7 +201,10 @@ restore() {
     client
     eventually prints 'without losing a write' meridian status
     eventually prints OK etcdctl put greeting again
-    local good=$(revision greeting hello) last=$(revision greeting damaged >/dev/null && revision greeting worse)
+    local good last
+    good=$(revision greeting hello)
+    revision greeting damaged >/dev/null
+    last=$(revision greeting worse)
     eventually is_archived "$last"
     # The other site can then save the later writes only by keeping its data directory.
     etcdctl compact "$last"
@@ -201,7 +213,7 @@ restore() {
     refuses 'Add --yes' meridian restore --to-revision "$good" --all-sites
     REVISION=$good section backup.md 'Take all sites back'
     eventually prints hello etcdctl get greeting
-    last=$(revision after restore) && ((last > 1000000000))
+    last=$(revision after restore); ((last > 1000000000))
     eventually prints restore anonymous --endpoints "https://${address[us-1]}:7381" --cacert us-1/ca.crt --cert us-1/node.crt --key us-1/node.key get after
     eventually prints 'kept-1 on us/us-1' meridian lost-writes
     prints 'acknowledged on this node: 1' meridian lost-writes --machine us/us-1 --acknowledge
@@ -234,13 +246,14 @@ restore() {
     meridian credentials tester
     ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key eventually prints drill drill get greeting
     ETCDCTL_CERT=tester/client.crt ETCDCTL_KEY=tester/client.key refuses Error etcdctl get greeting
-    for name in us-1 eu-1; do lacks "${address[$name]}" spare.log <(python3 -c 'import json; print(json.load(open("spare/installation.json"))["machines"])'); done
-    on eu-1 && eventually is_archived "$(revision after drill)"
+    python3 -c 'import json; print(json.load(open("spare/installation.json"))["machines"])' >machines
+    for name in us-1 eu-1; do lacks "${address[$name]}" spare.log machines; done
+    on eu-1; eventually is_archived "$(revision after drill)"
 
     echo "$SECONDS s: all machines are lost. The client keeps its address, its certificate and its password"
     lose us-1 eu-1 spare
     address[new]=${address[eu-1]}
-    on new && section backup.md 'Restore after the loss of all machines'
+    on new; section backup.md 'Restore after the loss of all machines'
     eventually prints production etcdctl get greeting
     eventually prints drill etcdctl get after
     eventually refuses 'at most 0 keys' etcdctl put team/a 1
@@ -251,7 +264,7 @@ restore() {
     echo "$SECONDS s: a recovery keeps the history since the restore"
     last=$(revision before recovery)
     eventually prints recovery anonymous --endpoints "https://${address[ap-1]}:7381" --cacert ap-1/ca.crt --cert ap-1/node.crt --key ap-1/node.key get before
-    lose new && eventually meridian recover --yes
+    lose new; eventually meridian recover --yes
     ETCDCTL_ENDPOINTS=https://${address[ap-1]}:2379 eventually prints drill etcdctl get before --rev $((last - 1))
 
     echo "$SECONDS s: the archive still has the revisions of the old installation"
@@ -262,7 +275,7 @@ restore() {
 # join MACHINE ROLE REGION: the current machine invites another one, which starts.
 join() { sudo meridian token "--$2" "$3" && on "$1" && sudo meridian join && systemctl; }
 client() { rm -rf app && meridian credentials app >/dev/null && . app/env; }
-lose() { for name; do kill -9 "${pid[$name]}" && eventually has_ended "$name"; done; }
+lose() { for name; do kill -9 "${pid[$name]}"; eventually has_ended "$name"; done; }
 # members MACHINE PORT: lists the cluster of a machine's member.
 members() { anonymous --endpoints "https://${address[$1]}:$2" --cacert "$1/ca.crt" --cert "$1/node.crt" --key "$1/node.key" member list; }
 has_voters() { [ "$(members "$2" "$3" | grep -c ' started, .*false$')" = "$1" ]; }
@@ -279,11 +292,11 @@ identity() {
     at() { anonymous --endpoints "https://${address[$1]}:2379" --cacert "$2.crt" --cert other.crt --key other.key "${@:3}"; }
 
     echo "$SECONDS s: init keeps a key that it finds"
-    on us-1 && mkdir us-1 && openssl rand -hex 32 | tee found >us-1/archive.key && openssl rand -hex 32 >given
+    on us-1; mkdir us-1; openssl rand -hex 32 | tee found >us-1/archive.key; openssl rand -hex 32 >given
     local init=(sudo meridian init --region us --archive "file://$PWD/archive" --client-ca root.crt)
     refuses 'cannot be restored' "${init[@]}" --archive-key-file given
     refuses 'not that of the first' "${init[@]}" --issuer-cert team.crt --issuer-key root.key
-    "${init[@]}" --issuer-cert team.crt --issuer-key team.key && systemctl
+    "${init[@]}" --issuer-cert team.crt --issuer-key team.key; systemctl
     cmp found us-1/archive.key
     prints 'Nothing changed' "${init[@]}" --issuer-cert team.crt --issuer-key team.key
 
@@ -300,28 +313,29 @@ identity() {
 
     echo "$SECONDS s: one token admits two restricted gateways, one of them with its own certificate for clients"
     sudo meridian token --gateway eu --reusable --prefix eu/ --host etcd.example.org
-    local token=$(<tokens)
+    local token
+    token=$(<tokens)
     sed -i 'p;p' tokens
-    on eu-1 && sudo meridian join && systemctl
-    on eu-2 && sudo meridian join
-    printf '[gateway.etcd.tls]\ncert = "../other.crt"\nkey = "../other.key"\n' >>eu-2/meridian.toml && systemctl
+    on eu-1; sudo meridian join; systemctl
+    on eu-2; sudo meridian join
+    printf '[gateway.etcd.tls]\ncert = "../other.crt"\nkey = "../other.key"\n' >>eu-2/meridian.toml; systemctl
     for name in eu-1 eu-2; do eventually prints visible at $name root get eu/key; done
     refuses Error at eu-2 us-1/ca get eu/key
     prints OK openssl verify -CAfile root.crt -untrusted eu-1/node.crt -verify_hostname etcd.example.org eu-1/node.crt
 
     echo "$SECONDS s: a gateway with an empty disk replaces itself, until the token is revoked"
-    lose eu-1 && rm -r eu-1
-    on eu-1 && sudo meridian join && systemctl
-    on us-1 && prints '--reusable --prefix eu/' meridian token --list
+    lose eu-1; rm -r eu-1
+    on eu-1; sudo meridian join; systemctl
+    on us-1; prints '--reusable --prefix eu/' meridian token --list
     meridian token --revoke "$(awk '/gateway/ {print $1}' out)"
     refuses 'revoked' meridian join "$token" --dir late --address 127.0.99.1
 
     echo "$SECONDS s: no command ignores a restriction, or takes or replaces the operator's files"
     sudo meridian token --gateway eu --prefix eu/less/
     refuses 'another --prefix' meridian join "$(tail -n 1 tokens)" --dir eu-2
-    mkdir own && cp us-1/ca.{crt,key} own && touch own/env
+    mkdir own; cp us-1/ca.{crt,key} own; touch own/env
     refuses 'ca.key exists' meridian init --region us --dir own --address 127.0.99.1
-    rm own/ca.* && refuses 'would be lost' meridian credentials app --out own
+    rm own/ca.*; refuses 'would be lost' meridian credentials app --out own
     refuses 'cannot be promoted' meridian mirror promote
 
     echo "$SECONDS s: another issuer renews all certificates, and the restriction stays"
@@ -333,11 +347,11 @@ identity() {
 losses() {
     # It must not reach etcd, which would use it for its peers.
     export HTTPS_PROXY=http://127.0.0.1:1
-    on us-1 && sudo meridian init --region us && systemctl
+    on us-1; sudo meridian init --region us; systemctl
     join eu-1 site eu
-    on us-1 && join ap-1 witness ap
-    on us-1 && eventually is_protected
-    on us-1 && join us-2 site us
+    on us-1; join ap-1 witness ap
+    on us-1; eventually is_protected
+    on us-1; join us-2 site us
     eventually has_voters 2 us-1 7381
     local member
     for member in $(grep -lx etcd /proc/[0-9]*/comm); do refuses 0 grep -zcF "_PROXY=$HTTPS_PROXY" "${member%comm}environ"; done
@@ -346,10 +360,10 @@ losses() {
     mkdir broken
     printf '#!/bin/sh\n[ "$1" != --version ] || exec %s --version\nexec sleep 600\n' "$(type -P etcd)" >broken/etcd
     chmod +x broken/etcd
-    on us-1 && PATH=$PWD/broken:$PATH join us-0 site us
+    on us-1; PATH=$PWD/broken:$PATH join us-0 site us
     eventually prints unstarted members us-1 7381
     lose us-0
-    on us-1 && eventually meridian remove us/us-0
+    on us-1; eventually meridian remove us/us-0
     join us-3 site us
     eventually has_voters 3 us-1 7381
     client
@@ -364,7 +378,7 @@ losses() {
 
     echo "$SECONDS s: one machine is left, and restarts. The command that status advises makes it the home"
     lose eu-1 ap-1 us-2 us-3
-    on us-3 && systemctl
+    on us-3; systemctl
     eventually prints 'meridian recover --dry-run` on us/us-3' meridian status
     prints 'left out: ' meridian recover --dry-run
     refuses 'Add --yes' meridian recover </dev/null
@@ -375,36 +389,36 @@ losses() {
 
     echo "$SECONDS s: the other machines return, one of them at a new address, and protection comes back"
     address[eu-1]=127.0.98.1
-    on eu-1 && meridian join "site:eu:$(meridian token --dir us-3 --site eu | sed -n 's/.*site:eu://p')" --address 127.0.98.1
-    for name in us-1 us-2 eu-1 ap-1; do on $name && systemctl; done
-    on us-3 && eventually is_protected
+    on eu-1; meridian join "site:eu:$(meridian token --dir us-3 --site eu | sed -n 's/.*site:eu://p')" --address 127.0.98.1
+    for name in us-1 us-2 eu-1 ap-1; do on $name; systemctl; done
+    on us-3; eventually is_protected
     eventually has_voters 3 us-3 7381
     eventually has_voters 3 ap-1 7383
     eventually prints 'kept-1 on us/us-1' meridian lost-writes
 
     echo "$SECONDS s: two seats are lost at once, and the working home gets a new arbiter"
     lose us-3 ap-1
-    on us-2 && client
+    on us-2; client
     eventually prints OK etcdctl put without arbiter
     eventually prints 'It is replaced' meridian recover --dry-run
     meridian remove us/us-3
     meridian remove ap/ap-1
     join ap-2 witness ap
-    on us-2 && eventually prints 'It is replaced' meridian recover --yes
+    on us-2; eventually prints 'It is replaced' meridian recover --yes
     eventually is_protected
 
     echo "$SECONDS s: the home and the witness are lost, and the standby takes over"
     lose us-1 us-2 ap-2
-    on eu-1 && client
+    on eu-1; client
     prints 'eu is the home' meridian recover --yes
     eventually prints OK etcdctl put after both
     prints hello etcdctl get greeting
 }
 
 one_setting() {
-    on us-1 && sudo meridian init --region us && systemctl
+    on us-1; sudo meridian init --region us; systemctl
     join eu-1 gateway eu
-    on us-1 && client
+    on us-1; client
     export ETCDCTL_ENDPOINTS=https://${address[eu-1]}:2379
     eventually prints OK etcdctl put greeting hello
     refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
@@ -416,7 +430,7 @@ one_setting() {
 }
 
 one_recovery() {
-    on us-1 && sudo meridian init --region us && systemctl
+    on us-1; sudo meridian init --region us; systemctl
     join eu-1 site eu
     client
     eventually prints OK etcdctl put greeting hello
@@ -428,12 +442,12 @@ one_recovery() {
 }
 
 addresses() {
-    on us-1 && sudo meridian init --region us && systemctl
+    on us-1; sudo meridian init --region us; systemctl
     join eu-1 site eu
     eventually prints 'without losing' meridian status
     lose us-1 eu-1
     address=([us-1]=127.0.97.1 [eu-1]=127.0.98.1)
-    on us-1 && sudo meridian init --region us && systemctl
+    on us-1; sudo meridian init --region us; systemctl
     eventually grep -qF 127.0.97.1 us-1/installation.json
     join eu-1 site eu
     client
@@ -446,14 +460,15 @@ keep_writing() {
     local endpoints= count=0
     for name; do endpoints+=,https://${address[$name]}:2379; done
     until [ -e stop ]; do
-        ETCDCTL_ENDPOINTS=${endpoints#,} etcdctl --command-timeout 30s put count $((++count)) &>written || { date && cat written; } >>failed
+        ETCDCTL_ENDPOINTS=${endpoints#,} etcdctl --command-timeout 30s put count $((++count)) &>written || { date; cat written; } >>failed
         sleep 0.1
     done
 }
 
 # forge MACHINE PURPOSE EXTENSION: makes forged.crt and forged.key with a hub's CA for nodes or for clients.
 forge() {
-    local id=$(openssl pkey -in "$1/ca.key" -pubout -outform DER | tail -c 65 | sha256sum | head -c 30) new=(openssl req -x509 -config /dev/null)
+    local id new=(openssl req -x509 -config /dev/null)
+    id=$(openssl pkey -in "$1/ca.key" -pubout -outform DER | tail -c 65 | sha256sum | cut -c -30)
     "${new[@]}" -subj "/CN=Meridian $2 CA 01$id" -key "$1/ca.key" -out issuer.crt
     "${new[@]}" -subj /O=thief -newkey rsa:2048 -noenc -keyout forged.key -CA issuer.crt -CAkey "$1/ca.key" -addext "$3" -addext authorityKeyIdentifier=none -out forged.crt 2>/dev/null
 }
@@ -462,11 +477,11 @@ forge() {
 access() {
     # as FILES MACHINE PORT COMMAND...
     as() { anonymous --cert "$1.crt" --key "$1.key" --cacert app/ca.crt --endpoints "https://${address[$2]}:$3" "${@:4}"; }
-    on us-1 && sudo meridian init --region us && client && systemctl
-    for name in eu-1 "$@"; do on us-1 && join "$name" site eu; done
-    on us-1 && join ap-1 witness ap
-    on us-1 && join sa-1 gateway sa
-    on eu-1 && eventually is_protected
+    on us-1; sudo meridian init --region us; client; systemctl
+    for name in eu-1 "$@"; do on us-1; join "$name" site eu; done
+    on us-1; join ap-1 witness ap
+    on us-1; join sa-1 gateway sa
+    on eu-1; eventually is_protected
     eventually prints 'app ' meridian credentials --list
 
     echo "$SECONDS s: a revoked client loses its watch, and its name can get a new certificate"
@@ -486,7 +501,7 @@ access() {
     keep_writing eu-1 &
     local writer=$!
     meridian move switchover --to eu
-    forge us-1 clients extendedKeyUsage=clientAuth && mv forged.crt fake.crt && mv forged.key fake.key
+    forge us-1 clients extendedKeyUsage=clientAuth; mv forged.crt fake.crt; mv forged.key fake.key
     forge us-1 nodes "subjectAltName=DNS:hub.meridian.internal,DNS:arbiter.meridian.internal"
     eventually prints late as fake eu-1 2379 get secret
     as forged eu-1 7381 watch secret --rev 1 >direct 2>/dev/null &
@@ -505,27 +520,27 @@ access() {
 
     echo "$SECONDS s: the root rotates while a gateway is down, and a hub joins"
     lose sa-1
-    join us-2 site us && eventually is_protected
-    on eu-1 && refuses 'no new root' meridian credentials --retire-root
+    join us-2 site us; eventually is_protected
+    on eu-1; refuses 'no new root' meridian credentials --retire-root
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt forged.crt
     prints sa/sa-1 meridian credentials --rotate-root
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
-    cp eu-1/ca.crt roots && mv roots app/ca.crt
+    cp eu-1/ca.crt roots; mv roots app/ca.crt
     sudo meridian token --site us
     meridian credentials --retire-root
-    cp eu-1/ca.crt roots && mv roots app/ca.crt
+    cp eu-1/ca.crt roots; mv roots app/ca.crt
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
     refuses error openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt forged.crt
-    touch stop && wait $writer
+    touch stop; wait $writer
     # A write can fail while etcd restarts, but no handshake may.
-    touch failed && lacks x509 failed && lacks tls: failed
-    on us-3 && sudo meridian join && systemctl
-    on sa-1 && systemctl
+    touch failed; lacks x509 failed; lacks tls: failed
+    on us-3; sudo meridian join; systemctl
+    on sa-1; systemctl
     eventually has_voters 2 us-3 7381
     eventually prints OK as app/client sa-1 2379 put secret rotated
 
     echo "$SECONDS s: the installation still survives the loss of its home"
-    on us-2 && eventually is_protected
+    on us-2; eventually is_protected
     lose eu-1 "$@"
     eventually prints rotated as app/client sa-1 2379 get secret
     eventually prints OK as app/client us-2 2379 put secret last
@@ -541,14 +556,15 @@ theft() {
     is_archived() { meridian status --json >out && grep -qE "\"last\": ?${1:?}\b" out; }
     revision() { etcdctl --command-timeout 30s --dial-timeout 30s put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
     mkdir archive
-    on us-1 && sudo meridian init --region us --archive "file://$PWD/archive"
+    on us-1; sudo meridian init --region us --archive "file://$PWD/archive"
     meridian config set etcd.flags=--bcrypt-cost=4 gateway.consul.http=:8500 gateway.consul.tokens=consul-token
     systemctl
-    join eu-1 site eu && on us-1 && join ap-1 witness ap && on us-1 && join sa-1 gateway sa
-    on eu-1 && eventually is_protected && client
-    local early=$(revision greeting early)
+    join eu-1 site eu; on us-1; join ap-1 witness ap; on us-1; join sa-1 gateway sa
+    on eu-1; eventually is_protected; client
+    local early
+    early=$(revision greeting early)
     # The archive has the users of a revision only to within a second.
-    on us-1 && eventually is_archived "$early" && eventually is_archived "$(revision other later)"
+    on us-1; eventually is_archived "$early"; eventually is_archived "$(revision other later)"
     on eu-1
     etcdctl --command-timeout 30s user add root:secret
     etcdctl --command-timeout 30s auth enable
@@ -564,7 +580,7 @@ theft() {
     eventually prints '200 OK' put_in_consul eu-1
 
     echo "$SECONDS s: a stolen home that refuses to hand over is removed, and none of its secrets work"
-    on us-1 && meridian move pause && on eu-1
+    on us-1; meridian move pause; on eu-1
     prints early as_builtin hub secret.hub get greeting
     prints 'meridian recover' meridian remove us/us-1 --stolen
     meridian recover --yes
@@ -581,19 +597,19 @@ theft() {
     prints ' 0 users' meridian restore --to-revision "$early" --old-users --dry-run
 
     echo "$SECONDS s: the hub still logs in after a restart, and so does a new one"
-    lose eu-1 && systemctl
+    lose eu-1; systemctl
     join af-1 site af
     eventually prints 'without losing a write' meridian status
     eventually prints OK etcdctl put greeting last
 
     echo "$SECONDS s: a thief that has changed the hubs' password at all sites is removed too"
-    on eu-1 && join as-1 site as && eventually has_voters 1 as-1 7381 2>/dev/null
+    on eu-1; join as-1 site as; eventually has_voters 1 as-1 7381 2>/dev/null
     lose as-1
     for name in af-1 eu-1; do
         echo evil | anonymous --cacert as-1/etcd-ca.crt --cert as-1/node.crt --key as-1/node.key --command-timeout 30s --dial-timeout 30s \
             --endpoints "https://${address[$name]}:7381" user passwd meridian:hub --interactive=false
     done
-    on af-1 && meridian remove as/as-1 --stolen
+    on af-1; meridian remove as/as-1 --stolen
     eventually prints OK etcdctl put greeting last
     eventually prints 'without losing a write' meridian status
 
@@ -606,12 +622,12 @@ theft() {
 
 # settings [MACHINE...]: the arguments are further machines of the sites.
 settings() {
-    on us-1 && sudo meridian init --region us
+    on us-1; sudo meridian init --region us
     prints 'applies when this node starts' meridian config set etcd.flags=--bcrypt-cost=4
     systemctl
-    for name in eu-1 "$@"; do on us-1 && join "$name" site "${name%-*}"; done
-    on us-1 && join ap-1 witness ap
-    on us-1 && eventually is_protected
+    for name in eu-1 "$@"; do on us-1; join "$name" site "${name%-*}"; done
+    on us-1; join ap-1 witness ap
+    on us-1; eventually is_protected
     eventually prints "Applied on ${#pid[@]} of" meridian config show
     client
     keep_writing us-1 eu-1 "$@" &
@@ -620,15 +636,16 @@ settings() {
     echo "$SECONDS s: the guide's file is rolled out"
     sed -n '/^```toml/,/^```$/{/```/d;s#/mnt#'"$PWD"'#;p}' "$docs/settings.md" >settings.toml
     printf '[etcd]\nflags = ["--bcrypt-cost=4"]\n' >>settings.toml
-    on eu-1 && page settings.md
-    touch stop && wait $writer
+    on eu-1; page settings.md
+    touch stop; wait $writer
     refuses 'No such file' cat failed
     kill -0 "${pid[@]}"
     eventually is_protected
     eventually prints "keys equal the home's" meridian status --details
     prints 'team: 0 of 1000 keys' meridian status --details
     cmp {us,eu}-1/archive.key
-    lacks change-this-token ap-1 {us,eu}-1/etcd ./*.log <(meridian config show --json)
+    meridian config show --json >shown
+    lacks change-this-token ap-1 {us,eu}-1/etcd ./*.log shown
 
     echo "$SECONDS s: wrong values change nothing, and a witness can change none"
     refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
@@ -638,9 +655,9 @@ settings() {
     refuses 'not an audit log' meridian config set audit.file=ca.key
     refuses 'not an audit log' meridian config set audit.file=settings/log
     refuses 'has no machine' meridian config unset --region typo log
-    on ap-1 && refuses 'role site' meridian config set quotas.team.keys=0
+    on ap-1; refuses 'role site' meridian config set quotas.team.keys=0
     prints 'Applied on' meridian config show
-    on eu-1 && meridian config set quotas.team.keys=0
+    on eu-1; meridian config set quotas.team.keys=0
     eventually refuses 'at most 0 keys' etcdctl put team/a 1
     meridian config unset quotas.team
     eventually prints OK etcdctl put team/a 1
@@ -655,8 +672,11 @@ settings() {
             openssl s_client -quiet -ignore_unexpected_eof -cert app/client.crt -key app/client.key "${address[eu-1]}:8500"
     }
     eventually prints '200 OK' put_in_consul
-    on us-1 && eventually is_protected
-    lacks 'permission denied' <(meridian doctor 2>&1)
+    on us-1; eventually is_protected
+    # Any other finding makes `doctor` fail too, so its totals show that it has run.
+    meridian doctor &>out || true
+    grep -qE ' [0-9]+ of [0-9]+ passed' out
+    lacks 'permission denied' out
 
     echo "$SECONDS s: flags with which etcd does not start stop the rollout at one machine"
     refuses 'rollout has stopped' meridian config set etcd.flags=--heartbeat-interval=9000
@@ -670,22 +690,22 @@ settings() {
 adopt_slowly() {
     etcd --data-dir old &>old.txt &
     eventually etcdctl put old data
-    on us-1 && sudo meridian init --region us --endpoints http://127.0.0.1:2379 && systemctl
+    on us-1; sudo meridian init --region us --endpoints http://127.0.0.1:2379; systemctl
     sudo meridian token --site eu
-    on eu-1 && sudo meridian join && systemctl
-    on us-1 && eventually meridian move switchover --to eu --dry-run
+    on eu-1; sudo meridian join; systemctl
+    on us-1; eventually meridian move switchover --to eu --dry-run
     prints 'Restarting us/us-1' meridian config set node.drain_timeout=20s
     eventually meridian move switchover --to eu --dry-run
-    kill "${pid[us-1]}" && wait "${pid[us-1]}"
+    kill "${pid[us-1]}"; wait "${pid[us-1]}"
     systemctl
     etcdctl put direct kept
-    on eu-1 && eventually meridian credentials app && . app/env
+    on eu-1; eventually meridian credentials app; . app/env
     eventually prints kept etcdctl get direct
     lacks epoch=2 us-1.log eu-1.log
 }
 
 adopt() {
-    printf '127.0.0.1 localhost etcd-1\n' >hosts && mount --bind hosts /etc/hosts
+    printf '127.0.0.1 localhost etcd-1\n' >hosts; mount --bind hosts /etc/hosts
     certify() { openssl req -x509 -config /dev/null -newkey ec -pkeyopt group:P-256 -noenc -keyout "$1.key" -out "$1.crt" -subj "${@:2}" 2>/dev/null; }
     certify ca /CN=ca -addext basicConstraints=critical,CA:TRUE
     certify etcd /CN=etcd -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:etcd-1,IP:127.0.0.1
@@ -703,7 +723,7 @@ adopt() {
     # write MACHINE ADDRESS: writes from the start of that gateway until just before us-1 leaves. No write may fail.
     write() {
         local count=0 gateway=(client "https://$2:2379" "$1/ca.crt" --user root:secret)
-        mkdir "writer-$1" && cd "writer-$1" && ln -s ../app.* "../$1" .
+        mkdir "writer-$1"; cd "writer-$1"; ln -s ../app.* "../$1" .
         eventually prints data "${gateway[@]}" get old
         until [ -e ../stop ]; do
             "${gateway[@]}" put "$1/$((++count))" x >/dev/null
@@ -716,7 +736,7 @@ adopt() {
     write eu-1 127.0.2.1 &>writer-eu.log &
     writers+=" $!"
     meridian() {
-        [ "$1" != leave ] || for writer in $writers; do touch stop && wait "$writer"; done
+        [ "$1" != leave ] || for writer in $writers; do touch stop; wait "$writer"; done
         command meridian "$@"
     }
     page adopt.md
@@ -727,13 +747,14 @@ adopt() {
     done
     prints OK "${eu[@]}" --user root:secret put old changed
     refuses 'user name is empty' "${eu[@]}" get old
-    local lease=$("${eu[@]}" --user root:secret lease grant 600 | cut -d' ' -f2)
+    local lease
+    lease=$("${eu[@]}" --user root:secret lease grant 600 | cut -d' ' -f2)
     for call in 'lease grant 60' "lease revoke $lease" "lease keep-alive --once $lease" "lease timetolive $lease" 'lease list' 'member list' 'alarm list' 'endpoint status'; do
         refuses 'user name is empty' "${eu[@]}" $call
     done
 
     echo "$SECONDS s: a password that etcd does not have is reported before a restart depends on it"
-    on eu-1 && echo wrong >wrong.password && meridian config set home.password_file=wrong.password
+    on eu-1; echo wrong >wrong.password; meridian config set home.password_file=wrong.password
     eventually prints 'does not have the new password' meridian status
 }
 

@@ -1,7 +1,8 @@
-//! `cargo xtask tidy`: checks dependencies between crates, import cycles and source conventions.
+//! `cargo xtask tidy`: checks dependencies between crates, import cycles, source conventions and shell scripts.
 
 mod cycles;
 mod dependencies;
+mod shell;
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -46,7 +47,9 @@ const UNFINISHED_MARKERS: &[&str] = &[concat!("TO", "DO"), concat!("FIX", "ME")]
 
 /// Runs all checks and prints every violation.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    let sources = read_sources(workspace)?;
+    let (sources, scripts): (BTreeMap<_, _>, BTreeMap<_, _>) = read_files(workspace)?
+        .into_iter()
+        .partition(|(path, _)| path.ends_with(".rs"));
     let mut problems = dependencies::check(workspace)?;
     problems.extend(cycles::check(&sources)?);
     problems.extend(check_neutral(&sources));
@@ -55,6 +58,11 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
             .iter()
             .flat_map(|(path, text)| check_source(path, text)),
     );
+    for (path, text) in &scripts {
+        for (line, problem) in shell::ignored_failures(text) {
+            problems.push(format!("{path}:{line}: {problem}"));
+        }
+    }
     for problem in &problems {
         println!("{problem}");
     }
@@ -63,12 +71,16 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         "tidy found {} problems",
         problems.len()
     );
-    println!("tidy: no problems in {} files", sources.len());
+    println!(
+        "tidy: no problems in {} Rust files and {} scripts",
+        sources.len(),
+        scripts.len()
+    );
     Ok(())
 }
 
-/// Returns the text of every Rust file by its relative path. The workspace need not be a git clone.
-fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
+/// Returns the text of every Rust file and shell script by its relative path. The workspace need not be a git clone.
+fn read_files(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
     let root = workspace.root();
     let mut sources = BTreeMap::new();
     let mut directories = vec![root.to_owned()];
@@ -78,7 +90,7 @@ fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
             let path = entry.path();
             if entry.file_type()?.is_dir() {
                 directories.extend(has_sources(&path).then_some(path));
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
+            } else if is_source(&path) {
                 let name = path.strip_prefix(root)?.display().to_string();
                 let text =
                     fs::read_to_string(&path).with_context(|| format!("cannot read {name}"))?;
@@ -89,11 +101,22 @@ fn read_sources(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
     Ok(sources)
 }
 
-/// Excludes hidden directories, and those with downloads or the results of a build.
+fn is_source(file: &Path) -> bool {
+    match file.extension() {
+        Some(extension) => extension == "rs" || extension == "sh",
+        None => fs::read_to_string(file).is_ok_and(|text| {
+            let first = text.lines().next().unwrap_or_default();
+            first.starts_with("#!") && first.ends_with("sh")
+        }),
+    }
+}
+
+/// Excludes hidden directories except `.ci`, and those with downloads or the results of a build.
 fn has_sources(directory: &Path) -> bool {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let is_cache = directory.join("CACHEDIR.TAG").exists();
-    !(name.starts_with('.') || name == "node_modules" || name == "target" || is_cache)
+    let is_hidden = name.starts_with('.') && name != ".ci";
+    !(is_hidden || name == "node_modules" || name == "target" || is_cache)
 }
 
 /// A protocol is a folder with `gateway/NAME/src/settings.rs`.
