@@ -21,10 +21,10 @@
 //! | group | Consecutive batches that share a compression context. Decoding must start at the first |
 //! | pump | The hub's task that watches the home and fills the relay |
 
-/// Runs a statement while a simulation has planted the bug. Release builds contain nothing of it.
+/// Runs a statement while a simulation has planted the bug. Optimized builds contain nothing of it.
 macro_rules! planted {
     ($bug:ident, $statement:stmt) => {
-        #[cfg(feature = "simulation")]
+        #[cfg(all(feature = "simulation", debug_assertions))]
         if $crate::link::simulation::is_planted(stringify!($bug)) {
             $statement
         }

@@ -16,7 +16,7 @@ mod peers;
 mod quota;
 pub mod route;
 mod signing;
-#[cfg(feature = "simulation")]
+#[cfg(all(feature = "simulation", debug_assertions))]
 pub mod simulation;
 mod socket;
 mod stream;

@@ -40,6 +40,9 @@ const NEUTRAL: &[&str] = &[
     "installation/",
 ];
 
+/// The features that `xtask/features` turns on, also in `cargo build --release`.
+const TEST_FEATURES: &[&str] = &["feature = \"simulation\"", "feature = \"testing\""];
+
 const VAGUE_NAMES: &[&str] = &["util", "common", "helper", "misc", "manager"];
 
 /// Split in two so that this file passes its own check.
@@ -167,6 +170,15 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         if is_portable && LINUX_ONLY.iter().any(|text| code.contains(text)) {
             report(number, "move what depends on Linux to meridian_runtime::os");
         }
+        for feature in TEST_FEATURES {
+            let condition = format!("all({feature}, debug_assertions)");
+            if code.contains(feature) && !code.contains(&condition) {
+                report(
+                    number,
+                    &format!("keep this out of optimized builds: use `{condition}`"),
+                );
+            }
+        }
         let is_forbidden = |word: &&str| {
             deterministic && NONDETERMINISTIC.contains(word)
                 || is_plan && NOT_IN_PLANS.contains(word)
@@ -206,6 +218,11 @@ mod tests {
                 ":2: `await`",
             ),
             ("a/src/b.rs", "//! A.\nread(\"/proc/stat\");", ":2: move"),
+            (
+                "a/src/b.rs",
+                "//! A.\n#[cfg(feature = \"simulation\")]",
+                ":2: keep this out of optimized builds",
+            ),
         ] {
             let problems = check_source(path, text);
             assert!(

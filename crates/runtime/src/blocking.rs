@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if crate::simulation::unix_time().is_some() {
         return tokio::spawn(async { work() });
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Returns the current Unix time, or zero if the clock is set before 1970.
 pub fn unix_time() -> Duration {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if let Some(time) = crate::simulation::unix_time() {
         return time;
     }

@@ -17,7 +17,7 @@ pub mod http_client;
 pub mod limits;
 pub mod os;
 pub mod reload;
-#[cfg(feature = "simulation")]
+#[cfg(all(feature = "simulation", debug_assertions))]
 pub mod simulation;
 mod tasks;
 pub mod telemetry;

@@ -268,7 +268,7 @@ impl TaskGroup {
                 guard.fail(FailureKind::Ended);
             }
         };
-        #[cfg(feature = "simulation")]
+        #[cfg(all(feature = "simulation", debug_assertions))]
         let body = crate::simulation::inherit(body);
         let handle = match &self.group.runtime {
             Some(runtime) => runtime.spawn(body.instrument(span)),

@@ -95,7 +95,7 @@ pub(super) fn transport_config(window_bytes: u64, congestion: Congestion) -> Arc
         .mtu_discovery_config(Some(mtu))
         .ack_frequency_config(Some(acks))
         .congestion_controller_factory(controller(congestion));
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     super::simulation::limit_streams(&mut config);
     Arc::new(config)
 }

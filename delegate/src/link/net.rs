@@ -28,7 +28,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 pub(super) fn bind_udp(address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if let Some(socket) = super::simulation::bind_udp(address.port()) {
         return Ok(socket);
     }
@@ -45,7 +45,7 @@ pub(super) fn start_quic(
     socket: Arc<dyn AsyncUdpSocket>,
     server: Option<ServerConfig>,
 ) -> io::Result<quinn::Endpoint> {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if let Some((config, runtime)) = super::simulation::quic_settings() {
         return quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime);
     }
@@ -67,7 +67,7 @@ pub(super) async fn connect_tcp(
     addresses: &[SocketAddr],
     on_drop: OnDrop,
 ) -> io::Result<(Stream, SocketAddr)> {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if let Some(result) = super::simulation::connect_tcp(addresses).await {
         return result;
     }
@@ -83,7 +83,7 @@ pub(super) async fn connect_tcp(
 pub(super) fn listen_tcp(
     address: SocketAddr,
 ) -> Result<BoxStream<'static, (Stream, SocketAddr)>, BindError> {
-    #[cfg(feature = "simulation")]
+    #[cfg(all(feature = "simulation", debug_assertions))]
     if let Some(connections) = super::simulation::listen_tcp(address) {
         return Ok(connections);
     }

@@ -31,7 +31,7 @@ pub mod registration;
 pub mod rtt;
 pub mod stamp;
 pub mod store;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, all(feature = "testing", debug_assertions)))]
 pub mod testing;
 
 use std::sync::Arc;
