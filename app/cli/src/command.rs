@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use futures_util::future::LocalBoxFuture;
 use meridian_admin::{client::NodeDir, printable::printable_lines};
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
@@ -139,15 +140,26 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 
 /// Runs `command` on a new runtime, and then stops the tasks that it started.
 pub(crate) fn block_on<T>(command: impl AsyncFnOnce(&TaskGroup) -> Result<T>) -> Result<T> {
+    let mut result = None;
+    let output = &mut result;
+    run_on_new_runtime(Box::new(|tasks| {
+        Box::pin(async move { *output = Some(command(&tasks).await) })
+    }))?;
+    result.expect("the command has run to its end")
+}
+
+/// The part of [`block_on`] that is not generic, so that Tokio's code for it is compiled only once.
+fn run_on_new_runtime<'a>(
+    command: Box<dyn FnOnce(TaskGroup) -> LocalBoxFuture<'a, ()> + 'a>,
+) -> Result<()> {
     let runtime = runtime().context("cannot start the runtime")?;
-    let result = runtime.block_on(async {
+    runtime.block_on(async {
         let tasks = TaskGroup::root("command");
-        let result = command(&tasks).await;
+        command(tasks.clone()).await;
         tasks.stop(meridian_node::COMPONENT_STOP_TIMEOUT).await;
-        result
     });
     runtime.shutdown_timeout(THREAD_STOP_TIMEOUT);
-    result
+    Ok(())
 }
 
 /// Like [`block_on`], for a command that needs a valid configuration.

@@ -7,6 +7,7 @@ use std::{
     borrow::Cow,
     collections::BTreeMap,
     fmt,
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -25,6 +26,9 @@ use tracing::Instrument;
 
 /// Maximum time to wait for aborted tasks. Only a task that blocks its thread takes longer.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// All tasks have this one type, because Tokio's code for a task is compiled again for each type.
+type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A group of tasks. Clones refer to the same group.
 #[derive(Clone)]
@@ -185,7 +189,7 @@ impl TaskGroup {
         name: impl Into<Cow<'static, str>>,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.start(&name.into(), TaskKind::Transient, task);
+        self.start(&name.into(), TaskKind::Transient, Box::pin(task));
     }
 
     /// Starts a task that must run until the group's token is cancelled. Ending earlier is a [`Failure`].
@@ -194,15 +198,12 @@ impl TaskGroup {
         name: impl Into<Cow<'static, str>>,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.start(&name.into(), TaskKind::Permanent, task);
+        self.start(&name.into(), TaskKind::Permanent, Box::pin(task));
     }
 
     /// Starts a permanent task that needs no cleanup. It is dropped when the group's token is cancelled.
     pub fn spawn_until_stopped(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
-        let token = self.token();
-        self.start(name, TaskKind::Permanent, async move {
-            token.run_until_cancelled(task).await;
-        });
+        self.start_until_stopped(name, Box::pin(task));
     }
 
     /// Returns the number of running tasks in this group and its descendants.
@@ -247,7 +248,15 @@ impl TaskGroup {
         StopReport { aborted, stuck }
     }
 
-    fn start(&self, name: &str, kind: TaskKind, task: impl Future<Output = ()> + Send + 'static) {
+    fn start_until_stopped(&self, name: &str, task: BoxedTask) {
+        let token = self.token();
+        let until_stopped = async move {
+            token.run_until_cancelled(task).await;
+        };
+        self.start(name, TaskKind::Permanent, Box::pin(until_stopped));
+    }
+
+    fn start(&self, name: &str, kind: TaskKind, task: BoxedTask) {
         let path = format!("{}/{name}", self.group.path);
         if self
             .group
