@@ -1,23 +1,23 @@
 //! `meridian history` and `meridian undo`. The node does the work, and escapes all text that comes from clients.
 
-use std::{ffi::OsString, io::Write, os::unix::ffi::OsStrExt, time::Duration};
+use std::{ffi::OsString, io::Write, os::unix::ffi::OsStrExt};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use imara_diff::{Algorithm, BasicLineDiffPrinter, Diff, InternedInput, UnifiedDiffConfig};
 use meridian_admin::client::{self, AdminClient};
 use meridian_history::protocol::{
     Command, HistoryRequest, KeyChange, Line, Names, PATH, SHOWN_BYTES_MAX, Undo, Value,
 };
 use meridian_runtime::escape;
-use similar::TextDiff;
 
 use crate::{
     command::{Exit, is_json, report, show_note},
     protocols::{Flags, KeyNames},
 };
 
-/// After this long, a diff is no longer the shortest one.
-const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
+/// The number of unchanged lines that a diff shows before and after each change.
+const DIFF_CONTEXT_LINES: u32 = 2;
 
 #[derive(Args)]
 #[command(
@@ -402,16 +402,24 @@ fn describe(change: &KeyChange) -> String {
         text += &format!("\n  {}", parts.collect::<Vec<_>>().join(" "));
     }
     let [old, new] = [before, after].map(|value| value.as_ref().map(lines).unwrap_or_default());
-    let diff = TextDiff::configure()
-        .timeout(DIFF_TIMEOUT)
-        .diff_lines(&old, &new);
-    for (index, group) in diff.grouped_ops(2).iter().enumerate() {
-        text += if index > 0 { "\n    ..." } else { "" };
-        for line in group
-            .iter()
-            .flat_map(|operation| diff.iter_changes(operation))
-        {
-            text += &format!("\n  {} {}", line.tag(), line.value().trim_end_matches('\n'));
+    text + &diff(&old, &new)
+}
+
+/// Returns the changed lines and those around them, each after a line break. `...` stands for the lines in between.
+fn diff(old: &str, new: &str) -> String {
+    let input = InternedInput::new(old, new);
+    // This variant settles for a longer diff if the shortest one takes too long to find.
+    let diff = Diff::compute(Algorithm::Myers, &input);
+    let mut config = UnifiedDiffConfig::default();
+    config.context_len(DIFF_CONTEXT_LINES);
+    let printer = BasicLineDiffPrinter(&input.interner);
+    let unified = diff.unified_diff(&printer, config, &input).to_string();
+    let mut text = String::new();
+    // The first line is the header of the first hunk.
+    for line in unified.split_terminator('\n').skip(1) {
+        match line.split_at(1) {
+            ("@", _) => text += "\n    ...",
+            (sign, content) => text += &format!("\n  {sign} {content}"),
         }
     }
     text
