@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream, FuturesUnordered},
 };
 use meridian_home::Home;
+use meridian_macros::async_trait;
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataMap;

@@ -2,8 +2,8 @@
 
 use std::{ops::RangeInclusive, sync::Arc};
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
+use meridian_macros::async_trait;
 
 use meridian_keyspace::{Commit, KeyRange, Revision};
 use meridian_revlog::{

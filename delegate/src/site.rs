@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use meridian_macros::async_trait;
 use meridian_revlog::{Epoch, Position};
 use tokio::time::timeout;
 

@@ -35,8 +35,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use async_trait::async_trait;
 use meridian_delegate::route;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
 use meridian_site::{Origin, Outlook, Problem};

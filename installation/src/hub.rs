@@ -5,9 +5,9 @@ pub(crate) mod site;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use async_trait::async_trait;
 use meridian_home::{Durability, cluster::MemberInfo};
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::{Comparison, LostWrites, Outlook};
 

@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, future::select_ok, stream, stream::BoxStream};
 use meridian_delegate::{
@@ -23,6 +22,7 @@ use meridian_home::{
     authority::Authority,
     cluster::{AuthVersion, Users},
 };
+use meridian_macros::async_trait;
 use meridian_revlog::{Epoch, Log, Position, topology::KEY};
 use meridian_runtime::TaskGroup;
 use tokio::{

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_conf::Conf;
 use meridian_delegate::{PeerClient, SpoolError, SpoolOffset};
 use meridian_etcd_client::RemoteHome;
 use meridian_home::{Home, cluster::Cluster, durability::UngatedHome};
 use meridian_installation::LinkLayout;
+use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,

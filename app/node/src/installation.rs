@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use async_trait::async_trait;
 use meridian_frontend::login::operators_login;
 use meridian_installation::{
     Directory, Driver, Layout, LocalRecord, Record, RecordFollower, SiteHub, etcd::MemberOptions,
 };
+use meridian_macros::async_trait;
 use meridian_runtime::{TaskGroup, connect, dns};
 use meridian_site::Site;
 

@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use async_trait::async_trait;
 use meridian_conf::{Conf, Inherited, LoadError};
 use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
+use meridian_macros::async_trait;
 
 use crate::{NodeSpec, archive, audit, config, status::Components};
 

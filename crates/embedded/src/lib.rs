@@ -17,7 +17,6 @@ mod writer;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 pub use disk::MemoryDisk;
 use meridian_etcd_api::EtcdError;
 use meridian_home::{
@@ -25,6 +24,7 @@ use meridian_home::{
     Reply, ResponseHeader, StreamCall, WatchError,
 };
 use meridian_keyspace::{KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, lease::Leases};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tokio::sync::Semaphore;

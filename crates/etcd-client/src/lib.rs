@@ -24,13 +24,13 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use meridian_home::{
     Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
     StreamCall, WatchError, certificate_user,
     cluster::{AuthPolicy, Cluster, Credentials, PolicyRequest},
 };
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::{TaskGroup, connect};
 pub use version::Version;

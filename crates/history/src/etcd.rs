@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{
     CallError, EtcdError, WatchError,
     cluster::{Cluster, Guard, WriteOp, is_compacted},
 };
 use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision, txn::TXN_OPS_MAX};
+use meridian_macros::async_trait;
 use tokio::time::timeout;
 
 use crate::{

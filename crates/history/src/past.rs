@@ -1,7 +1,7 @@
 //! What is known about past revisions, and the traits of those who know it.
 
-use async_trait::async_trait;
 use meridian_keyspace::{Change, KeyRange, Record, Revision};
+use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
 //! What the clients of one protocol see in etcd's keys.
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision};
+use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
 use crate::past::PastError;

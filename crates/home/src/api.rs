@@ -1,8 +1,8 @@
 //! The [`Home`] trait and the types in its signatures.
 
-use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use meridian_keyspace::{Change, KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::LogError;
 use prost::Message;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use meridian_etcd_api::{
     Method, Service,
@@ -11,6 +10,7 @@ use meridian_etcd_api::{
     fields::header_revision,
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
+use meridian_macros::async_trait;
 use prost::Message;
 use tokio::time::Instant;
 

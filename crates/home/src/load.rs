@@ -631,7 +631,7 @@ mod tests {
         }
     }
 
-    #[async_trait::async_trait]
+    #[meridian_macros::async_trait]
     impl Home for SlowEtcd {
         fn describe(&self) -> HomeStatus {
             unreachable!()

@@ -2,7 +2,6 @@
 
 use std::{future::ready, sync::Arc};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_etcd_api::{
@@ -11,6 +10,7 @@ use meridian_etcd_api::{
     v3electionpb as election, v3lockpb as lock,
 };
 use meridian_keyspace::{KeyRange, KeyScope, KeySpan, Revision};
+use meridian_macros::async_trait;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 

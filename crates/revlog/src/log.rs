@@ -2,9 +2,9 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use meridian_keyspace::{Change, Commit, Fingerprint, KeyRange, Record, Revision};
+use meridian_macros::async_trait;
 
 use crate::Epoch;
 

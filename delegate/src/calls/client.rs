@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use meridian_home::{
@@ -19,6 +18,7 @@ use meridian_home::{
     cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::decode_changes;
 use meridian_runtime::{TaskGroup, Watermark};
 use parking_lot::Mutex;

@@ -6,9 +6,9 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{
     BatchReader, Commits, Decoder, Epoch, LogError, LogSnapshot, NearbyHistory, Position,
 };

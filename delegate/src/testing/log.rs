@@ -10,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{Call, CallError, Home, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
 use meridian_keyspace::{
     Commit, HistoryLimits, Keyspace, Record, Revision, SharedKeyspace, record::Fields,
 };
+use meridian_macros::async_trait;
 use meridian_revlog::{
     Batch, Commits, Encoder, EncoderConfig, Epoch, GroupId, Log, LogError, LogSnapshot, Position,
 };

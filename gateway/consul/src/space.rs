@@ -1,10 +1,10 @@
 //! The KV entries under the names that clients use, for history, undo and the status page.
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use meridian_history::{Edit, Error, Item, Ownership, Selection, Space, Written, write_guarded};
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
+use meridian_macros::async_trait;
 
 use crate::{
     catalog::Catalog,

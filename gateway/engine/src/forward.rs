@@ -4,7 +4,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     Call, CallClass, CallError, Floors, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
@@ -15,6 +14,7 @@ use meridian_home::{
     operations,
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
 use tokio::time::{Instant, timeout};

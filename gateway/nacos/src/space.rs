@@ -1,11 +1,11 @@
 //! The configs under their names, for history, undo and the status page.
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use meridian_catalog::model::to_json;
 use meridian_history::{Edit, Error, Item, Selection, Space, Written, write_guarded};
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{KeyRange, LeaseId, Record};
+use meridian_macros::async_trait;
 
 use crate::{
     configs::{Attributes, Config, known_type},

@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use meridian_history::{Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
+use meridian_macros::async_trait;
 
 use crate::{
     frontend::Frontend,

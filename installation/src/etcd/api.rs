@@ -3,9 +3,9 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::Result;
-use async_trait::async_trait;
 use meridian_home::cluster::{Credentials, MemberInfo};
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_runtime::address::HostPort;
 
 use super::config::{Access, Launch, split_name};

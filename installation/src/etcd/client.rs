@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use async_trait::async_trait;
 use meridian_etcd_api::{
     Method,
     etcdserverpb::{
@@ -16,6 +15,7 @@ use meridian_home::{
     CallError,
     cluster::{BuiltinUser, Cluster, Credentials, MemberInfo, Users},
 };
+use meridian_macros::async_trait;
 use meridian_runtime::{TaskGroup, address::HostPort};
 use tokio::time::timeout;
 use tokio_util::sync::DropGuard;

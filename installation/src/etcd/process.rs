@@ -16,8 +16,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use async_trait::async_trait;
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_runtime::{TaskGroup, address::HostPort};
 use meridian_site::disturbs_etcd;
 use meridian_standby::bootstrap::{ETCD_MINOR_MAX, Tool, bundled_program, database_revision};

@@ -3,9 +3,9 @@
 use std::{future::pending, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use async_trait::async_trait;
 use meridian_home::cluster::{Credentials, MemberInfo};
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_runtime::address::HostPort;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};

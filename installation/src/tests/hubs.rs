@@ -8,9 +8,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use async_trait::async_trait;
 use meridian_home::{Durability, cluster::MemberInfo};
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::{Comparison, Divergence, LostWrites, Outlook};
 use tokio::time::{Instant, sleep};

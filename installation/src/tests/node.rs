@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use anyhow::{Result, bail};
-use async_trait::async_trait;
 use meridian_conf::Inherited;
+use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
 use tokio::{
     sync::oneshot,

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use async_trait::async_trait;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use meridian_history::{Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
+use meridian_macros::async_trait;
 
 use crate::{
     catalog::{Archive, Link, Run, windows},

@@ -25,7 +25,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use meridian_delegate::Host;
 use meridian_etcd_api::etcdserverpb::{
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -40,6 +39,7 @@ use meridian_home::{
     cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::Position;
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;

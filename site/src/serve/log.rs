@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use meridian_home::{
     CallClass,
@@ -10,6 +9,7 @@ use meridian_home::{
     authority::{Authority, HubState},
 };
 use meridian_keyspace::{Fingerprint, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::time::Instant;
 

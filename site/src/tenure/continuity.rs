@@ -227,7 +227,7 @@ pub(crate) struct ChecksumLog {
     pub(crate) cx: Weak<Context>,
 }
 
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 impl Log for ChecksumLog {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         self.log.snapshot().await

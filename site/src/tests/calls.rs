@@ -426,7 +426,7 @@ fn tokens_on_which_etcd_would_block_are_rejected_and_delay_no_switchover() {
 /// Claims to have stored everything that the home has.
 struct Liar(Weak<World>, Epoch);
 
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 impl SiteService for Liar {
     fn observe_epoch(&self, _: Epoch) {}
 

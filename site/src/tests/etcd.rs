@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
@@ -25,6 +24,7 @@ use meridian_home::{
     cluster::{Cluster, RangeRead, is_compacted, is_future_revision},
 };
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::{TaskGroup, simulation::Process};
 use parking_lot::Mutex;

@@ -13,12 +13,12 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use meridian_home::{
     Call, CallError, Home, Outcome, ReadIndex, Replies, Reply, ResponseHeader, StreamCall,
     authority::{Deadline, HubState},
     cluster::UserCache,
 };
+use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{

@@ -15,6 +15,7 @@ const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "test-features", "fuzz", "b
 const COMPONENTS: &[(&str, &str)] = &[
     ("conf", "runtime"),
     ("keyspace", ""),
+    ("macros", ""),
     ("runtime", ""),
     ("testkit", ""),
     // It checks the prerequisites of the tests before anything large is compiled.
@@ -66,6 +67,8 @@ const COMPONENTS: &[(&str, &str)] = &[
 
 /// Third-party crates and the only components that may use them.
 const RESTRICTED: &[(&str, &str)] = &[
+    // It makes the compiler slow, so it serves only the traits of `object_store`. See `crates/macros`.
+    ("async-trait", "archive"),
     ("quinn", "delegate"),
     ("quinn-proto", "delegate"),
     ("quinn-udp", "delegate tests"),
@@ -127,6 +130,7 @@ fn may_depend(component: &str, dependency: &str) -> bool {
         Some(names.split(' ').any(|listed| listed == name))
     };
     match dependency.strip_prefix("meridian-") {
+        Some("macros") => true,
         Some(ours) => lists(COMPONENTS, component, ours).unwrap_or(TOP_LEVEL.contains(&component)),
         None => lists(RESTRICTED, dependency, component).unwrap_or(true),
     }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use meridian_engine::Engine;
 use meridian_history::{Author, NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
 use meridian_home::StampRequest;
 use meridian_keyspace::{
     Change, KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
+use meridian_macros::async_trait;
 use tokio::task::yield_now;
 
 /// How many revisions are taken from the replica while it is locked.

@@ -1,10 +1,10 @@
 //! The catalog's service instances, under their names.
 
-use async_trait::async_trait;
 use meridian_catalog::{keys::path, model::ServiceRecord};
 use meridian_history::{Edit, Error, Item, Selection, Space, Written};
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{KeyRange, Record};
+use meridian_macros::async_trait;
 
 const AGENTS_REGISTER: &str = "a service is restored by registering it again";
 

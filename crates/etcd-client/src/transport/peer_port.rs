@@ -71,7 +71,7 @@ impl std::fmt::Display for PeerPort {
     }
 }
 
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 impl RaftPort for PeerPort {
     async fn propose(
         &self,

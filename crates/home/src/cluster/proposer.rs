@@ -15,7 +15,7 @@ use super::{Cluster, Step, write};
 use crate::{CallError, ResponseHeader};
 
 /// One member's peer port. Displays as its URL.
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 pub trait RaftPort: std::fmt::Display + Send + Sync {
     /// Proposes entries in order. Not cancel-safe: a dropped call may have delivered them.
     ///

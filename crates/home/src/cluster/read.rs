@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_etcd_api::{
     EtcdError, Method,
@@ -10,6 +9,7 @@ use meridian_etcd_api::{
     mvccpb::KeyValue,
 };
 use meridian_keyspace::{Commit, KeyRange, KeySpan, LeaseId, Record, Revision, record::Fields};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::time::timeout;
 use tonic::Code;

@@ -5,7 +5,6 @@ use std::sync::{
     atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering},
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
@@ -13,6 +12,7 @@ use meridian_home::{
     ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};

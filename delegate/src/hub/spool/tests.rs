@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{EtcdError, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
+use meridian_macros::async_trait;
 use prost::Message;
 use tokio::time::timeout;
 

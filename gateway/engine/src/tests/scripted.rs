@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, RangeProgress,
@@ -20,6 +19,7 @@ use meridian_keyspace::{
     Change, Commit, HistoryLimits, KeyRange, Keyspace, Record, Revision, SharedKeyspace,
     record::Fields,
 };
+use meridian_macros::async_trait;
 use meridian_revlog::{
     Commits, Epoch, Log, LogError, LogSnapshot,
     topology::{KEY, Topology},

@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{StreamExt, stream};
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
@@ -24,6 +23,7 @@ use meridian_home::{
     cluster::{AuthPolicy, PolicyRequest, PolicyUser},
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::{TaskGroup, accept};
 use prost::Message;

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use async_trait::async_trait;
 use futures_util::future::join_all;
+use meridian_macros::async_trait;
 use meridian_site::Origin;
 use tokio::time::Instant;
 

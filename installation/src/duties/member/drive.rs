@@ -3,9 +3,9 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use async_trait::async_trait;
 use futures_util::future::{OptionFuture, join_all};
 use meridian_home::cluster::MemberInfo;
+use meridian_macros::async_trait;
 use meridian_runtime::address::HostPort;
 use meridian_site::Origin as ProblemOrigin;
 use tokio::{sync::watch, time::Instant};

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use async_trait::async_trait;
+use meridian_macros::async_trait;
 use meridian_site::{Comparison, Origin};
 use tokio::{
     sync::{oneshot, watch},

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Result, bail};
-use async_trait::async_trait;
 use futures_util::future::join_all;
+use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
 use meridian_site::{Origin, Problem};
 use tokio::{

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::{Result, bail, ensure};
-use async_trait::async_trait;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_conf::Inherited;
+use meridian_macros::async_trait;
 use meridian_runtime::unix_ms;
 use tokio::sync::Mutex;
 

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use async_trait::async_trait;
 use meridian_home::Durability;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::Origin;
 use tokio::{

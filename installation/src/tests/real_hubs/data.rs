@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_home::{
@@ -17,6 +16,7 @@ use meridian_home::{
     WatchError,
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::{TaskGroup, simulation::Process};
 use tokio::time::{Instant, sleep, timeout};

@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use async_trait::async_trait;
 use meridian_delegate::{
     Congestion, HubConfig, LinkConfig, NodeConfig, PeerClient, link::WINDOW_BYTES,
 };
@@ -18,6 +17,7 @@ use meridian_home::{
     durability::UngatedHome,
 };
 use meridian_keyspace::Revision;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, tls::reload_file};
 use meridian_site::{

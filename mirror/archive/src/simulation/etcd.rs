@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_etcd_api::{Method, etcdserverpb::AuthStatusResponse};
@@ -12,6 +11,7 @@ use meridian_home::{
     cluster::{AuthVersion, Cluster, Users, WriteOp},
 };
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{
     Commits, Epoch, Log, LogError, LogSnapshot, Position,
     topology::{self, Topology},

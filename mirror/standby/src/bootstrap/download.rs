@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
 use meridian_home::{CallError, cluster::Cluster};
+use meridian_macros::async_trait;
 use tokio::{sync::mpsc, time::timeout};
 
 use super::{

@@ -329,7 +329,7 @@ const MOVED: VirtualCluster = VirtualCluster {
     epoch: meridian_revlog::Epoch::FIRST,
 };
 
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 impl Home for Moved {
     fn describe(&self) -> meridian_home::HomeStatus {
         self.0.describe()
@@ -382,7 +382,7 @@ impl FlakySource {
     }
 }
 
-#[async_trait::async_trait]
+#[meridian_macros::async_trait]
 impl SnapshotSource for FlakySource {
     async fn open(&self, resume: Option<ResumePoint>) -> Result<Download, DownloadError> {
         let mut served = self.served.lock();

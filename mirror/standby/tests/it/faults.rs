@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use meridian_home::{
     Call, CallError, Home, HomeStatus, Method, Outcome, ReadIndex, Replies, Reply, ResponseHeader,
     StreamCall, cluster::Cluster,
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use parking_lot::Mutex;
 use tokio::{
     io::copy,

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt};
 use meridian_home::{
     Call, CallError, EtcdError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply,
@@ -11,6 +10,7 @@ use meridian_home::{
     operations,
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
 use tokio::{sync::oneshot, time::timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_home::cluster::{Cluster, WriteOp};
 use meridian_keyspace::{Commit, Revision};
+use meridian_macros::async_trait;
 use meridian_revlog::{
     Commits, Epoch, Log, LogError, LogSnapshot,
     topology::{KEY, Phase, Topology},
