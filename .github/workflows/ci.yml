@@ -49,7 +49,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - *checkout
-      - run: cargo xtask check-macos
+      - run: cargo xtask lint macos
 
   # The build runs the code of dependencies, so it has no right to sign or to publish.
   dist:

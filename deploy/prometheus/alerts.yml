@@ -1,5 +1,5 @@
 # Alert rules for Meridian. docs/monitoring.md explains how to install them.
-# `cargo xtask alerts` causes the fault behind each one, and checks that it fires.
+# `cargo xtask suite alerts` causes the fault behind each one, and checks that it fires.
 groups:
   - name: meridian-machines
     rules:

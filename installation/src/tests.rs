@@ -14,7 +14,7 @@
 //! - `real_hubs` has a few runs without that model.
 //! - `planted` proves that these find bugs.
 //!
-//! By default they run a sample. `cargo xtask test-all` runs every case, and `installation-sim` adds many seeds.
+//! By default they run a sample. `cargo xtask test-all` runs every case, and `cargo xtask sim installation` adds many seeds.
 
 mod access;
 mod crashes;

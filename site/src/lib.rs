@@ -9,7 +9,7 @@
 //! observes etcd and the other sites. A move passes `checks` before the driver starts it. `takeover` has the checks of a
 //! standby, which `status` reports too.
 //!
-//! The modules are layers, which `cargo xtask tidy` checks. From the bottom: `role` decides, `serve` enforces the
+//! The modules are layers, which `cargo xtask lint tidy` checks. From the bottom: `role` decides, `serve` enforces the
 //! result, `tenure` holds what an elected hub observes, `moves` changes the home, and `control` runs them all.
 //!
 //! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled

@@ -1,4 +1,4 @@
-// The status page in Chromium, against real processes. Run it with `cargo xtask browser`.
+// The status page in Chromium, against real processes. Run it with `cargo xtask suite browser`.
 //
 // The tests share one installation and run in order.
 

@@ -1,4 +1,4 @@
-//! Regions that lose the home. `cargo xtask consul-cut` runs the campaign at full size.
+//! Regions that lose the home. `cargo xtask campaign consul-cut` runs the campaign at full size.
 
 use std::{
     net::SocketAddr,

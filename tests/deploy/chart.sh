@@ -1,5 +1,5 @@
 # Runs docs/kubernetes.md in three Kubernetes clusters, with helm and kubectl, while clients write.
-# `cargo xtask chart` sets MERIDIAN_BIN. `cargo xtask test-dist` tests the released chart and image instead.
+# `cargo xtask suite chart` sets MERIDIAN_BIN. `cargo xtask test-dist` tests the released chart and image instead.
 source tests/deploy/lib.sh
 source tests/deploy/cluster/lib.sh
 source tests/deploy/chart/lib.sh

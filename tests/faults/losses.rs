@@ -1,4 +1,4 @@
-//! `cargo xtask losses`: installations of six shapes lose every subset of their machines for good, and remove every
+//! `cargo xtask campaign losses`: installations of six shapes lose every subset of their machines for good, and remove every
 //! subset with `meridian leave`. The verdict must agree with the prediction of [`cases`], and its advice must work.
 //!
 //! `MERIDIAN_CASES` selects cases, and `MERIDIAN_JOBS` sets how many installations run at once.
@@ -26,7 +26,7 @@ struct Fixture {
 }
 
 #[tokio::test]
-#[ignore = "run `cargo xtask losses`"]
+#[ignore = "run `cargo xtask campaign losses`"]
 async fn every_loss_ends_as_predicted() -> Result<()> {
     let cases = select(&env::var("MERIDIAN_CASES").unwrap_or_default())?;
     println!("{} cases", cases.len());

@@ -5,7 +5,7 @@
 //! disconnects them at random.
 //!
 //! `MERIDIAN_SEED` sets the seed. `MERIDIAN_MINUTES` and `MERIDIAN_FAULTS` set the length. `MERIDIAN_RTT_MS`
-//! and `MERIDIAN_LOSS` (percent) configure the WAN. Use `cargo xtask relay-faults` for long runs.
+//! and `MERIDIAN_LOSS` (percent) configure the WAN. Use `cargo xtask campaign relay-faults` for long runs.
 //!
 //! [`sites`] has the campaign in which the home fails over.
 #![allow(clippy::print_stdout, reason = "tests report progress")]

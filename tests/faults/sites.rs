@@ -1,4 +1,4 @@
-//! `cargo xtask faults`: an installation from `init` and `join` stays consistent, works while faults last, and protects
+//! `cargo xtask campaign faults`: an installation from `init` and `join` stays consistent, works while faults last, and protects
 //! itself again after them.
 //!
 //! `docs/testing.md` describes the rounds and the checks.
@@ -70,7 +70,7 @@ const REQUIRED: [&str; 13] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a release build: run `cargo xtask faults`"]
+#[ignore = "needs a release build: run `cargo xtask campaign faults`"]
 async fn installation_survives_every_fault() -> Result<()> {
     const NAME: &str = "sites::installation_survives_every_fault";
     let _exclusive = crate::EXCLUSIVE.lock().await;

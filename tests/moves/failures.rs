@@ -1,4 +1,4 @@
-//! The scenarios behind `docs/failures.md`; `cargo xtask failures` runs them all.
+//! The scenarios behind `docs/failures.md`; `cargo xtask campaign failures` runs them all.
 //!
 //! Each scenario gets its own installation and a light load. It fails if the status does not report what the
 //! scenario expects, if the installation does not recover, if a gateway or the standby then differs from the home,

@@ -1,4 +1,4 @@
-//! A Kubernetes control plane whose home is killed again and again. `cargo xtask kubernetes` runs it.
+//! A Kubernetes control plane whose home is killed again and again. `cargo xtask suite kubernetes` runs it.
 //!
 //! An API server runs in each of the first two regions. The controller manager uses one and the scheduler the
 //! other. All keep their default timeouts.
@@ -349,7 +349,7 @@ async fn write_constantly(api: Api, region: usize, writes: &Mutex<Vec<Write>>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Kubernetes; run `cargo xtask kubernetes`"]
+#[ignore = "needs Kubernetes; run `cargo xtask suite kubernetes`"]
 async fn control_plane_does_not_notice_failovers() -> Result<()> {
     let mut sites = Installation::start(&Plan::three_sites()?.managed().with_defaults()).await?;
     let result = run(&mut sites).await;

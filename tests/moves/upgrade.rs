@@ -22,7 +22,7 @@ use meridian_tests::{
 use crate::{all_permits, load::Writer, start_watchers, switchover::check_history};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the previous release: cargo xtask test-upgrade"]
+#[ignore = "needs the previous release: cargo xtask suite upgrade"]
 async fn upgrade_loses_no_write() -> Result<()> {
     let old = gateway::binary();
     let new = PathBuf::from(env::var("MERIDIAN_UPGRADE_BIN").context("MERIDIAN_UPGRADE_BIN")?);

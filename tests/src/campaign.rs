@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The default seed is fixed, so that CI runs are comparable. `cargo xtask soak` tries other seeds.
+/// The default seed is fixed, so that CI runs are comparable. `cargo xtask campaign soak` tries other seeds.
 pub const SEED: u64 = 20_261_121;
 
 #[derive(Clone, Copy, Debug)]

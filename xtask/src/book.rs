@@ -1,4 +1,4 @@
-//! `cargo xtask book`: builds the docs, and checks their links.
+//! `cargo xtask lint book`: builds the docs, and checks their links.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `cargo xtask browser`: tests the status page in Chromium, with `tests/browser`.
+//! `cargo xtask suite browser`: tests the status page in Chromium, with `tests/browser`.
 
 use anyhow::{Context, Result};
 

@@ -1,34 +1,31 @@
-//! Long test campaigns. `cargo xtask test-release` runs the same tests, but only briefly. The tests read their
-//! settings from the environment.
+//! `cargo xtask campaign NAME`: long tests with real processes. A campaign is a test that reads its settings from the
+//! environment, and `cargo xtask test-all` runs most of them briefly.
 
 use std::{
     path::PathBuf,
-    process::Command,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use clap::Parser;
 
 use crate::{
     build,
-    nextest::Nextest,
+    long_test::{Binary, LongTest},
     process::{self, OnTimeout},
-    setup::{self, Tests},
-    stages,
     workspace::Workspace,
 };
 
-/// Time allowed beyond a round's length for starting clusters and checking results.
+/// Time allowed beyond a run's length for starting clusters and checking results.
 const GRACE_MINUTES: u64 = 20;
 
-#[derive(Debug, clap::Subcommand)]
+/// Each campaign lists the options that it uses, so that any other option is refused.
+#[derive(Debug, Parser)]
 pub(crate) enum Campaign {
-    /// Run the differential and linearizability tests with many seeds.
-    Soak(Options),
     /// Inject faults into an installation from `init` and `join`, and check its safety and its progress.
     Faults {
         #[command(flatten)]
-        options: Options,
+        length: Length,
         /// The sites' `move.durability`. Use `home` to check that the campaign detects lost writes.
         #[arg(long, default_value = "standby", value_parser = ["standby", "home"])]
         durability: String,
@@ -42,87 +39,26 @@ pub(crate) enum Campaign {
         workload: Workload,
     },
     /// Destroy the installation of `faults` under load, restore it from an S3 server, and print the times.
-    Restore {
-        #[command(flatten)]
-        workload: Workload,
-    },
-    /// Restart, kill and wipe every machine of the fault campaign's installation in turn. Needs root.
-    Machines {
-        #[command(flatten)]
-        workload: Workload,
-    },
+    Restore(Workload),
+    /// Restart, kill and wipe every machine of the installation of `faults` in turn. Needs root.
+    Machines(Workload),
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),
     /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
     MirrorFaults(Options),
     /// Mirror the largest and oddest revisions that etcd accepts, and compare the clusters.
-    MirrorLimits(Options),
+    MirrorLimits(Length),
     /// Move the home between regions while killing processes.
     Moves(Options),
-    /// Archive three sites to an S3 server during faults and lossy failovers, then restore 50 random revisions.
-    Archive(Options),
-    /// Run ZooKeeper locks, elections, queues and barriers while gateways fail and the home moves.
-    Recipes(Options),
-    /// Run the deterministic simulation of hubs and delegates.
-    Sim {
-        /// Number of seeds.
-        #[arg(long, default_value_t = 2000)]
-        seeds: u64,
-        /// First seed.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-    },
-    /// Run whole sites with seeded faults on virtual time.
-    FailoverSim {
-        /// Number of seeds.
-        #[arg(long, default_value_t = 200)]
-        seeds: u64,
-        /// First seed.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// Plant one of the bugs of site/src/tests/planted.rs, to see which seeds find it.
-        #[arg(long)]
-        bug: Option<String>,
-    },
-    /// Crash an installation at every step, lose every subset of its machines, and inject seeded faults, on virtual time.
-    InstallationSim {
-        /// Number of seeds.
-        #[arg(long, default_value_t = 200)]
-        seeds: u64,
-        /// First seed.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-    },
-    /// Run archivers and restores with seeded faults, and three weeks of retention, on virtual time.
-    ArchiveSim {
-        /// Number of seeds.
-        #[arg(long, default_value_t = 1000)]
-        seeds: u64,
-        /// First seed.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-    },
     /// Run the scenarios of docs/failures.md and print the observations.
     Failures {
-        /// Run only scenarios whose name contains one of these words.
-        names: Vec<String>,
+        /// Run only the scenarios whose name contains one of these words.
+        cases: Vec<String>,
         /// Number of scenarios to run in parallel.
         #[arg(long, default_value_t = 4)]
         jobs: usize,
-    },
-    /// Trigger each alert rule with a real fault, and run the dashboard's queries. Needs prometheus and promtool in PATH.
-    Alerts,
-    /// Kill the home under a Kubernetes control plane, and print the time line. Installs Kubernetes with micromamba.
-    Kubernetes {
-        /// Number of Events to create first. Each is a key with a lease.
-        #[arg(long, default_value_t = 50_000)]
-        events: u32,
-        /// How often to kill the home.
-        #[arg(long, default_value_t = 5)]
-        kills: u32,
-        /// The `meridian` to test, such as a release build. Defaults to the debug build.
-        #[arg(long)]
-        binary: Option<PathBuf>,
+        #[command(flatten)]
+        binary: Binary,
     },
     /// Lose and remove every subset of an installation's machines, and follow the verdict's advice.
     Losses {
@@ -131,81 +67,92 @@ pub(crate) enum Campaign {
         /// Number of installations to run in parallel.
         #[arg(long, default_value_t = 2)]
         jobs: usize,
-        /// The `meridian` to test, such as a release build. Defaults to the debug build.
-        #[arg(long)]
-        binary: Option<PathBuf>,
+        #[command(flatten)]
+        binary: Binary,
     },
+    /// Archive two sites to an S3 server during faults and lossy failovers, then restore 50 random revisions.
+    Archive(Options),
+    /// Run ZooKeeper locks, elections, queues and barriers while gateways fail and the home moves.
+    Recipes(Options),
     /// Cut and split three regions of five gateways while 1,000 Consul service instances come and go.
     ConsulCut(Options),
+    /// Run the differential and linearizability tests with many seeds.
+    Soak(Options),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    length: Length,
+    #[command(flatten)]
+    binary: Binary,
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(crate) struct Options {
-    /// How long to run. The last round always runs to its end.
+pub(crate) struct Length {
+    /// How long to run. The last round always runs to its end. Without this option, the campaign runs once, briefly.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    pub(crate) minutes: u64,
-    /// First seed. Each round uses the next one.
-    #[arg(long)]
-    pub(crate) seed: u64,
+    minutes: Option<u64>,
+    /// First seed. A campaign that starts its processes again uses the next seed each time.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Workload {
     /// Number of keys. Half of them have a lease.
     #[arg(long, default_value_t = 200_000)]
-    pub(crate) keys: u32,
+    keys: u32,
     /// Number of leases of 10 s that are being renewed. Two cores cannot carry 5,000.
     #[arg(long, default_value_t = 500)]
-    pub(crate) sessions: u32,
+    sessions: u32,
     /// The `meridian` to test. Defaults to a new release build.
     #[arg(long)]
-    pub(crate) binary: Option<PathBuf>,
+    binary: Option<PathBuf>,
 }
 
-// Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
-const SOAK: &str = "--workspace --test differential --test histories";
-const FAULTS: &str = "--workspace --test faults sites::installation";
-const RESTORE: &str = "--workspace --test faults sites::restore";
-const MACHINES: &str = "--workspace --test faults sites::machines";
-const RELAY_FAULTS: &str = "--workspace --test faults faults_leave_every_replica";
-const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
-const MIRROR_LIMITS: &str = "--workspace --test it parity::limits::largest_revisions";
-const MOVES: &str = "--workspace --test moves killing_any_process";
-const ARCHIVE: &str = "--workspace --test moves archive::bucket";
-const ALERTS: &str = "--workspace --test moves monitoring::alerts";
-const KUBERNETES: &str = "--workspace --test moves kubernetes::";
-const LOSSES: &str = "--workspace --test faults losses::";
-const RECIPES: &str = "--workspace --test zookeeper recipes_never";
-const FAILURES: &str = "--workspace --test moves failures::scenarios";
-const CONSUL_CUT: &str = "--workspace --test consul instances_through_cuts";
+// The arguments of `cargo test` that select each campaign.
+const FAULTS: &str = "--test faults sites::installation";
+const RESTORE: &str = "--test faults sites::restore";
+const MACHINES: &str = "--test faults sites::machines";
+const RELAY_FAULTS: &str = "--test faults faults_leave_every_replica";
+const MIRROR_FAULTS: &str = "--test mirror standby_matches_the_home_after_all_faults";
+const MIRROR_LIMITS: &str = "--test it parity::limits::largest_revisions";
+const MOVES: &str = "--test moves killing_any_process";
+const FAILURES: &str = "--test moves failures::scenarios";
+const LOSSES: &str = "--test faults losses::";
+const ARCHIVE: &str = "--test moves archive::bucket";
+const RECIPES: &str = "--test zookeeper recipes_never";
+const CONSUL_CUT: &str = "--test consul instances_through_cuts";
+const SOAK: &str = "--test differential --test histories";
 
-// Filtersets of nextest, which can select the unit tests of one package without changing the features.
-const INSTALLATION_SIM: &str = "package(meridian-installation)";
-const ARCHIVE_SIM: &str = "package(meridian-archive) & test(simulation::)";
-const FAILOVER_SIM: &str = "package(meridian-site) & test(seeded_)";
-const SIM: &str = "package(meridian-delegate) & test(every_seed)";
+/// Runs the campaign that `cargo xtask campaign ARGUMENTS` would run.
+pub(crate) fn run_with(workspace: &Workspace, arguments: &str) -> Result<()> {
+    parse(arguments)?.run(workspace)
+}
+
+fn parse(arguments: &str) -> Result<Campaign, clap::Error> {
+    Campaign::try_parse_from(["campaign"].into_iter().chain(arguments.split(' ')))
+}
 
 impl Campaign {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
-        build::run(workspace)?;
-        let once =
-            |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
         match self {
-            Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
             Self::Faults {
-                options: Options { minutes, seed },
+                length,
                 durability,
                 three_sites,
                 balancers,
                 workload,
             } => {
                 let settings = format!(
-                    "SEED={seed} MINUTES={minutes} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers}"
+                    "{} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers}",
+                    length.settings()
                 );
                 workload.run(workspace, FAULTS, &settings)
             }
-            Self::Restore { workload } => workload.run(workspace, RESTORE, ""),
-            Self::Machines { workload } => workload.run(workspace, MACHINES, ""),
+            Self::Restore(workload) => workload.run(workspace, RESTORE, ""),
+            Self::Machines(workload) => workload.run(workspace, MACHINES, ""),
             Self::RelayFaults(options) => {
                 let networks = [
                     "RTT_MS=80 LOSS=0",
@@ -216,12 +163,12 @@ impl Campaign {
                 options.repeat(workspace, RELAY_FAULTS, 10, &networks)
             }
             Self::MirrorFaults(options) => {
-                // `ETCD` is a version prefix: rounds alternate between the newest etcd and 3.4.
+                // `ETCD` is a version prefix: runs alternate between the newest etcd and 3.4.
                 options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."])
             }
-            Self::MirrorLimits(options) => {
-                let limits = ["REQUEST_BYTES=1577000", "REQUEST_BYTES=100000"];
-                options.repeat(workspace, MIRROR_LIMITS, 1, &limits)
+            Self::MirrorLimits(length) => {
+                let test = LongTest::build(workspace, MIRROR_LIMITS, Binary::default())?;
+                length.repeat(&test, 1, &["REQUEST_BYTES=1577000", "REQUEST_BYTES=100000"])
             }
             Self::Moves(options) => {
                 let sites = [
@@ -231,50 +178,13 @@ impl Campaign {
                 ];
                 options.repeat(workspace, MOVES, 10, &sites)
             }
-            Self::Archive(options) => options.repeat(workspace, ARCHIVE, 10, &[""]),
-            Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
-            Self::Sim { seeds, seed } => {
-                simulate(workspace, SIM, &format!("SEEDS={seeds} SEED={seed}"))
-            }
-            // A killed node's memory is not freed, so each batch gets a new process.
-            Self::FailoverSim { seeds, seed, bug } => (0..seeds).step_by(50).try_for_each(|done| {
-                let bug = bug
-                    .iter()
-                    .map(|bug| format!("BUG={bug}"))
-                    .collect::<String>();
-                simulate(
-                    workspace,
-                    FAILOVER_SIM,
-                    &format!(
-                        "SEEDS={} SEED={} {bug}",
-                        (seeds - done).min(50),
-                        seed + done
-                    ),
-                )
-            }),
-            Self::InstallationSim { seeds, seed } => simulate(
-                workspace,
-                INSTALLATION_SIM,
-                &format!("EVERY_CASE=1 SEEDS={seeds} SEED={seed}"),
-            ),
-            Self::ArchiveSim { seeds, seed } => simulate(
-                workspace,
-                ARCHIVE_SIM,
-                &format!("SEEDS={seeds} SEED={seed} RETENTION_S=604800"),
-            ),
-            Self::Failures { names, jobs } => once(
-                FAILURES,
-                format!("SCENARIOS={} JOBS={jobs}", names.join(",")),
-            ),
-            Self::Alerts => process::run(command(workspace, ALERTS, "")?.arg("--ignored")),
-            Self::Kubernetes {
-                events,
-                kills,
+            Self::Failures {
+                cases,
+                jobs,
                 binary,
             } => {
-                setup::kubernetes(workspace)?;
-                let settings = format!("EVENTS={events} KILLS={kills}");
-                run_ignored(command(workspace, KUBERNETES, &settings)?, binary)
+                let settings = format!("SCENARIOS={} JOBS={jobs}", cases.join(","));
+                LongTest::build(workspace, FAILURES, binary)?.run(&settings)
             }
             Self::Losses {
                 cases,
@@ -282,51 +192,71 @@ impl Campaign {
                 binary,
             } => {
                 let settings = format!("CASES={} JOBS={jobs}", cases.join(","));
-                run_ignored(command(workspace, LOSSES, &settings)?, binary)
+                LongTest::build(workspace, LOSSES, binary)?.run(&settings)
             }
-            Self::ConsulCut(Options { minutes, seed }) => {
-                once(CONSUL_CUT, format!("SEED={seed} MINUTES={minutes}"))
+            Self::Archive(options) => options.repeat(workspace, ARCHIVE, 10, &[""]),
+            Self::Recipes(options) => options.repeat(workspace, RECIPES, 2, &[""]),
+            Self::ConsulCut(Options { length, binary }) => {
+                LongTest::build(workspace, CONSUL_CUT, binary)?.run(&length.settings())
             }
+            Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
         }
     }
 }
 
 impl Workload {
-    fn run(self, workspace: &Workspace, tests: &str, settings: &str) -> Result<()> {
+    fn run(self, workspace: &Workspace, selection: &str, settings: &str) -> Result<()> {
         let binary = match self.binary {
             Some(binary) => binary,
             None => build::optimized(workspace, "release", "meridian")?,
         };
         let settings = format!("{settings} KEYS={} SESSIONS={}", self.keys, self.sessions);
-        run_ignored(command(workspace, tests, &settings)?, Some(binary))
+        LongTest::build(workspace, selection, binary.into())?.run(&settings)
     }
 }
 
 impl Options {
-    /// Runs rounds of at most `round_minutes`, cycling through `variants`, until one fails or time is up.
     fn repeat(
         self,
         workspace: &Workspace,
-        tests: &str,
-        round_minutes: u64,
+        selection: &str,
+        run_minutes: u64,
         variants: &[&str],
     ) -> Result<()> {
-        let end = Instant::now() + Duration::from_mins(self.minutes);
-        for (round, variant) in (0..).zip(variants.iter().cycle()) {
+        let test = LongTest::build(workspace, selection, self.binary)?;
+        self.length.repeat(&test, run_minutes, variants)
+    }
+}
+
+impl Length {
+    fn settings(self) -> String {
+        match self.minutes {
+            Some(minutes) => format!("SEED={} MINUTES={minutes}", self.seed),
+            None => format!("SEED={}", self.seed),
+        }
+    }
+
+    /// Runs `test` for at most `run_minutes` at a time, cycling through `variants`, until a run fails or time is up.
+    fn repeat(self, test: &LongTest<'_>, run_minutes: u64, variants: &[&str]) -> Result<()> {
+        let Some(minutes) = self.minutes else {
+            return test.run(&self.settings());
+        };
+        let end = Instant::now() + Duration::from_mins(minutes);
+        for (run, variant) in (0..).zip(variants.iter().cycle()) {
             let minutes_left = end
                 .saturating_duration_since(Instant::now())
                 .as_secs()
                 .div_ceil(60);
             if minutes_left == 0 {
-                println!("{round} rounds passed, starting at seed {}", self.seed);
+                println!("{run} runs passed, starting at seed {}", self.seed);
                 break;
             }
-            let seed = self.seed.wrapping_add(round);
-            let minutes = minutes_left.min(round_minutes);
+            let seed = self.seed.wrapping_add(run);
+            let minutes = minutes_left.min(run_minutes);
             let settings = format!("SEED={seed} MINUTES={minutes} {variant}");
             println!("{minutes_left} minutes left: {settings}");
             let timeout = Duration::from_mins(minutes + GRACE_MINUTES);
-            let mut command = command(workspace, tests, &settings)?;
+            let mut command = test.command(&settings);
             process::run_within(&mut command, timeout, OnTimeout::LeaveRunning)
                 .with_context(|| format!("seed {seed} failed"))?;
         }
@@ -334,49 +264,23 @@ impl Options {
     }
 }
 
-/// Runs the ignored tests of `command`, with `binary` in place of the debug build.
-fn run_ignored(mut command: Command, binary: Option<PathBuf>) -> Result<()> {
-    if let Some(binary) = binary {
-        command.env(build::BINARY_VARIABLE, std::path::absolute(binary)?);
+#[cfg(test)]
+mod tests {
+    use clap::error::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_campaign_refuses_the_options_that_it_does_not_use() {
+        parse("faults --minutes 1 --durability home").unwrap();
+        for arguments in [
+            "moves --durability home",
+            "losses --minutes 1",
+            "restore --seed 1",
+            "mirror-limits --binary meridian",
+        ] {
+            let error = parse(arguments).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::UnknownArgument, "{arguments}");
+        }
     }
-    process::run(command.arg("--ignored"))
-}
-
-/// Runs unit tests without a time limit.
-fn simulate(workspace: &Workspace, filterset: &str, settings: &str) -> Result<()> {
-    stages::report(workspace, Tests::Unit, |skipped| {
-        setup::install(workspace, Tests::Unit)?;
-        let tests = Nextest::prepare(workspace, skipped)?;
-        let mut command = tests.command("campaign");
-        command.args(["--lib", "--filterset", filterset]);
-        process::run(command.envs(variables(settings)))
-    })
-}
-
-/// Turns each `NAME=value` in `settings` into the variable `MERIDIAN_NAME`.
-fn variables(settings: &str) -> impl Iterator<Item = (String, &str)> {
-    let pairs = settings.split(' ').filter_map(|pair| pair.split_once('='));
-    pairs.map(|(name, value)| (format!("MERIDIAN_{name}"), value))
-}
-
-/// Builds a `cargo test` command.
-fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command> {
-    let cargo = |flag| {
-        workspace.cargo(
-            ["test", "--locked"]
-                .into_iter()
-                .chain(tests.split(' '))
-                .chain(["--", flag]),
-        )
-    };
-    // cargo reports success if a renamed test no longer matches the filter.
-    let selected = process::output(&mut cargo("--list"))?;
-    ensure!(selected.contains(": test"), "no test matches `{tests}`");
-    let mut command = cargo("--nocapture");
-    command.env(
-        build::BINARY_VARIABLE,
-        workspace.binary("debug", "meridian"),
-    );
-    command.envs(variables(settings));
-    Ok(command)
 }

@@ -1,10 +1,8 @@
-//! `cargo xtask chart`: runs `tests/deploy/chart.sh` without building a release.
-
-use std::path::{PathBuf, absolute};
+//! `cargo xtask suite chart`: runs `tests/deploy/chart.sh` without building a release.
 
 use anyhow::{Result, ensure};
 
-use crate::{build, process, setup, workspace::Workspace};
+use crate::{build, long_test::Binary, process, setup, workspace::Workspace};
 
 /// The directory, a program and the conda-forge package of each tool besides Kubernetes' servers.
 const TOOLS: [(&str, &str, &str); 4] = [
@@ -14,26 +12,13 @@ const TOOLS: [(&str, &str, &str); 4] = [
     ("seaweedfs", "weed", setup::SEAWEEDFS),
 ];
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Options {
-    /// The `meridian` to test, such as a release build. Defaults to the debug build.
-    #[arg(long)]
-    binary: Option<PathBuf>,
-}
-
-pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, binary: Binary) -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "this test creates namespaces. Run it as root"
     );
     install_tools(workspace)?;
-    let binary = match &options.binary {
-        Some(binary) => absolute(binary)?,
-        None => {
-            build::run(workspace)?;
-            workspace.binary("debug", "meridian")
-        }
-    };
+    let binary = binary.resolve(workspace)?;
     let mut script = workspace.program("bash");
     script.arg("tests/deploy/chart.sh").env_remove("ARTIFACTS");
     process::run(script.env(build::BINARY_VARIABLE, binary))

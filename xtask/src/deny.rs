@@ -1,4 +1,4 @@
-//! `cargo xtask deny`: checks the licences, sources and security advisories of all dependencies.
+//! `cargo xtask lint deny`: checks the licences, sources and security advisories of all dependencies.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `cargo xtask check-macos`: runs clippy for macOS, on any system. Only a Mac links and starts the binary too.
+//! `cargo xtask lint macos`: runs clippy for macOS, on any system. Only a Mac links and starts the binary too.
 
 use anyhow::{Context, Result};
 

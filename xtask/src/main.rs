@@ -15,11 +15,14 @@ mod check;
 mod deny;
 mod dist;
 mod fuzz;
+mod long_test;
 mod macos;
 mod nextest;
 mod process;
 mod setup;
+mod sim;
 mod stages;
+mod suite;
 mod test;
 mod tidy;
 mod workspace;
@@ -27,13 +30,30 @@ mod workspace;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::{setup::Tests, workspace::Workspace};
+
+/// The headings of `--help`, and the commands under each.
+const GROUPS: [(&str, &[&str]); 3] = [
+    (
+        "Check a change",
+        &["setup", "check", "test", "test-all", "lint"],
+    ),
+    (
+        "Run long tests",
+        &["campaign", "sim", "suite", "fuzz", "bench"],
+    ),
+    (
+        "Make a release",
+        &["test-release", "dist", "test-dist", "publish"],
+    ),
+];
 
 /// Meridian's automation.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
+#[command(disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -49,44 +69,72 @@ enum Command {
     Test,
     /// Run every test with a new seed and with older etcd releases too, and check the docs and dependencies.
     TestAll(test::AllOptions),
+    /// Run one of the project's own linters. `test-all` runs them all.
+    #[command(subcommand)]
+    Lint(Linter),
+    /// Inject faults into real processes, and check what their clients observe.
+    #[command(subcommand)]
+    Campaign(campaign::Campaign),
+    /// Run a deterministic simulation with many seeds, on virtual time.
+    #[command(subcommand)]
+    Sim(sim::Simulation),
+    /// Test with Prometheus, Chromium, Helm, Kubernetes or an earlier release.
+    #[command(subcommand)]
+    Suite(suite::Suite),
+    /// Fuzz the decoders with libFuzzer.
+    Fuzz(fuzz::Options),
+    /// Compare Meridian's performance with other systems.
+    Bench(bench::Options),
     /// Run `test-all`, and test the fault campaigns, the alerts and Kubernetes.
     TestRelease,
-    /// Operate the Helm chart in three Kubernetes clusters, as root. Installs Kubernetes and Helm with micromamba.
-    Chart(chart::Options),
     /// Build the binaries, packages, image and Helm chart of a release.
     Dist(dist::Options),
-    /// Sign and upload what `dist` has built. The workflow runs this for a tag.
-    Publish,
     /// Install and run what `dist` has built. Needs root.
     TestDist(dist::test::DistOptions),
-    /// Upgrade three regions from an earlier release, while clients write.
-    TestUpgrade(dist::test::PreviousRelease),
+    /// Sign and upload what `dist` has built. The workflow runs this for a tag.
+    Publish,
+}
+
+#[derive(Debug, Subcommand)]
+enum Linter {
     /// Check dependencies between components, import cycles and source conventions.
     Tidy,
     /// Build the docs into target/book, and check their links.
     Book,
-    /// Type-check the workspace for macOS. On a Mac, also build and start the binary.
-    CheckMacos,
     /// Check dependencies for security advisories, licences and sources.
     Deny,
-    /// Compare Meridian's performance with other systems.
-    Bench(bench::Options),
-    /// Test the status page in Chromium.
-    Browser(browser::Options),
-    /// Fuzz the decoders with libFuzzer.
-    Fuzz(fuzz::Options),
-    #[command(flatten)]
-    Campaign(campaign::Campaign),
+    /// Type-check the workspace for macOS. On a Mac, also build and start the binary.
+    Macos,
 }
 
 fn main() -> ExitCode {
-    match run(Cli::parse()) {
+    let matches = command_with_groups().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns the command line with [`GROUPS`] in its help, because clap has no headings for subcommands.
+fn command_with_groups() -> clap::Command {
+    let command = Cli::command();
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        template += &format!("\n{heading}:\n");
+        for name in names {
+            let about = command
+                .find_subcommand(name)
+                .and_then(clap::Command::get_about)
+                .expect("each group lists commands that have a description");
+            template += &format!("  {name:<14}{about}\n");
+        }
+    }
+    template += "\nRun `cargo xtask COMMAND --help` to list a command's names and options.\n";
+    command.help_template(template)
 }
 
 fn run(cli: Cli) -> Result<()> {
@@ -97,21 +145,40 @@ fn run(cli: Cli) -> Result<()> {
         Command::Check(options) => check::run(&workspace, &options),
         Command::Test => test::run(&workspace),
         Command::TestAll(options) => test::run_all(&workspace, &options),
-        Command::TestRelease => test::run_release(&workspace),
-        Command::Chart(options) => chart::run(&workspace, &options),
-        Command::Dist(options) => dist::run(&workspace, &options),
-        Command::Publish => dist::publish::run(&workspace),
-        Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
-        Command::TestUpgrade(previous) => dist::test::upgrade(&workspace, &previous),
-        Command::Deny => deny::run(&workspace, Err),
-        Command::CheckMacos => {
-            macos::install_target(&workspace).and_then(|()| macos::check(&workspace))
-        }
-        Command::Book => book::build(&workspace, &book::install_tools(&workspace)?),
-        Command::Tidy => tidy::run(&workspace),
-        Command::Bench(options) => bench::run(&workspace, &options),
-        Command::Browser(options) => browser::run(&workspace, &options),
-        Command::Fuzz(options) => fuzz::run(&workspace, &options),
+        Command::Lint(linter) => lint(&workspace, &linter),
         Command::Campaign(campaign) => campaign.run(&workspace),
+        Command::Sim(simulation) => simulation.run(&workspace),
+        Command::Suite(suite) => suite.run(&workspace),
+        Command::Fuzz(options) => fuzz::run(&workspace, &options),
+        Command::Bench(options) => bench::run(&workspace, &options),
+        Command::TestRelease => test::run_release(&workspace),
+        Command::Dist(options) => dist::run(&workspace, &options),
+        Command::TestDist(options) => dist::test::artifacts(&workspace, &options),
+        Command::Publish => dist::publish::run(&workspace),
+    }
+}
+
+fn lint(workspace: &Workspace, linter: &Linter) -> Result<()> {
+    match linter {
+        Linter::Tidy => tidy::run(workspace),
+        Linter::Book => book::build(workspace, &book::install_tools(workspace)?),
+        Linter::Deny => deny::run(workspace, Err),
+        Linter::Macos => macos::install_target(workspace).and_then(|()| macos::check(workspace)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn help_lists_every_command_once() {
+        let command = command_with_groups();
+        let defined: Vec<_> = command
+            .get_subcommands()
+            .map(clap::Command::get_name)
+            .collect();
+        assert_eq!(GROUPS.map(|(_, names)| names).concat(), defined);
+        command.debug_assert();
     }
 }

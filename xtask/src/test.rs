@@ -5,13 +5,14 @@ use std::{fs::File, io::Write, path::Path};
 use anyhow::{Context, Result};
 
 use crate::{
-    book, build,
-    campaign::{Campaign, Options, Workload},
-    deny, macos,
+    book, build, campaign, deny,
+    long_test::Binary,
+    macos,
     nextest::{self, Nextest},
     process,
     setup::{self, Tests},
     stages::{concurrently, report, stage},
+    suite::Suite,
     tidy,
     workspace::Workspace,
 };
@@ -56,32 +57,15 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
     report(workspace, Tests::All, |skipped| {
         setup::prometheus()?;
         test_all(workspace, skipped, &AllOptions::default())?;
-        stage("alerts", || Campaign::Alerts.run(workspace))?;
-        let faults = Campaign::Faults {
-            options: Options {
-                minutes: 1,
-                seed: 1,
-            },
-            durability: "standby".to_owned(),
-            three_sites: false,
-            balancers: false,
-            workload: Workload {
-                keys: 20_000,
-                sessions: 50,
-                binary: None,
-            },
-        };
-        stage("faults", || faults.run(workspace))?;
-        let losses = Campaign::Losses {
-            cases: Vec::new(),
-            jobs: 2,
-            binary: None,
-        };
-        stage("losses", || losses.run(workspace))?;
-        let kubernetes = Campaign::Kubernetes {
+        stage("alerts", || Suite::Alerts.run(workspace))?;
+        stage("faults", || {
+            campaign::run_with(workspace, "faults --minutes 1 --keys 20000 --sessions 50")
+        })?;
+        stage("losses", || campaign::run_with(workspace, "losses"))?;
+        let kubernetes = Suite::Kubernetes {
             events: 1000,
             kills: 2,
-            binary: None,
+            binary: Binary::default(),
         };
         stage("kubernetes", || kubernetes.run(workspace))
     })
@@ -94,7 +78,7 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         check_dependencies_and_docs(workspace, skipped)?;
         stage("macos", || match macos::install_target(workspace) {
             Ok(()) => macos::check(workspace),
-            Err(error) => skip(skipped, "check-macos", "Rust's library for macOS", &error),
+            Err(error) => skip(skipped, "macos", "Rust's library for macOS", &error),
         })?;
     } else {
         stage("setup", || setup::install(workspace, Tests::All))?;

@@ -1,4 +1,4 @@
-//! `cargo xtask tidy`: checks dependencies between crates, import cycles, source conventions and shell scripts.
+//! `cargo xtask lint tidy`: checks dependencies between crates, import cycles, source conventions and shell scripts.
 
 mod cycles;
 mod dependencies;
@@ -26,7 +26,7 @@ const NONDETERMINISTIC: &[&str] = &[
 /// What the plan of an installation's duty leaves to its driver.
 const NOT_IN_PLANS: &[&str] = &["await", "tracing", "elapsed", "unix_ms", "blocking"];
 
-/// Interfaces that only Linux has, and the code that may use them. `cargo xtask check-macos` finds the others,
+/// Interfaces that only Linux has, and the code that may use them. `cargo xtask lint macos` finds the others,
 /// but not a file that is missing at run time.
 const LINUX_ONLY: &[&str] = &["target_os", "\"/proc", "\"/sys"];
 const MAY_NEED_LINUX: &[&str] = &["crates/runtime/src/os.rs", "bench/", "xtask/"];

@@ -1,7 +1,7 @@
 //! Everything that depends on the operating system.
 //!
 //! Installations need Linux. `meridian dev`, a gateway or mirror beside etcd, and the commands also compile for
-//! macOS. `cargo xtask tidy` keeps Linux's interfaces out of the product's other modules.
+//! macOS. `cargo xtask lint tidy` keeps Linux's interfaces out of the product's other modules.
 
 use std::{
     fs, io,

@@ -1,6 +1,6 @@
 //! Runs real archivers and restores on virtual time, and compares each restore with a model of the home.
 //!
-//! `cargo xtask archive-sim` runs more seeds, and the retention over weeks.
+//! `cargo xtask sim archive` runs more seeds, and the retention over weeks.
 
 mod bucket;
 mod etcd;

@@ -1,4 +1,4 @@
-//! `cargo xtask machines`: every machine of the campaign's installation is restarted, killed and wiped in turn, under load.
+//! `cargo xtask campaign machines`: every machine of the campaign's installation is restarted, killed and wiped in turn, under load.
 //!
 //! The operator has only the start command and `/readyz`.
 
@@ -31,7 +31,7 @@ enum Kind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a release build: run `cargo xtask machines`"]
+#[ignore = "needs a release build: run `cargo xtask campaign machines`"]
 async fn every_machine_is_restarted_killed_and_wiped() -> Result<()> {
     const NAME: &str = "sites::machines::every_machine_is_restarted_killed_and_wiped";
     let _exclusive = crate::EXCLUSIVE.lock().await;

@@ -1,4 +1,4 @@
-//! `cargo xtask restore`: the installation of the fault campaign loses all its machines under load, and is restored
+//! `cargo xtask campaign restore`: the installation of the fault campaign loses all its machines under load, and is restored
 //! from an S3 server. Then all its sites are taken back.
 
 use std::{fs, time::Instant};
@@ -39,7 +39,7 @@ impl Contents {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a release build: run `cargo xtask restore`"]
+#[ignore = "needs a release build: run `cargo xtask campaign restore`"]
 async fn archive_and_key_bring_everything_back() -> Result<()> {
     const NAME: &str = "sites::restore::archive_and_key_bring_everything_back";
     let _exclusive = crate::EXCLUSIVE.lock().await;

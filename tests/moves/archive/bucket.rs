@@ -1,5 +1,5 @@
 //! Two sites archive to a real S3 server, while archivers are killed, the bucket fails or hangs, and failovers
-//! lose writes. `cargo xtask archive` runs many rounds with a hostile client, and restores 50 revisions.
+//! lose writes. `cargo xtask campaign archive` runs many rounds with a hostile client, and restores 50 revisions.
 
 use std::{fs, net::Ipv4Addr, path::Path, time::Instant};
 

@@ -1,4 +1,4 @@
-//! Causes the fault behind each alert in `deploy/prometheus/alerts.yml`. `cargo xtask alerts` runs these tests.
+//! Causes the fault behind each alert in `deploy/prometheus/alerts.yml`. `cargo xtask suite alerts` runs these tests.
 
 use std::{fs, time::Duration};
 
@@ -25,7 +25,7 @@ async fn monitor(sites: &Installation) -> Result<Prometheus> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
 async fn faults_of_the_archive_fire_their_alerts() -> Result<()> {
     let _permits = crate::all_permits().await;
     let mut archived = crate::archive::Archived::start("7days").await?;
@@ -63,7 +63,7 @@ async fn faults_of_the_archive_fire_their_alerts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
 async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     const CONNECTIONS_MAX: usize = 32;
     let _permits = crate::all_permits().await;
@@ -144,7 +144,7 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
 async fn faults_of_sites_fire_their_alerts() -> Result<()> {
     let _permits = crate::all_permits().await;
     let mut sites = Installation::start(&Plan::two_sites()?).await?;
@@ -199,7 +199,7 @@ async fn faults_of_sites_fire_their_alerts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
 async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_data() -> Result<()> {
     let _permits = crate::all_permits().await;
     let mut sites = Installation::start(
@@ -248,7 +248,7 @@ async fn faults_of_automatic_failover_fire_their_alerts_and_the_dashboard_has_da
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Prometheus; run `cargo xtask alerts`"]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
 async fn lost_machine_fires_one_alert_until_it_is_removed() -> Result<()> {
     let _permits = crate::all_permits().await;
     let plan = Plan::two_sites()?

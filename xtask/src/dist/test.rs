@@ -1,4 +1,4 @@
-//! `cargo xtask test-dist` and `cargo xtask test-upgrade`: the checks before a release.
+//! `cargo xtask test-dist`: installs and runs the files of a release.
 
 use std::path::{PathBuf, absolute};
 
@@ -35,7 +35,8 @@ pub(crate) struct PreviousRelease {
 }
 
 impl PreviousRelease {
-    fn binary(&self, workspace: &Workspace) -> Result<PathBuf> {
+    /// Returns the absolute path of that binary.
+    pub(crate) fn binary(&self, workspace: &Workspace) -> Result<PathBuf> {
         if let Some(path) = &self.previous {
             return Ok(absolute(path)?);
         }
@@ -68,26 +69,6 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
         println!("test-dist: {suite} passed");
     }
     Ok(())
-}
-
-pub(crate) fn upgrade(workspace: &Workspace, previous: &PreviousRelease) -> Result<()> {
-    let previous = previous.binary(workspace)?;
-    build::run(workspace)?;
-    let mut cargo = workspace.cargo([
-        "test",
-        "--locked",
-        "--workspace",
-        "--test=moves",
-        "upgrade::",
-    ]);
-    cargo
-        .args(["--", "--ignored", "--nocapture"])
-        .env(build::BINARY_VARIABLE, previous)
-        .env(
-            "MERIDIAN_UPGRADE_BIN",
-            workspace.binary("debug", "meridian"),
-        );
-    process::run(&mut cargo)
 }
 
 #[cfg(test)]

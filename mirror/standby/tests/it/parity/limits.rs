@@ -1,6 +1,6 @@
 //! The largest and oddest revisions that etcd accepts are mirrored into a standby with the same flags.
 //!
-//! `cargo xtask mirror-limits` runs this with other seeds and limits.
+//! `cargo xtask campaign mirror-limits` runs this with other seeds and limits.
 
 use std::collections::BTreeMap;
 
