@@ -1,4 +1,4 @@
-# Tests every change, and publishes a tag. `docs/releasing.md` describes the commands.
+# Tests every change, runs all tests every night, and publishes a tag. `docs/releasing.md` describes the commands.
 name: CI
 
 on:
@@ -6,12 +6,15 @@ on:
   push:
     branches: [main]
     tags: ["v*"]
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.ref }}
+  # The nightly run has its own group, so that a push neither waits for that run nor replaces it.
+  group: ${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
@@ -22,6 +25,7 @@ env:
 
 jobs:
   test:
+    if: github.event_name != 'schedule' && github.ref_type != 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests install Debian's packages and create network namespaces.
@@ -42,14 +46,47 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # No job of a tag reads a cache: code from a cache could replace the files that the same run publishes.
+      - &cache
+        if: github.ref_type != 'tag'
+        uses: Swatinem/rust-cache@v2
+        with:
+          cache-directories: .meridian/tools
+          key: ${{ hashFiles('xtask/src/setup.rs') }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo xtask test
 
+  test-all:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container: *debian
+    steps:
+      - *checkout
+      - *go
+      - *micromamba
+      - *cache
+      - run: cargo xtask test-all
+
   macos:
+    if: github.event_name != 'schedule'
     runs-on: macos-15
     timeout-minutes: 60
     steps:
       - *checkout
+      - *cache
       - run: cargo xtask lint macos
+
+  test-release:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container: *debian
+    steps:
+      - *checkout
+      - *go
+      - *micromamba
+      - run: cargo xtask test-release
 
   # The build runs the code of dependencies, so it has no right to sign or to publish.
   dist:
@@ -66,8 +103,33 @@ jobs:
           name: artifacts
           path: target/artifacts
 
+  test-dist:
+    needs: dist
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container: *debian
+    steps:
+      - *checkout
+      - *go
+      - *micromamba
+      - &download
+        uses: actions/download-artifact@v4
+        with: *artifacts
+      - name: Install the programs that docs/releasing.md lists
+        env:
+          DEBIAN_FRONTEND: noninteractive
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends \
+              curl jq openssl mmdebstrap systemd-container skopeo umoci dnsmasq-base qemu-user-static nftables \
+              patroni python3-etcd python3-idna postgresql
+          # The test of the chart installs these two, and the test of the API server example runs after it.
+          printf '%s\n' "$PWD/.meridian/tools/kubernetes/bin" "$PWD/.meridian/tools/kubectl/bin" >>"$GITHUB_PATH"
+      - run: cargo xtask setup
+      - run: cargo xtask test-dist
+
   publish:
-    needs: [test, macos, dist]
+    needs: [test-release, macos, dist, test-dist]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -77,8 +139,7 @@ jobs:
     steps:
       - *checkout
       - *micromamba
-      - uses: actions/download-artifact@v4
-        with: *artifacts
+      - *download
       - run: cargo xtask publish
         env:
           GH_TOKEN: ${{ github.token }}
