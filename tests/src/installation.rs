@@ -96,14 +96,13 @@ impl Installation {
         Ok(installation)
     }
 
-    /// Runs `meridian init` with further `options`, and starts only that machine.
-    pub async fn init(plan: &Plan, clusters: Vec<Cluster>, options: &[&str]) -> Result<Self> {
-        let region = plan.groups.first().context("the plan is empty")?.region;
+    /// Returns an installation that has external `clusters`, but no machine yet.
+    pub fn without_machines(plan: &Plan, clusters: Vec<Cluster>) -> Result<Self> {
         // No other test has this port, so none has the subnet.
         let [reserved] = ports::free()?;
         let mut dir = TempDir::with_prefix("meridian-installation-")?;
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
-        let mut installation = Self {
+        Ok(Self {
             gateways: Vec::new(),
             hubs: Vec::new(),
             witnesses: Vec::new(),
@@ -114,7 +113,13 @@ impl Installation {
             count: 0,
             subnet: reserved.port().to_be_bytes(),
             dir,
-        };
+        })
+    }
+
+    /// Runs `meridian init` with further `options`, and starts only that machine.
+    pub async fn init(plan: &Plan, clusters: Vec<Cluster>, options: &[&str]) -> Result<Self> {
+        let region = plan.groups.first().context("the plan is empty")?.region;
+        let mut installation = Self::without_machines(plan, clusters)?;
         let [password, out] =
             ["password", "client"].map(|name| installation.dir().join(name).display().to_string());
         let mut command = [&["init", "--region", region], options].concat();

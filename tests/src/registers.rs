@@ -23,6 +23,7 @@ use meridian_gateway_zookeeper::{
     client::Client as ZooKeeper,
     proto::{ClientRequest, Error, Stat},
 };
+use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 pub use crate::linearize::Histories;
@@ -90,6 +91,37 @@ impl Registers {
 
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
+    }
+}
+
+/// The clients of some registers. Dropping the value ends them.
+#[derive(Debug)]
+pub struct RegisterClients {
+    /// What the clients share.
+    pub registers: Arc<Registers>,
+    tasks: JoinSet<Result<Vec<(u64, Operation)>>>,
+}
+
+impl RegisterClients {
+    /// Starts `count` clients.
+    pub fn start(registers: Arc<Registers>, count: usize) -> Self {
+        let clients = (0..count as u64).map(|client| run_client(registers.clone(), client));
+        Self {
+            tasks: clients.collect(),
+            registers,
+        }
+    }
+
+    /// Stops the clients, and returns their operations. Fails if a client has received a wrong response.
+    pub async fn stop(self) -> Result<Histories> {
+        self.registers.stop();
+        let mut histories = Histories::new();
+        for operations in self.tasks.join_all().await {
+            for (register, operation) in operations? {
+                histories.entry(register).or_default().push(operation);
+            }
+        }
+        Ok(histories)
     }
 }
 

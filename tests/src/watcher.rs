@@ -126,6 +126,16 @@ impl Watcher {
         ended?.with_context(|| self.name)
     }
 
+    /// Waits for revision `until`, stops the watcher, and checks that it has received exactly `history` up to there.
+    pub async fn check(self, history: &[EventDigest], until: i64) -> Result<()> {
+        let name = self.name.clone();
+        let reached = self.wait_for(until, TIMEOUT).await;
+        // The error of a watcher that has ended explains why it has not reached the revision.
+        let received = self.stop().await?;
+        let expected = history.partition_point(|event| event.revision <= until);
+        reached.and(compare(&name, &received, &history[..expected]))
+    }
+
     pub fn has_failed(&self) -> bool {
         self.task.is_finished()
     }

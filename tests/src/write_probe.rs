@@ -4,7 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{MissedTickBehavior, interval},
+};
 
 use crate::{
     client::Client,
@@ -20,6 +24,35 @@ pub struct Writes {
     pub errors: Vec<String>,
     /// The longest time in which no write succeeded.
     pub longest_pause: Duration,
+}
+
+/// Runs [`write_during`] in a task, for an event that is not one future.
+#[derive(Debug)]
+pub struct WriteProbe {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<((), Writes)>>,
+}
+
+impl WriteProbe {
+    /// Returns once the first write has ended. If that write has failed, so does [`Self::stop`].
+    pub async fn start(client: Client, key: &'static str) -> Self {
+        let (start, started) = oneshot::channel::<()>();
+        let (stop, stopped) = oneshot::channel();
+        let event = async {
+            drop(start);
+            let _ = stopped.await;
+            Ok(())
+        };
+        let task = tokio::spawn(async move { write_during(&client, key, event).await });
+        let _ = started.await;
+        Self { stop, task }
+    }
+
+    /// Ends the event, and returns what the client has seen.
+    pub async fn stop(self) -> Result<Writes> {
+        drop(self.stop);
+        Ok(self.task.await??.1)
+    }
 }
 
 /// Writes `key` during `event`, and until a write that was sent after it has succeeded. Attempts overlap, so that one which

@@ -112,7 +112,7 @@ pub(crate) struct Workload {
 }
 
 // The arguments of `cargo test` that select each campaign.
-const FAULTS: &str = "--test faults sites::installation";
+const FAULTS: &str = "--test faults sites::faults";
 const RESTORE: &str = "--test faults sites::restore";
 const MACHINES: &str = "--test faults sites::machines";
 const RELAY_FAULTS: &str = "--test faults faults_leave_every_replica";

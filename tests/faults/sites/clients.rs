@@ -1,26 +1,24 @@
 //! The clients of one round, and the checks of what they observed.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use meridian_tests::{
     client::{Client, as_root},
-    consul::Consul,
-    linearize::{self, Histories, Operation},
-    registers::{self, Registers},
+    inserts::{CONSUL_PREFIX, Inserter, Inserts},
+    linearize,
+    registers::{RegisterClients, Registers},
     request,
-    wait::{TIMEOUT, poll},
-    watcher::{Watcher, compare, home_events},
+    runner::Counts,
+    wait::poll,
+    watcher::{Watcher, home_events},
 };
-use tokio::{
-    task::{JoinHandle, JoinSet},
-    time::{sleep, timeout},
-};
+use tokio::task::JoinHandle;
 
 use super::{
+    deployment::{Deployment, USERS},
     expiry, nacos, requests,
-    world::{USERS, World},
 };
 
 const REGISTERS: u64 = 2;
@@ -30,31 +28,14 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// that was frozen for a whole failover. Rounds alternate between them.
 const CALL_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(20)];
 
-pub(super) const CONSUL_PREFIX: &str = "meridian/v1/consul/kv/";
-
-/// Counters for the summary, by label.
-pub(super) type Counts = BTreeMap<String, usize>;
-
-pub(super) fn count(counts: &mut Counts, label: impl ToString, n: usize) {
-    *counts.entry(label.to_string()).or_default() += n;
-}
-
-/// An acknowledged write of a new key: its name in etcd, and its revision if the protocol reports one.
-type Insert = (String, Option<i64>);
-
-struct Protocol {
-    name: &'static str,
-    registers: Arc<Registers>,
-    clients: JoinSet<Result<Vec<(u64, Operation)>>>,
-}
-
 pub(super) struct Clients {
     round: usize,
     prefix: String,
     /// The round's first revision, and the keyspace at that revision.
     start: (i64, Vec<KeyValue>),
-    protocols: [Protocol; 3],
-    inserts: JoinSet<Result<Vec<Insert>>>,
+    /// The registers of each protocol, with the protocol's name.
+    protocols: [(&'static str, RegisterClients); 3],
+    inserts: Inserts,
     /// Clients that check their own results, and count them under a label.
     others: Vec<(&'static str, JoinHandle<Result<usize>>)>,
     /// With the machine that each one uses.
@@ -64,7 +45,7 @@ pub(super) struct Clients {
 impl Clients {
     /// Starts etcd clients at every machine, and the others at one machine of each region. Each round has its own keys.
     pub(super) async fn start(
-        world: &World,
+        world: &Deployment,
         hub: usize,
         round: usize,
         rng: &mut fastrand::Rng,
@@ -107,24 +88,25 @@ impl Clients {
                 &prefix,
                 INTERVAL,
             );
-            let clients = (0..registers.urls.len() as u64)
-                .map(|n| registers::run_client(registers.clone(), n))
-                .collect();
-            Protocol {
-                name,
-                registers,
-                clients,
-            }
+            let count = registers.urls.len();
+            (name, RegisterClients::start(registers, count))
         });
-        let mut inserts = JoinSet::new();
+        let mut inserts = Inserts::default();
         let mut others = Vec::new();
         let mut gateways = Vec::new();
-        let registers = || protocols[0].registers.clone();
+        let registers = || protocols[0].1.registers.clone();
         for (n, ports) in regional.iter().enumerate() {
             let user = rng.usize(..USERS);
             let etcd = Client::connect(&ports.users[user])?;
-            let own = format!("{prefix}inserts/{n}/");
-            inserts.spawn(insert(etcd.clone(), ports.consul, own, registers()));
+            inserts.start(Inserter {
+                prefix: format!("{prefix}inserts/{n}/"),
+                etcd: etcd.clone(),
+                consul: Some(ports.consul),
+                reader: None,
+                allows_any_error: true,
+                interval: INTERVAL,
+                timeout: CALL_TIMEOUTS[round % 2],
+            });
             let locks = requests::lock(etcd.clone(), prefix.clone(), registers());
             others.push(("locks", tokio::spawn(locks)));
             let lists = requests::list(etcd.clone(), user, world.size, registers());
@@ -158,30 +140,29 @@ impl Clients {
     /// Stops the clients and returns the violations. The sites must have settled.
     pub(super) async fn check(
         self,
-        world: &World,
+        world: &Deployment,
         hub: usize,
         counts: &mut Counts,
     ) -> Result<Vec<String>> {
         let mut violations = Vec::new();
-        self.protocols
-            .iter()
-            .for_each(|protocol| protocol.registers.stop());
-        for Protocol { name, clients, .. } in self.protocols {
-            let mut histories = Histories::new();
-            let results = clients.join_all().await.into_iter();
-            let operations = match results.collect::<Result<Vec<_>>>() {
-                Ok(operations) => operations.concat(),
+        for (_, clients) in &self.protocols {
+            clients.registers.stop();
+        }
+        let ledger = self.inserts.stop().await?;
+        counts.add("acknowledged inserts", ledger.acknowledged());
+        for (name, clients) in self.protocols {
+            let histories = match clients.stop().await {
+                Ok(histories) => histories,
                 Err(error) => {
                     violations.push(format!("a client of {name}: {error:#}"));
                     continue;
                 }
             };
-            for (register, operation) in operations {
+            for operation in histories.values().flatten() {
                 let outcome = operation
                     .returned
                     .map_or("unknown outcome", |_| "completed");
-                count(counts, format!("{name} registers, {outcome}"), 1);
-                histories.entry(register).or_default().push(operation);
+                counts.add(format!("{name} registers, {outcome}"), 1);
             }
             let file = world
                 .dir
@@ -198,33 +179,15 @@ impl Clients {
         }
         for (label, client) in self.others {
             match client.await? {
-                Ok(n) => count(counts, label, n),
+                Ok(n) => counts.add(label, n),
                 Err(error) => violations.push(format!("{error:#}")),
             }
         }
-        let inserts = self
-            .inserts
-            .join_all()
-            .await
-            .into_iter()
-            .collect::<Result<Vec<_>>>()?
-            .concat();
-        count(counts, "acknowledged inserts", inserts.len());
 
         let until = world.write(hub, &format!("{}mark", self.prefix)).await?;
         let stored = keyspace(world, hub, until).await?;
-        let is_lost = |(key, revision): &&Insert| {
-            let found = stored.iter().find(|kv| kv.key == *key);
-            !found.is_some_and(|kv| {
-                kv.version == 1 && revision.is_none_or(|revision| revision == kv.mod_revision)
-            })
-        };
-        let lost: Vec<_> = inserts.iter().filter(is_lost).collect();
-        if let Some(first) = lost.first() {
-            violations.push(format!(
-                "{} acknowledged writes were lost or repeated, such as {first:?}",
-                lost.len()
-            ));
+        if let Err(error) = ledger.check(&stored) {
+            violations.push(format!("{error:#}"));
         }
         let (from, initial) = self.start;
         for member in world.members() {
@@ -241,15 +204,11 @@ impl Clients {
         let home = Client::connect(&as_root(&world.ports[hub].member))?;
         let events = home_events(&home, &self.prefix, from, until).await;
         let events = events.context("cannot read the home's history")?;
-        count(counts, "watch events", events.len() * self.watchers.len());
+        counts.add("watch events", events.len() * self.watchers.len());
         let checks = self.watchers.into_iter().map(async |(machine, watcher)| {
-            let name = watcher.name.clone();
             let is_lost = world.lost.contains(&machine);
             let until = if is_lost { watcher.revision() } else { until };
-            let reached = watcher.wait_for(until, TIMEOUT).await;
-            let received = watcher.stop().await?;
-            let expected = events.partition_point(|event| event.revision <= until);
-            reached.and(compare(&name, &received, &events[..expected]))
+            watcher.check(&events, until).await
         });
         let results = futures_util::future::join_all(checks).await;
         violations.extend(
@@ -277,34 +236,8 @@ impl Clients {
     }
 }
 
-/// Writes new keys with both protocols until `registers` stops. Unlike a register, such a key reveals a lost
-/// write even if no client reads it in time.
-async fn insert(
-    etcd: Client,
-    consul: Consul,
-    prefix: String,
-    registers: Arc<Registers>,
-) -> Result<Vec<Insert>> {
-    let mut acknowledged = Vec::new();
-    for n in (0..).take_while(|_| !registers.is_stopped()) {
-        let key = format!("{prefix}{n}");
-        let write = async {
-            if n % 2 == 0 {
-                return anyhow::Ok((key.clone(), Some(etcd.write(key.clone(), "x").await?)));
-            }
-            consul.put(&format!("/v1/kv/{key}"), "x").await?;
-            Ok((format!("{CONSUL_PREFIX}{key}"), None))
-        };
-        if let Ok(Ok(insert)) = timeout(registers.timeout, write).await {
-            acknowledged.push(insert);
-        }
-        sleep(INTERVAL).await;
-    }
-    Ok(acknowledged)
-}
-
 /// Waits until a machine's etcd has `revision`, and returns the clients' keys at that revision.
-async fn keyspace(world: &World, member: usize, revision: i64) -> Result<Vec<KeyValue>> {
+async fn keyspace(world: &Deployment, member: usize, revision: i64) -> Result<Vec<KeyValue>> {
     poll(
         &format!("{} reaches revision {revision}", world.machine(member).id),
         || async {

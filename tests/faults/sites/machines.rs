@@ -1,124 +1,127 @@
-//! `cargo xtask campaign machines`: every machine of the campaign's installation is restarted, killed and wiped in turn, under load.
+//! `cargo xtask campaign machines`: every machine is restarted, killed and wiped in turn, under load.
 //!
 //! The operator has only the start command and `/readyz`.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, ops::Range};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use meridian_tests::{
-    campaign::Campaign,
-    installation::Network,
-    write_probe::{Writes, write_during},
-};
-use tokio::time::sleep;
-
-use super::{
-    ROUND_TRIP, Run, Summary, clients::Clients, load, log, requests::Size, users::Administrator,
-    world::World,
+    runner::{Action, End, Fault, Preset, Round, Target},
+    write_probe::WriteProbe,
 };
 
-/// How long a machine stays down. Longer than the timeouts after which the others do without it.
-const DOWN_TIME: Duration = Duration::from_secs(5);
+use super::{Runner, deployment::Deployment, workload::Workload};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Restart,
-    Kill,
-    Wipe,
-}
+/// Each action strikes all machines, while the same clients run.
+const ACTIONS: [Action; 3] = [Action::Terminate, Action::Kill, Action::Wipe];
+
+/// A machine stays down for longer than the timeouts after which the others do without it.
+const DOWN_MS: Range<u64> = 5_000..5_001;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a release build: run `cargo xtask campaign machines`"]
 async fn every_machine_is_restarted_killed_and_wiped() -> Result<()> {
     const NAME: &str = "sites::machines::every_machine_is_restarted_killed_and_wiped";
     let _exclusive = crate::EXCLUSIVE.lock().await;
-    let campaign = Campaign::from_env();
-    Network::check_support().context("install iproute2, and run as root")?;
-    let Some(network) = Network::isolate_test(NAME, ROUND_TRIP, campaign.seed)? else {
+    let Some(network) = super::isolate(NAME)? else {
         return Ok(());
     };
-    let mut world = World::init(network, Size::from_env(), &[]).await?;
-    world.installation.plan.has_reusable_tokens = true;
-    let mut summary = Summary::default();
-    let run = async {
-        let mut run = Run::start(&mut world, &mut summary, campaign).await?;
-        run.world.installation.use_start_commands().await?;
-        let mut lines = Vec::new();
-        for kind in [Kind::Restart, Kind::Kill, Kind::Wipe] {
-            let all = run.each_machine(kind).await?;
-            let failed: usize = all.iter().map(|writes| writes.errors.len()).sum();
-            let longest = all.iter().map(|writes| writes.longest_pause).max();
-            let longest = longest.unwrap_or_default();
-            lines.push(format!(
-                "{kind:?}: {failed} failed writes, longest pause {longest:.2?}"
-            ));
-            if kind == Kind::Restart && failed > 0 {
-                let violation = "a restart has failed writes";
-                run.summary.report(run.world, violation).await?;
-            }
-        }
-        anyhow::Ok(lines)
-    };
-    let result = run.await;
-    summary.print();
-    println!("{}", world.installation.explain(result)?.join("\n"));
-    ensure!(
-        summary.violations.is_empty(),
-        "see {}",
-        world.dir.path().display()
-    );
-    Ok(())
+    let mut deployment = Deployment::init(network, &[]).await?;
+    deployment.installation.plan.has_reusable_tokens = true;
+    Runner::new(deployment).run(Machines::start).await
 }
 
-impl Run<'_> {
-    /// Returns what a client at another machine has seen, for each machine.
-    async fn each_machine(&mut self, kind: Kind) -> Result<Vec<Writes>> {
-        self.summary.rounds += 1;
-        let round = self.summary.rounds;
-        let clients = Clients::start(self.world, self.roles.hub, round, &mut self.rng).await?;
-        self.compactor
-            .revision
-            .store(clients.compactable(), Relaxed);
-        let gateway = self.world.ports.len() - 1;
-        let administrator = Administrator::start(self.world, &self.roles, gateway, round).await?;
-        let mut all = Vec::new();
-        for n in self.world.alive(|_| true) {
-            let client = self.world.ports[if n == gateway { 0 } else { gateway }].root()?;
-            let machine = self.world.machine_mut(n);
-            let started = Instant::now();
-            let event = async {
-                match kind {
-                    Kind::Restart => {
-                        machine.process.terminate()?;
-                        machine.process.wait_stopped().await?;
-                    }
-                    Kind::Kill => machine.kill().await?,
-                    Kind::Wipe => machine.wipe().await?,
-                }
-                sleep(DOWN_TIME).await;
-                machine.start()?;
-                machine.process.fully_ready().await
-            };
-            let ((), writes) = write_during(&client, "local/probe", event).await?;
-            log(&format!(
-                "{kind:?} {}: ready after {:.1?}, {} failed writes, longest pause {:.2?}, {}",
-                self.world.machine(n).id,
-                started.elapsed(),
-                writes.errors.len(),
-                writes.longest_pause,
-                load()
-            ));
-            writes.errors.first().inspect(|error| log(error));
-            all.push(writes);
-            if kind == Kind::Wipe {
-                self.world.reopen_ports(n).await?;
-            }
+struct Machines {
+    workload: Workload,
+    /// The rounds that have yet to run: an index into [`ACTIONS`], and a machine.
+    turns: VecDeque<(usize, usize)>,
+    /// The last machine, which is only a gateway.
+    gateway: usize,
+    /// Writes through another machine during the round.
+    probe: Option<WriteProbe>,
+}
+
+impl Machines {
+    async fn start(runner: &mut Runner) -> Result<Self> {
+        let workload = Workload::start(runner).await?;
+        runner.world.installation.use_start_commands().await?;
+        let count = runner.world.ports.len();
+        let turns = |action| (0..count).map(move |machine| (action, machine));
+        Ok(Self {
+            workload,
+            turns: (0..ACTIONS.len()).flat_map(turns).collect(),
+            gateway: count - 1,
+            probe: None,
+        })
+    }
+}
+
+impl Preset<Deployment> for Machines {
+    type Plan = (usize, usize);
+
+    async fn next_round(&mut self, runner: &mut Runner) -> Result<Option<Round<Self::Plan>>> {
+        Ok(self.turns.pop_front().map(|(action, machine)| {
+            let id = &runner.world.machine(machine).id;
+            let name = format!("{:?} {id}", ACTIONS[action]);
+            let fault = Fault::new(ACTIONS[action], Target::Machine, [machine]);
+            Round::new(name, [fault], (action, machine))
+                .holding(DOWN_MS)
+                .ending(End::HealAndWait)
+        }))
+    }
+
+    async fn before_faults(
+        &mut self,
+        runner: &mut Runner,
+        round: &Round<Self::Plan>,
+    ) -> Result<()> {
+        let (action, machine) = round.plan;
+        if machine == 0 {
+            let workload = &mut self.workload;
+            workload
+                .start_clients(runner, action + 1, self.gateway)
+                .await?;
         }
-        self.heal().await?;
-        self.check_round(clients, administrator).await?;
-        Ok(all)
+        let other = if machine == self.gateway {
+            0
+        } else {
+            self.gateway
+        };
+        let client = runner.world.ports[other].root()?;
+        self.probe = Some(WriteProbe::start(client, "local/probe").await);
+        Ok(())
+    }
+
+    async fn after_healing(
+        &mut self,
+        runner: &mut Runner,
+        round: &Round<Self::Plan>,
+    ) -> Result<()> {
+        let (action, machine) = (ACTIONS[round.plan.0], round.plan.1);
+        let writes = self.probe.take().context("no probe runs")?.stop().await?;
+        let (failed, pause) = (writes.errors.len(), writes.longest_pause);
+        runner.note(format!(
+            "  ready, with {failed} failed writes and a pause of {pause:.2?}"
+        ));
+        let summary = &mut runner.summary;
+        summary.add_time(format!("longest pause of writes, {action:?}"), pause);
+        let label = format!("failed writes, {action:?}");
+        summary.results.add(label, failed);
+        match writes.errors.first() {
+            Some(error) if action == Action::Terminate => {
+                let violation = format!("a restart has failed writes: {error}");
+                runner.report(violation).await?;
+            }
+            Some(error) => runner.note(format!("  {error}")),
+            None => {}
+        }
+        if action == Action::Wipe {
+            runner.world.reopen_ports(machine).await?;
+        }
+        if machine == self.gateway {
+            self.workload.settle(runner).await?;
+            self.workload.check_clients(runner).await?;
+        }
+        Ok(())
     }
 }

@@ -11,8 +11,8 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{
-    log,
-    world::{CALL_TIMEOUT, Roles, SAMPLE_INTERVAL, World},
+    Runner,
+    deployment::{CALL_TIMEOUT, Deployment, Roles, SAMPLE_INTERVAL},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(super) enum Outcome {
 }
 
 /// Returns what the installation promises while it has only the machines in `available`.
-pub(super) fn predict(world: &World, roles: &Roles, available: &[usize]) -> Outcome {
+pub(super) fn predict(world: &Deployment, roles: &Roles, available: &[usize]) -> Outcome {
     let machines = world.installation.machines();
     let has_most =
         |group: &[usize]| 2 * group.iter().filter(|n| available.contains(n)).count() > group.len();
@@ -49,7 +49,7 @@ pub(super) fn predict(world: &World, roles: &Roles, available: &[usize]) -> Outc
 }
 
 /// Waits until all `gateways` serve every protocol, and the last one's verdict no longer asks to wait. Returns the epoch.
-pub(super) async fn wait_for_service(world: &World, gateways: &[usize]) -> Result<u64> {
+pub(super) async fn wait_for_service(world: &Deployment, gateways: &[usize]) -> Result<u64> {
     try_join_all(gateways.iter().map(|n| serves(world, *n))).await?;
     let observer = world.machine(*gateways.last().context("no gateway is left")?);
     let what = format!("the verdict of {} shows a working home", observer.id);
@@ -81,7 +81,7 @@ pub(super) async fn forbid_advice<T>(observer: &Machine) -> Result<T> {
 }
 
 /// Waits until `observer` advises a command that replaces the home, runs it where it says, and confirms it.
-pub(super) async fn follow_advice(world: &World, observer: &Machine) -> Result<()> {
+pub(super) async fn follow_advice(runner: &Runner, observer: &Machine) -> Result<()> {
     let advice = poll("the status advises how to get a home", || async {
         let overview = observer.overview().await?;
         let explain = || format!("{} {}", overview["verdict"], overview["attention"]);
@@ -90,14 +90,16 @@ pub(super) async fn follow_advice(world: &World, observer: &Machine) -> Result<(
     .await?;
     let machine = advice["run_on"]
         .as_str()
-        .map_or(observer, |id| world.installation.machine(id));
+        .map_or(observer, |id| runner.world.installation.machine(id));
     let advised = advice["command"].as_str().context("no command")?;
     for command in [advised, &advised.replace("--dry-run", "--yes")] {
-        log(&format!("  {}: {command}", machine.id));
+        runner.note(format!("  {}: {command}", machine.id));
         let output = machine
             .run(&command.split(' ').skip(1).collect::<Vec<_>>())
             .await?;
-        output.lines().for_each(|line| log(&format!("    {line}")));
+        for line in output.lines() {
+            runner.note(format!("    {line}"));
+        }
     }
     Ok(())
 }
@@ -110,7 +112,7 @@ fn advice(overview: &Value) -> Option<&Value> {
     found.filter(|_| overview["verdict"]["answer"] == "home-down")
 }
 
-async fn serves(world: &World, n: usize) -> Result<()> {
+async fn serves(world: &Deployment, n: usize) -> Result<()> {
     world.write(n, "local/probe").await?;
     let ports = &world.ports[n];
     let calls = async || {

@@ -32,7 +32,7 @@ use meridian_tests::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::world::{CALL_TIMEOUT, USERS, World};
+use super::deployment::{CALL_TIMEOUT, Deployment, USERS};
 
 const KEYS_PER_TXN: usize = 125;
 const LARGE_VALUES: usize = 3;
@@ -225,7 +225,7 @@ impl Compactor {
 }
 
 /// Checks that every machine's etcd has the same data of all protocols at `revision`.
-pub(super) async fn compare_members(world: &World, revision: i64) -> Result<()> {
+pub(super) async fn compare_members(world: &Deployment, revision: i64) -> Result<()> {
     for prefix in [
         "data/",
         "leased/",

@@ -14,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::world::{Roles, World};
+use super::deployment::{Deployment, Roles};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(super) struct Administrator {
 impl Administrator {
     /// Starts to change users through `machine`.
     pub(super) async fn start(
-        world: &World,
+        world: &Deployment,
         roles: &Roles,
         machine: usize,
         round: usize,
@@ -54,7 +54,7 @@ impl Administrator {
     }
 
     /// Returns the number of users that were checked. The sites must have settled.
-    pub(super) async fn check(self, world: &World, roles: &Roles) -> Result<usize> {
+    pub(super) async fn check(self, world: &Deployment, roles: &Roles) -> Result<usize> {
         drop(self.stop);
         let outcomes = self.task.await?;
         // As without Meridian, a restart of the home's etcd ends its tokens.

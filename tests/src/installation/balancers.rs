@@ -64,20 +64,11 @@ impl Balancers {
         poll("HAProxy listens", accepts).await.map(drop)
     }
 
-    /// Stops the region's balancer, while its kernel keeps accepting connections.
-    pub fn freeze(&self, region: &str) -> Result<()> {
-        signal(
-            self.0.get(region).context("no such balancer")?,
-            Signal::STOP,
-        )
-    }
-
-    /// Lets all balancers continue, and their names resolve.
-    pub fn heal(&self) -> Result<()> {
-        self.set_dns(true)?;
-        self.0
-            .values()
-            .try_for_each(|one| signal(one, Signal::CONT))
+    /// Signals the region's balancer. After SIGSTOP, its kernel keeps accepting connections.
+    pub fn signal(&self, region: &str, signal: Signal) -> Result<()> {
+        let balancer = self.0.get(region).context("no such balancer")?;
+        let pid = balancer.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        Ok(kill_process(pid.context("HAProxy has ended")?, signal)?)
     }
 
     /// Returns the hosts of the balancers whose region meets `condition`.
@@ -97,11 +88,6 @@ impl Balancers {
         }
         Ok(fs::write(HOSTS_FILE, text)?)
     }
-}
-
-fn signal(balancer: &Child, signal: Signal) -> Result<()> {
-    let pid = balancer.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    Ok(kill_process(pid.context("HAProxy has ended")?, signal)?)
 }
 
 fn config_file(region: &str) -> String {

@@ -66,7 +66,7 @@ pub struct Machine {
     pub host: Option<usize>,
     pub process: NodeProcess,
     /// How many machines have joined before it.
-    pub(super) number: usize,
+    pub number: usize,
     /// The path of the clients' certificate, without its extension. `None` if the port has no TLS.
     pub(super) credentials: Option<PathBuf>,
     pub(super) has_users: bool,
@@ -424,7 +424,8 @@ impl Machine {
         Ok(())
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    /// Sends a signal to the node and its etcd members.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         self.signal_node(signal)?;
         self.signal_members(signal);
         Ok(())

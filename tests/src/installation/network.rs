@@ -123,9 +123,9 @@ impl Network {
         }
     }
 
-    /// Drops the UDP packets that other regions send to this host's hub.
-    pub fn block_hub(&self, host: usize) {
-        self.is_hub_blocked[host].store(true, Ordering::Relaxed);
+    /// Sets whether the UDP packets that other regions send to this host's hub are dropped.
+    pub fn block_hub(&self, host: usize, is_blocked: bool) {
+        self.is_hub_blocked[host].store(is_blocked, Ordering::Relaxed);
     }
 
     /// Ends all packet loss.

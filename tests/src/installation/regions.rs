@@ -8,12 +8,13 @@ use meridian_etcd_api::{
     mvccpb::KeyValue,
 };
 
-use super::Installation;
+use super::{Installation, Machine};
 use crate::{
     client::Client,
     expect, request,
     wait::{TIMEOUT, eventually},
     wan::Volume,
+    watcher::Watcher,
 };
 
 /// A node that keeps losing its delegate reads from the hub, and retries the delegate after up to 16 s. A
@@ -25,6 +26,12 @@ impl Installation {
     /// Returns a client that is connected directly to the cluster of the first home.
     pub fn home(&self) -> Result<Client> {
         self.hubs[0].site_etcd()
+    }
+
+    /// Starts a watcher of `prefix` at each gateway.
+    pub fn start_watchers(&self, prefix: &str, from: i64) -> Vec<Watcher> {
+        let start = |node: &Machine| Watcher::start(&node.id, &node.endpoint(), prefix, from);
+        self.gateways.iter().map(start).collect()
     }
 
     pub fn gateways_in(&self, region: &str) -> Vec<usize> {

@@ -1,25 +1,63 @@
-//! A file system for each machine, so that one can be full. The mounts end with the test's mount namespace.
+//! File systems that a fault can fill.
 
 use std::{
     fs::{self, File},
+    io,
     os::unix::fs::symlink,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
-use anyhow::Result;
-use meridian_tests::{installation::Machine, process::stdout_of};
+use anyhow::{Result, ensure};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
 };
 use tempfile::NamedTempFile;
 
+use crate::{installation::Machine, process::stdout_of};
+
 const BYTES: u64 = 3 << 30;
 const FILLER: &str = "filler";
 
+/// A tmpfs of 1 MB, which is unmounted on drop.
+#[derive(Debug)]
+pub(super) struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    pub(super) fn mount(path: PathBuf) -> Result<Self> {
+        fs::create_dir(&path)?;
+        let status = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"])
+            .arg(&path)
+            .status()?;
+        ensure!(
+            status.success(),
+            "cannot mount a tmpfs: run under `unshare -rm`"
+        );
+        Ok(Self(path))
+    }
+
+    pub(super) fn set_full(&self, is_full: bool) -> Result<()> {
+        let filler = self.0.join(FILLER);
+        if !is_full {
+            return Ok(fs::remove_file(filler)?);
+        }
+        let result = fs::write(filler, vec![0; 2 << 20]);
+        ensure!(result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
+        Ok(())
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
+    }
+}
+
 /// Makes the machine's directory a file system in a sparse temporary file, or in memory without loop devices.
-pub(super) fn mount(machine: &Machine) -> Result<()> {
+/// The mount ends with the test's mount namespace.
+pub fn mount(machine: &Machine) -> Result<()> {
     let target = Path::new("/run/disks").join(&machine.name);
     fs::create_dir_all(&target)?;
     if let Err(error) = mount_image(&target) {
@@ -33,6 +71,12 @@ pub(super) fn mount(machine: &Machine) -> Result<()> {
 
 /// Takes all free space until [`free`].
 pub(super) fn fill(machine: &Machine) -> Result<()> {
+    // Without `mount`, this would fill the disk of the computer that runs the test.
+    ensure!(
+        machine.dir.is_symlink(),
+        "{} has no file system of its own",
+        machine.id
+    );
     let filler = File::create(machine.dir.join(FILLER))?;
     let mut step = BYTES;
     while step > 0 {

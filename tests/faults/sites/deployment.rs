@@ -1,14 +1,14 @@
-//! The installation of the campaign: its machines, its users and the ports that clients use.
+//! The installation of the campaigns: its machines, its users and the ports that clients use.
 //!
-//! A machine is an index into [`Installation::machines`].
+//! A machine is named by its [`Machine::number`].
 
 use std::{
-    collections::BTreeSet,
     env,
     fs::{self, File},
     io::Write,
     iter::repeat_n,
     net::SocketAddr,
+    ops::{Deref, DerefMut},
     os::unix::fs::PermissionsExt,
     path::Path,
     time::{Duration, Instant},
@@ -33,14 +33,14 @@ use meridian_tests::{
     },
     nacos::Nacos,
     request,
+    runner::{World, disk},
     tls_proxy::TlsProxies,
     users,
     wait::{poll, within},
 };
-use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::{disk, requests::Size};
+use super::requests::Size;
 
 /// Those with an odd number have a certificate and no password.
 pub(super) const USERS: usize = 20;
@@ -62,17 +62,32 @@ const ZOOKEEPER_PORT: u16 = 2181;
 const NACOS_PORT: u16 = 8848;
 const NACOS_GRPC_PORT: u16 = 9848;
 
-pub(super) struct World {
-    pub(super) installation: Installation,
-    pub(super) network: Network,
-    pub(super) balancers: Option<Balancers>,
+/// Extends [`World`] with the ports of the clients, and with the roles of the sites.
+pub(super) struct Deployment {
+    world: World,
     pub(super) size: Size,
     pub(super) ports: Vec<Ports>,
-    /// Dead machines that [`Self::heal`] does not start.
-    pub(super) lost: BTreeSet<usize>,
-    /// Has the users' certificates, the histories and the evidence of violations.
-    pub(super) dir: TempDir,
     proxies: TlsProxies,
+}
+
+impl Deref for Deployment {
+    type Target = World;
+
+    fn deref(&self) -> &World {
+        &self.world
+    }
+}
+
+impl DerefMut for Deployment {
+    fn deref_mut(&mut self) -> &mut World {
+        &mut self.world
+    }
+}
+
+impl AsMut<World> for Deployment {
+    fn as_mut(&mut self) -> &mut World {
+        &mut self.world
+    }
 }
 
 /// The plaintext ends of the TLS proxies to one machine.
@@ -110,9 +125,9 @@ pub(super) struct Roles {
     pub(super) epoch: u64,
 }
 
-impl World {
+impl Deployment {
     /// Starts the first machine, with further `options` for `meridian init`.
-    pub(super) async fn init(network: Network, size: Size, options: &[&str]) -> Result<Self> {
+    pub(super) async fn init(network: Network, options: &[&str]) -> Result<Self> {
         fs::write(PASSWORD_FILE, PASSWORD)?;
         fs::set_permissions(PASSWORD_FILE, fs::Permissions::from_mode(0o600))?;
         let options = [
@@ -125,14 +140,13 @@ impl World {
             Balancers::check_support().context("install HAProxy")?;
             balancers = Some(Balancers::start(&network, &groups()).await?);
         }
+        let mut world = World::new(first_machine(&options).await?)?;
+        world.network = Some(network);
+        world.balancers = balancers;
         Ok(Self {
-            installation: first_machine(&options).await?,
-            balancers,
-            network,
-            size,
+            world,
+            size: Size::from_env(),
             ports: Vec::new(),
-            lost: BTreeSet::new(),
-            dir: TempDir::with_prefix("meridian-faults-")?,
             proxies: TlsProxies::default(),
         })
     }
@@ -160,6 +174,7 @@ impl World {
     /// Replaces the installation, which must be dead, with a first machine on an empty disk.
     pub(super) async fn start_over(&mut self, options: &[&str]) -> Result<()> {
         self.installation = first_machine(options).await?;
+        self.lost.clear();
         Ok(())
     }
 
@@ -185,33 +200,6 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn machine(&self, n: usize) -> &Machine {
-        self.installation.machines()[n]
-    }
-
-    pub(super) fn machine_mut(&mut self, n: usize) -> &mut Machine {
-        let id = self.machine(n).id.clone();
-        self.installation.machine_mut(&id)
-    }
-
-    pub(super) fn ids(&self, machines: &[usize]) -> Vec<String> {
-        machines
-            .iter()
-            .map(|n| self.machine(*n).id.clone())
-            .collect::<Vec<_>>()
-    }
-
-    /// Returns the machines that meet `condition` and are not lost.
-    pub(super) fn alive(&self, condition: impl Fn(&Machine) -> bool) -> Vec<usize> {
-        let all = 0..self.installation.machines().len();
-        all.filter(|n| !self.lost.contains(n) && condition(self.machine(*n)))
-            .collect::<Vec<_>>()
-    }
-
-    pub(super) fn region(&self, region: &str) -> Vec<usize> {
-        self.alive(|machine| machine.region == region)
-    }
-
     /// The machines that serve clients.
     pub(super) fn gateways(&self) -> Vec<usize> {
         self.alive(|machine| machine.role != Role::Witness)
@@ -234,25 +222,6 @@ impl World {
         .await
     }
 
-    /// Ends all faults, except that lost machines stay dead. Fails if a node has exited by itself.
-    pub(super) fn heal(&mut self) -> Result<()> {
-        self.network.heal();
-        if let Some(balancers) = &self.balancers {
-            balancers.heal()?;
-        }
-        for n in self.alive(|_| true) {
-            let machine = self.machine_mut(n);
-            machine.check_running()?;
-            disk::free(machine)?;
-            if machine.is_started() {
-                machine.thaw()?
-            } else {
-                machine.start()?
-            }
-        }
-        Ok(())
-    }
-
     /// Waits until every machine writes, and protection is back as far as the remaining machines allow.
     pub(super) async fn settle(&self) -> Result<Roles> {
         let started = Instant::now();
@@ -265,39 +234,6 @@ impl World {
                 result => return result.context("protection does not come back"),
             }
         }
-    }
-
-    /// Saves what each machine reports now in the directory `name`, and keeps all files after the test.
-    pub(super) async fn save_status(&mut self, name: &str) -> Result<()> {
-        self.dir.disable_cleanup(true);
-        let dir = self.dir.path().join(name);
-        fs::create_dir_all(&dir)?;
-        let save = async |machine: &Machine| {
-            let (status, overview) = tokio::join!(machine.status(), machine.overview());
-            for (kind, result) in [("status", status), ("overview", overview)] {
-                let json = result.unwrap_or_else(|error| format!("{error:#}").into());
-                let file = dir.join(format!("{}-{kind}.json", machine.name));
-                fs::write(file, format!("{json:#}"))?;
-            }
-            anyhow::Ok(())
-        };
-        try_join_all(self.installation.machines().into_iter().map(save)).await?;
-        self.save_logs()
-    }
-
-    /// Copies the logs of the nodes and of their etcd members.
-    pub(super) fn save_logs(&self) -> Result<()> {
-        for machine in self.installation.machines() {
-            let copy = |kind| self.dir.path().join(format!("{}-{kind}.log", machine.name));
-            fs::write(copy("node"), machine.log())?;
-            for kind in ["site", "arbiter"] {
-                let log = machine.dir.join(format!("etcd/{kind}/etcd.log"));
-                if log.exists() {
-                    fs::copy(log, copy(kind))?;
-                }
-            }
-        }
-        Ok(())
     }
 
     async fn roles(&self) -> Result<Roles> {
@@ -387,13 +323,13 @@ impl World {
     }
 
     async fn open_ports(&mut self, n: usize) -> Result<Ports> {
-        let machine = self.installation.machines()[n];
+        let machine = self.world.machine(n);
         let ca = machine.dir.join("ca.crt");
         let files = |stem: &Path| Identity {
             cert: stem.with_extension("crt"),
             key: stem.with_extension("key"),
         };
-        let user = |name: &str| Some(files(&self.dir.path().join(name).join("client")));
+        let user = |name: &str| Some(files(&self.world.dir.path().join(name).join("client")));
         let mut open = async |port, identity: Option<Identity>| {
             let server = SocketAddr::from((machine.address, port));
             self.proxies.add(server, &ca, identity.as_ref()).await
