@@ -115,7 +115,7 @@ pub(crate) struct Workload {
 const FAULTS: &str = "--test faults sites::faults";
 const RESTORE: &str = "--test faults sites::restore";
 const MACHINES: &str = "--test faults sites::machines";
-const RELAY_FAULTS: &str = "--test faults faults_leave_every_replica";
+const RELAY_FAULTS: &str = "--test faults relay::";
 const MIRROR_FAULTS: &str = "--test mirror standby_matches_the_home_after_all_faults";
 const MIRROR_LIMITS: &str = "--test it parity::limits::largest_revisions";
 const MOVES: &str = "--test moves killing_any_process";
