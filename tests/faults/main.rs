@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
 mod losses;
+mod mirror;
 mod paths;
 mod relay;
 mod sites;

@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
+    campaign::etcd_release,
     cluster::{Cluster, EtcdConfig},
     mirror::{Mirror, MirrorPlan},
     request, standby,
@@ -11,7 +12,7 @@ use meridian_tests::{
     wait::eventually,
 };
 
-use crate::{STALL_TIMEOUT, fixture, release};
+use crate::STALL_TIMEOUT;
 
 /// Starts a mirror that logs in to the home as this user.
 async fn mirror(
@@ -30,9 +31,9 @@ async fn mirror(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
-    let home = Cluster::start(&EtcdConfig::new(release()?, 1)).await?;
+    let home = Cluster::start(&EtcdConfig::new(etcd_release()?, 1)).await?;
     home.connect(0)?.put(request::put("before", "x")).await?;
-    let standby = standby::start_from_snapshot(&home, &EtcdConfig::new(release()?, 1)).await?;
+    let standby = standby::start_from_snapshot(&home, &EtcdConfig::new(etcd_release()?, 1)).await?;
     let root = enable(&home).await?;
     let dir = tempfile::tempdir().context("create a directory")?;
     let anonymous = mirror((&home, &standby), ("anonymous", None), dir.path()).await?;
@@ -57,7 +58,7 @@ async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     put.lease = lease;
     let expected = root.put(put).await?.header.context("a header")?.revision;
     eventually(STALL_TIMEOUT, "the standby has it", || async {
-        let at = fixture::current_revision(&standby).await?;
+        let at = standby.revision().await?;
         ensure!(at == expected, "it is at {at}, not {expected}");
         Ok(())
     })

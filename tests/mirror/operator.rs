@@ -9,22 +9,30 @@ use meridian_tests::{
     cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{binary, run_cli},
+    mirror::{Mirror, STANDBY_LIMIT_FLAG, compare},
     process::{Process, clean_command},
     release::Release,
     request, standby,
     wait::{TIMEOUT, eventually},
     wan::Gate,
 };
+use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 use tonic::Code;
 
-use crate::{
-    STALL_TIMEOUT,
-    fixture::{Fixture, STANDBY_LIMIT_FLAG, current_revision},
-};
+use crate::STALL_TIMEOUT;
 
 /// How long a stopped mirror is observed. It checks the standby again every five seconds.
 const OBSERVATION_TIME: Duration = Duration::from_secs(6);
+
+/// The processes of one test. They are killed on drop.
+struct Fixture {
+    /// The first mirror uses the standby's peer ports, and the second does not.
+    mirrors: [Mirror; 2],
+    home: Cluster,
+    standby: Cluster,
+    _dir: TempDir,
+}
 
 /// Starts two single-member clusters, without starting the mirror.
 async fn pair(flags: &[&str]) -> Result<Fixture> {
@@ -33,7 +41,14 @@ async fn pair(flags: &[&str]) -> Result<Fixture> {
     write(&home.connect(0)?, "before", 50).await?;
     let plan = flags.iter().fold(plan, |plan, flag| plan.flag(flag));
     let standby = standby::start_from_snapshot(&home, &plan).await?;
-    Fixture::between(home, standby, true).await
+    let mut dir = TempDir::with_prefix("meridian-mirror-")?;
+    dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
+    Ok(Fixture {
+        mirrors: Mirror::prepare_two(&home, &standby, true, dir.path()).await?,
+        home,
+        standby,
+        _dir: dir,
+    })
 }
 
 /// Writes keys and returns the last revision.
@@ -50,12 +65,12 @@ async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
 
 /// Asserts that writes to the home change neither the standby nor the mirror's state.
 async fn assert_stays_stopped(fixture: &Fixture, state: &str) -> Result<()> {
-    let before = current_revision(&fixture.standby).await?;
+    let before = fixture.standby.revision().await?;
     write(&fixture.home.connect(0)?, "later", 20).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
     expect::same(
         "the standby's revision",
-        current_revision(&fixture.standby).await?,
+        fixture.standby.revision().await?,
         before,
     )?;
     let status = fixture.mirrors[0].status().await?;
@@ -80,7 +95,10 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     let home = fixture.home.connect(0)?;
     let standby = fixture.standby.connect(0)?;
     let caught_up = write(&home, "a", 100).await?;
-    fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
+    fixture
+        .standby
+        .wait_for_revision(caught_up, STALL_TIMEOUT)
+        .await?;
     let foreign = write(&standby, "foreign", 1).await?;
     expect::same("the foreign revision", foreign, caught_up + 1)?;
     write(&home, "b", 100).await?;
@@ -88,7 +106,7 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
         .wait_for_state("diverged", STALL_TIMEOUT)
         .await?;
     let first = format!("the first foreign revision is {foreign} (put \"foreign/0\")");
-    let written = current_revision(&fixture.standby).await?;
+    let written = fixture.standby.revision().await?;
     let revisions = format!("matched the home at revision {caught_up}, but not at {written}");
     assert_reason(&status, &[&first])?;
     if written != foreign {
@@ -120,7 +138,10 @@ async fn promoted_standby_keeps_its_keys_and_gets_the_original_ttls() -> Result<
         keys: true,
     };
     let written = expect::revision(home.put(put).await?.header.as_ref())?;
-    fixture.wait_for_revision(written, STALL_TIMEOUT).await?;
+    fixture
+        .standby
+        .wait_for_revision(written, STALL_TIMEOUT)
+        .await?;
     ensure!(standby.lease_time_to_live(lookup).await?.granted_ttl > TTL);
 
     let config = fixture.mirrors[0].process.file().display().to_string();
@@ -183,7 +204,7 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     )?;
     expect::same(
         "the standby's revision",
-        current_revision(&fixture.standby).await?,
+        fixture.standby.revision().await?,
         ahead,
     )?;
     // Now it has the same revision and number of keys, but different keys.
@@ -204,7 +225,7 @@ async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
     let fixture = pair(&[]).await?;
     let home = fixture.home.connect(0)?;
     let standby = fixture.standby.connect(0)?;
-    let mut compared = current_revision(&fixture.home).await?;
+    let mut compared = fixture.home.revision().await?;
     for (ours, theirs) in MISMATCHES {
         for (key, value) in ours {
             home.put(request::put(*key, *value)).await?;
@@ -212,13 +233,10 @@ async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
         for (key, value) in theirs {
             standby.put(request::put(*key, *value)).await?;
         }
-        let until = current_revision(&fixture.home).await?;
-        expect::same(
-            "revisions",
-            current_revision(&fixture.standby).await?,
-            until,
-        )?;
-        let output = crate::compare::equal(&fixture, compared + 1, until, until).await;
+        let until = fixture.home.revision().await?;
+        expect::same("revisions", fixture.standby.revision().await?, until)?;
+        let output =
+            compare::equal(&fixture.home, &fixture.standby, compared + 1, until, until).await;
         ensure!(
             output.is_err(),
             "{ours:?} and {theirs:?} are not the same: {output:?}"
@@ -258,7 +276,7 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     assert_reason(&status, &["--max-request-bytes=", &largest.to_string()])?;
     expect::same(
         "the standby's revision",
-        current_revision(&fixture.standby).await?,
+        fixture.standby.revision().await?,
         before,
     )?;
     let needed = status["reason"].as_str().unwrap_or_default();
@@ -274,13 +292,16 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     fixture.standby.restart(0)?;
     fixture.standby.wait_healthy(0).await?;
     let caught_up = write(&home, "c", 10).await?;
-    fixture.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
+    fixture
+        .standby
+        .wait_for_revision(caught_up, STALL_TIMEOUT)
+        .await?;
     fixture.mirrors[1]
         .wait_for_state("following", STALL_TIMEOUT)
         .await?;
     println!(
         "{}",
-        crate::compare::equal(&fixture, 2, before, caught_up).await?
+        compare::equal(&fixture.home, &fixture.standby, 2, before, caught_up).await?
     );
     Ok(())
 }

@@ -6,6 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
+
+use crate::release::Release;
+
 /// The default seed is fixed, so that CI runs are comparable. `cargo xtask campaign soak` tries other seeds.
 pub const SEED: u64 = 20_261_121;
 
@@ -38,6 +42,16 @@ impl Campaign {
     pub fn is_over(&self, started: Instant) -> bool {
         self.limit.is_some_and(|limit| started.elapsed() >= limit)
     }
+}
+
+/// Returns the release of etcd whose version starts with `MERIDIAN_ETCD`, or the newest.
+pub fn etcd_release() -> Result<&'static Release> {
+    let Ok(prefix) = env::var("MERIDIAN_ETCD") else {
+        return Release::newest();
+    };
+    let mut installed = Release::installed()?.iter();
+    let found = installed.find(|release| release.version.to_string().starts_with(&prefix));
+    found.with_context(|| format!("no etcd {prefix} is installed"))
 }
 
 /// Parses an environment variable. Returns `None` if it is unset or malformed.

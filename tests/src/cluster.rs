@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use meridian_etcd_api::etcdserverpb::StatusRequest;
 use meridian_testkit::{
     Etcd, Release,
@@ -19,6 +19,9 @@ use crate::client::{Client, as_root};
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// After this time, a read is sent to the next member.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Extends [`Etcd`] with the methods that need a gRPC client.
 #[derive(Debug)]
@@ -85,6 +88,35 @@ impl Cluster {
             None => Client::connect(&url),
             Some(tls) => Client::connect_tls(&url, &tls.ca, Some(&tls.client)),
         }
+    }
+
+    /// Reads the cluster's revision linearizably from any member.
+    pub async fn revision(&self) -> Result<i64> {
+        let mut result = Err(anyhow!("the cluster has no member"));
+        for member in 0..self.size() {
+            let client = self.connect(member)?;
+            let read = within(READ_TIMEOUT, "a read", client.revision());
+            result = read.await.flatten();
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Waits until the cluster reaches `revision`. Fails after `timeout` without progress.
+    pub async fn wait_for_revision(&self, revision: i64, timeout: Duration) -> Result<()> {
+        let what = format!("the cluster advances towards revision {revision}");
+        let mut reached = 0;
+        while reached < revision {
+            reached = eventually(timeout, &what, || async {
+                let current = self.revision().await?;
+                ensure!(current > reached, "it is at {current}");
+                Ok(current)
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Waits for a leader and returns its index.

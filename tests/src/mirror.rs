@@ -1,6 +1,8 @@
 //! A mirror process. It reaches the home and the standby through proxies, so a test can disconnect it from
 //! either.
 
+pub mod compare;
+
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -20,6 +22,9 @@ use crate::{
     wait::eventually,
     wan::{Conditions, Gate, TcpWan},
 };
+
+/// Gives a standby the home's default request limit, plus space for the mirror's guard.
+pub const STANDBY_LIMIT_FLAG: &str = "--max-request-bytes=1576960";
 
 /// Configuration of a [`Mirror`] in parity mode.
 #[derive(Clone, Debug)]
@@ -97,6 +102,23 @@ impl Mirror {
             home,
             standby,
         })
+    }
+
+    /// Prepares two mirrors, of which exactly one uses the peer ports: the first if `raft_proposals` is set.
+    pub async fn prepare_two(
+        home: &Cluster,
+        standby: &Cluster,
+        raft_proposals: bool,
+        dir: &Path,
+    ) -> Result<[Self; 2]> {
+        let plan = |name, raft_proposals| MirrorPlan {
+            raft_proposals,
+            ..MirrorPlan::new(name)
+        };
+        Ok([
+            Self::prepare(&plan("one", raft_proposals), home, standby, dir).await?,
+            Self::prepare(&plan("two", !raft_proposals), home, standby, dir).await?,
+        ])
     }
 
     /// Opens or blocks the connections to the home.

@@ -1,7 +1,9 @@
 //! A steady write load, sent directly to the home cluster.
 //!
-//! It mixes puts, deletes, range deletes, multi-key transactions and lease revocations. After a failed write
-//! it switches to the next member.
+//! The plain load mixes puts, deletes, range deletes, multi-key transactions and lease revocations. `varied` has every
+//! kind of revision. After a failed write, a writer switches to the next member.
+
+mod varied;
 
 use std::{
     sync::{
@@ -14,7 +16,10 @@ use std::{
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{PutRequest, TxnRequest};
-use tokio::{task::JoinHandle, time::MissedTickBehavior};
+use tokio::{
+    task::JoinSet,
+    time::{MissedTickBehavior, timeout},
+};
 
 use crate::{
     client::Client,
@@ -22,7 +27,7 @@ use crate::{
     wait::{TIMEOUT, eventually, within},
 };
 
-/// Prefix of all written keys.
+/// Prefix of all keys of the plain load.
 pub const PREFIX: &str = "load/";
 
 const KEYS: u64 = 300;
@@ -32,40 +37,55 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Long enough that leases end only when they are revoked.
 const TTL_SECONDS: i64 = 3_600;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Writers {
     stopped: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    task: JoinHandle<Result<()>>,
+    tasks: JoinSet<()>,
 }
 
 impl Writers {
+    /// Starts one writer of the plain load.
     pub fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let stopped = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::new(AtomicU64::new(0));
-        let clients = urls.iter().map(|url| Client::connect(url));
-        let writer = Writer {
-            clients: clients.collect::<Result<_>>()?,
-            member: 0,
-            rng: fastrand::Rng::with_seed(seed),
-            leases: Vec::new(),
-            stopped: stopped.clone(),
-            acknowledged: acknowledged.clone(),
-        };
-        let interval = Duration::from_secs(1) / writes_per_second.max(1);
-        let task = tokio::spawn(writer.run(interval));
-        Ok(Self {
-            stopped,
-            acknowledged,
-            task,
-        })
+        let mut writers = Self::default();
+        let writer = writers.new_writer(urls, 0, seed)?;
+        writers
+            .tasks
+            .spawn(writer.run(Load::Plain, writes_per_second));
+        Ok(writers)
+    }
+
+    /// Starts a writer of the varied load for each member, and another writer for large prefix deletes.
+    pub fn start_varied(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
+        let mut writers = Self::default();
+        for member in 0..urls.len() {
+            let writer = writers.new_writer(urls, member, seed)?;
+            writers
+                .tasks
+                .spawn(writer.run(Load::Varied, writes_per_second));
+        }
+        let writer = writers.new_writer(urls, urls.len(), seed)?;
+        writers.tasks.spawn(writer.fill_and_clear());
+        Ok(writers)
     }
 
     /// Stops writing and returns the number of acknowledged writes.
     pub async fn stop(self) -> Result<u64> {
         self.stopped.store(true, Ordering::Relaxed);
-        within(TIMEOUT, "the writer ends", self.task).await???;
+        within(TIMEOUT, "the writers end", self.tasks.join_all()).await?;
         Ok(self.acknowledged.load(Ordering::Relaxed))
+    }
+
+    fn new_writer(&self, urls: &[String], number: usize, seed: u64) -> Result<Writer> {
+        let clients = urls.iter().map(|url| Client::connect(url));
+        Ok(Writer {
+            clients: clients.collect::<Result<_>>()?,
+            member: number,
+            rng: fastrand::Rng::with_seed(seed.wrapping_add(number as u64)),
+            leases: Vec::new(),
+            stopped: self.stopped.clone(),
+            acknowledged: self.acknowledged.clone(),
+        })
     }
 
     /// Writes a marker key through any member that responds, and returns its revision.
@@ -87,6 +107,12 @@ impl Writers {
     }
 }
 
+#[derive(Clone, Copy)]
+enum Load {
+    Plain,
+    Varied,
+}
+
 struct Writer {
     clients: Vec<Client>,
     member: usize,
@@ -97,20 +123,34 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, interval: Duration) -> Result<()> {
-        let mut clock = tokio::time::interval(interval);
+    async fn run(mut self, load: Load, writes_per_second: u32) {
+        let mut clock = tokio::time::interval(Duration::from_secs(1) / writes_per_second.max(1));
         // Avoid a burst of writes after an election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !self.stopped.load(Ordering::Relaxed) {
+        while !self.is_stopped() {
             clock.tick().await;
-            let written = tokio::time::timeout(WRITE_TIMEOUT, self.write()).await;
-            if matches!(written, Ok(Ok(()))) {
-                self.acknowledged.fetch_add(1, Ordering::Relaxed);
-            } else {
-                self.member += 1;
-            }
+            let written = match load {
+                Load::Plain => timeout(WRITE_TIMEOUT, self.write()).await,
+                Load::Varied => timeout(varied::WRITE_TIMEOUT, self.write_varied()).await,
+            };
+            self.record(matches!(written, Ok(Ok(()))));
         }
-        Ok(())
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Relaxed)
+    }
+
+    fn client(&self) -> Client {
+        self.clients[self.member % self.clients.len()].clone()
+    }
+
+    fn record(&mut self, is_acknowledged: bool) {
+        if is_acknowledged {
+            self.acknowledged.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.member += 1;
+        }
     }
 
     fn key(&mut self) -> Bytes {
@@ -131,7 +171,7 @@ impl Writer {
     }
 
     async fn write(&mut self) -> Result<()> {
-        let client = self.clients[self.member % self.clients.len()].clone();
+        let client = self.client();
         match self.rng.u8(..100) {
             0..70 => drop(client.put(self.put(0)).await?),
             70..80 => drop(client.delete(request::delete(self.key())).await?),

@@ -8,11 +8,8 @@ use meridian_etcd_api::{
     etcdserverpb::{LeaseLeasesRequest, RangeRequest, WatchCreateRequest},
     mvccpb::{Event, KeyValue},
 };
-use meridian_tests::{
-    client::Client, cluster::Cluster, expect, wait::eventually, watching::WatchStream,
-};
 
-use crate::fixture::Fixture;
+use crate::{client::Client, cluster::Cluster, expect, wait::eventually, watching::WatchStream};
 
 /// Only the standby has this key.
 const GUARD: &[u8] = b"meridian/v1/mirror/guard";
@@ -128,14 +125,15 @@ async fn same_history(home: &Client, standby: &Client, from: i64, until: i64) ->
 }
 
 /// Compares the events in a range of revisions, and the keys at three of them. Returns a summary.
-pub(crate) async fn equal(
-    fixture: &Fixture,
+pub async fn equal(
+    home: &Cluster,
+    standby: &Cluster,
     from: i64,
     between: i64,
     until: i64,
 ) -> Result<String> {
-    let home = fixture.home.connect(fixture.home.leader().await?)?;
-    let standby = fixture.standby.connect(fixture.standby.leader().await?)?;
+    let home = home.connect(home.leader().await?)?;
+    let standby = standby.connect(standby.leader().await?)?;
     let events = same_history(&home, &standby, from, until).await?;
     let mut last = 0;
     for revision in [between, until] {
@@ -147,10 +145,10 @@ pub(crate) async fn equal(
 }
 
 /// Waits until all members list the same leases, apart from the marker.
-pub(crate) async fn equal_leases(fixture: &Fixture) -> Result<usize> {
+pub async fn equal_leases(home: &Cluster, standby: &Cluster) -> Result<usize> {
     eventually(LEASES_TIMEOUT, "both have the same leases", || async {
-        let home = leases(&fixture.home).await?;
-        let standby = leases(&fixture.standby).await?;
+        let home = leases(home).await?;
+        let standby = leases(standby).await?;
         let home = common_leases("home", &home)?;
         let standby = common_leases("standby", &standby)?;
         let missing: Vec<_> = home.difference(standby).collect();

@@ -1,32 +1,24 @@
-//! Seeded writers that produce every kind of revision at the home.
+//! The load that produces every kind of revision, with the oddest keys and the largest values that etcd accepts.
 //!
-//! They ignore failures, because the standby is compared with what the home actually stored.
+//! Its writers ignore failures, because a standby is compared with what the home actually stored.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
-use meridian_tests::{
-    client::Client,
-    request,
-    wait::{TIMEOUT, within},
-};
-use tokio::{task::JoinHandle, time::MissedTickBehavior};
+use tokio::time::{MissedTickBehavior, timeout};
+
+use super::Writer;
+use crate::{client::Client, request};
 
 /// The number of keys that all writers share.
 const KEYS: u64 = 200;
 
 /// After a timeout, the writer switches to another member.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A value just below etcd's default limit of 1.5 MiB for a request.
 const LARGE_VALUE_BYTES: usize = 1_572_864 - 4_096;
@@ -37,78 +29,8 @@ const TXN_PUTS: u64 = 120;
 /// Maximum number of leases per writer.
 const LEASES_MAX: usize = 20;
 
-#[derive(Debug)]
-pub(crate) struct Workload {
-    stop: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl Workload {
-    /// Starts one writer per member, and one for large prefix deletes.
-    pub(crate) fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let (stop, done) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
-        let mut tasks = Vec::new();
-        for number in 0..=urls.len() {
-            let clients = urls.iter().map(|url| Client::connect(url));
-            let writer = Writer {
-                clients: clients.collect::<Result<_>>()?,
-                turn: number,
-                rng: fastrand::Rng::with_seed(seed.wrapping_add(number as u64)),
-                leases: Vec::new(),
-                stop: stop.clone(),
-                done: done.clone(),
-            };
-            tasks.push(if number == urls.len() {
-                tokio::spawn(writer.fill_and_clear())
-            } else {
-                tokio::spawn(writer.work(Duration::from_secs(1) / writes_per_second))
-            });
-        }
-        Ok(Self { stop, done, tasks })
-    }
-
-    /// Stops the writers and returns the number of acknowledged writes.
-    pub(crate) async fn end(&mut self) -> Result<u64> {
-        self.stop.store(true, Ordering::Relaxed);
-        for task in self.tasks.drain(..) {
-            within(TIMEOUT, "a writer ends", task).await??;
-        }
-        Ok(self.done.load(Ordering::Relaxed))
-    }
-}
-
-struct Writer {
-    clients: Vec<Client>,
-    turn: usize,
-    rng: fastrand::Rng,
-    leases: Vec<i64>,
-    stop: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
-}
-
 impl Writer {
-    fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
-    }
-
-    fn client(&self) -> Client {
-        self.clients[self.turn % self.clients.len()].clone()
-    }
-
-    async fn work(mut self, interval: Duration) {
-        let mut clock = tokio::time::interval(interval);
-        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !self.is_stopped() {
-            clock.tick().await;
-            match tokio::time::timeout(WRITE_TIMEOUT, self.write()).await {
-                Ok(Ok(())) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
-                Ok(Err(_)) | Err(_) => self.turn += 1,
-            }
-        }
-    }
-
-    fn key(&mut self) -> Bytes {
+    fn odd_key(&mut self) -> Bytes {
         match self.rng.u8(..40) {
             0 => Bytes::from_static(b"\0\0"),
             1 => Bytes::from_static(b"\xff\xff\xff"),
@@ -134,17 +56,17 @@ impl Writer {
             .collect()
     }
 
-    fn put(&mut self) -> PutRequest {
-        let key = self.key();
+    fn odd_put(&mut self) -> PutRequest {
+        let key = self.odd_key();
         let value = self.value();
         request::put(key, value)
     }
 
-    async fn write(&mut self) -> Result<()> {
+    pub(super) async fn write_varied(&mut self) -> Result<()> {
         let client = self.client();
         match self.rng.u16(..1_000) {
-            0..500 => drop(client.put(self.put()).await?),
-            500..580 => drop(client.delete(request::delete(self.key())).await?),
+            0..500 => drop(client.put(self.odd_put()).await?),
+            500..580 => drop(client.delete(request::delete(self.odd_key())).await?),
             580..700 => drop(client.txn(self.mixed_txn()).await?),
             700..770 => self.short_lived_key(&client).await?,
             770..790 => drop(client.txn(self.wide_txn()).await?),
@@ -155,7 +77,7 @@ impl Writer {
             }
             810..880 => self.leased(&client).await?,
             880..930 => self.attach(&client).await?,
-            930..960 => self.revoke(&client).await?,
+            930..960 => self.revoke_any(&client).await?,
             960..997 => drop(client.txn(self.guarded()).await?),
             _ => {
                 let value = vec![self.rng.u8(..); LARGE_VALUE_BYTES];
@@ -205,7 +127,7 @@ impl Writer {
 
     /// A conditional transaction.
     fn guarded(&mut self) -> TxnRequest {
-        let key = self.key();
+        let key = self.odd_key();
         let absent = request::unchanged_since(key.clone(), 0);
         let success = vec![request::op_put(key.clone(), "created")];
         let failure = match self.rng.u8(..3) {
@@ -225,7 +147,7 @@ impl Writer {
             self.leases.push(lease);
         }
         for _ in 0..self.rng.u8(..4) {
-            let put = self.put();
+            let put = self.odd_put();
             client.put(PutRequest { lease, ..put }).await?;
         }
         Ok(())
@@ -233,13 +155,13 @@ impl Writer {
 
     /// Moves a key to another lease.
     async fn attach(&mut self, client: &Client) -> Result<()> {
-        let put = self.put();
+        let put = self.odd_put();
         let lease = self.rng.choice(self.leases.iter().copied()).unwrap_or(0);
         client.put(PutRequest { lease, ..put }).await?;
         Ok(())
     }
 
-    async fn revoke(&mut self, client: &Client) -> Result<()> {
+    async fn revoke_any(&mut self, client: &Client) -> Result<()> {
         if self.leases.is_empty() {
             return Ok(());
         }
@@ -263,7 +185,7 @@ fn long_key(n: u64) -> Bytes {
 impl Writer {
     /// Fills a prefix, then deletes all its keys, or all but one, in one revision. As individual deletes,
     /// they would exceed the request limit.
-    async fn fill_and_clear(mut self) {
+    pub(super) async fn fill_and_clear(mut self) {
         let mut clock = tokio::time::interval(LARGE_DELETE_INTERVAL);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !self.is_stopped() {
@@ -272,10 +194,7 @@ impl Writer {
                 let puts = (first..first + TXN_PUTS).map(|n| request::op_put(long_key(n), "m"));
                 let client = self.client();
                 let txn = client.txn(request::txn(puts.collect()));
-                match tokio::time::timeout(WRITE_TIMEOUT, txn).await {
-                    Ok(Ok(_)) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
-                    Ok(Err(_)) | Err(_) => self.turn += 1,
-                }
+                self.record(matches!(timeout(WRITE_TIMEOUT, txn).await, Ok(Ok(_))));
             }
             let spared = self.rng.u64(..LARGE_PREFIX_KEYS);
             let range = |key: Bytes, range_end: Bytes| {
