@@ -3,6 +3,7 @@
 
 mod losses;
 mod mirror;
+mod moves;
 mod paths;
 mod relay;
 mod sites;

@@ -9,7 +9,6 @@
 
 mod arbiter;
 mod archive;
-mod campaign;
 mod certificate_users;
 mod failover;
 mod failures;
@@ -17,7 +16,6 @@ mod hostile;
 mod hubs;
 mod kubernetes;
 mod leases;
-mod load;
 mod local_reads;
 mod machines;
 mod managed;
@@ -30,18 +28,14 @@ mod synchronous;
 mod upgrade;
 mod users;
 
-use std::collections::BTreeMap;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use meridian_tests::{
-    client::Client,
+    contents::{Fields, assert_equal, contents},
     installation::{Installation, Plan, Roles, TOLERANT},
-    request,
+    load::{self, PREFIX},
     watcher::Watcher,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-use crate::load::PREFIX;
 
 /// Limits how many tests run at once: each has about ten processes.
 ///
@@ -85,53 +79,5 @@ pub(crate) async fn with_roles(
 
 /// Starts a watcher of the writers' keys at each gateway.
 pub(crate) fn start_watchers(sites: &Installation, from: i64) -> Vec<Watcher> {
-    let nodes = sites.gateways.iter();
-    nodes
-        .map(|node| Watcher::start(&node.process.name, &node.endpoint(), PREFIX, from))
-        .collect()
-}
-
-/// A key's value, create and mod revision, version and lease.
-pub(crate) type Fields = (Vec<u8>, i64, i64, i64, i64);
-
-/// Returns all keys except the mirrors' own.
-pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<Vec<u8>, Fields>> {
-    let mut all = request::list(&"".into());
-    (all.key, all.range_end) = (vec![0].into(), vec![0].into());
-    all.revision = revision;
-    let response = client.range(all).await.context("read everything")?;
-    let own = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
-    let kvs = response.kvs.into_iter().filter(|kv| !own(&kv.key));
-    Ok(kvs
-        .map(|kv| {
-            let fields = (
-                kv.value.to_vec(),
-                kv.create_revision,
-                kv.mod_revision,
-                kv.version,
-                kv.lease,
-            );
-            (kv.key.to_vec(), fields)
-        })
-        .collect())
-}
-
-pub(crate) async fn assert_equal(one: &Client, other: &Client, revision: i64) -> Result<()> {
-    let one = contents(one, revision).await?;
-    let other = contents(other, revision).await?;
-    for (key, fields) in &one {
-        let name = String::from_utf8_lossy(key);
-        ensure!(
-            other.get(key) == Some(fields),
-            "{name}: {fields:?} here, {:?} there",
-            other.get(key)
-        );
-    }
-    ensure!(
-        one.len() == other.len(),
-        "{} and {}",
-        one.len(),
-        other.len()
-    );
-    Ok(())
+    sites.start_watchers(PREFIX, from)
 }

@@ -10,15 +10,17 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_tests::{
+use tokio::task::JoinHandle;
+use tonic::{Code, Status};
+
+use crate::{
     client::Client,
     expect, request,
     wait::{TIMEOUT, within},
 };
-use tokio::task::JoinHandle;
-use tonic::{Code, Status};
 
-pub(crate) const PREFIX: &str = "load/";
+/// The prefix of all written keys.
+pub const PREFIX: &str = "load/";
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -29,42 +31,45 @@ const KEYS: u64 = 20;
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Written {
-    pub(crate) key: String,
-    pub(crate) value: String,
-    pub(crate) revision: i64,
+pub struct Written {
+    pub key: String,
+    pub value: String,
+    pub revision: i64,
 }
 
+/// The outcomes of all writes of a [`Writer`].
 #[derive(Debug, Default)]
-pub(crate) struct WriteReport {
-    pub(crate) acknowledged: Vec<Written>,
-    pub(crate) refused: Vec<Status>,
+pub struct WriteReport {
+    pub acknowledged: Vec<Written>,
+    pub refused: Vec<Status>,
     /// Writes that may or may not have been applied.
-    pub(crate) unknown: Vec<(String, String)>,
+    pub unknown: Vec<(String, String)>,
     /// The longest that an acknowledged write took.
-    pub(crate) longest: Duration,
+    pub longest: Duration,
 }
 
+/// A client that rewrites a few keys, and waits long enough for each write to outlast a move.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     stop: Arc<AtomicBool>,
     task: JoinHandle<Result<WriteReport>>,
 }
 
 impl Writer {
     /// Starts writing keys and values that contain `name`.
-    pub(crate) fn start(name: &str, url: &str) -> Self {
+    pub fn start(name: &str, url: &str) -> Self {
         Self::balanced(name, vec![url.to_owned()])
     }
 
     /// Like [`Self::start`], but uses several gateways in turn, as etcd's client does.
-    pub(crate) fn balanced(name: &str, urls: Vec<String>) -> Self {
+    pub fn balanced(name: &str, urls: Vec<String>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(work(name.to_owned(), urls, stop.clone()));
         Self { stop, task }
     }
 
-    pub(crate) async fn end(self) -> Result<WriteReport> {
+    /// Stops the client after its current write.
+    pub async fn end(self) -> Result<WriteReport> {
         self.stop.store(true, Ordering::Relaxed);
         within(WRITE_TIMEOUT + TIMEOUT, "a writer ends", self.task).await??
     }
@@ -122,7 +127,8 @@ fn was_not_sent(status: &Status) -> bool {
 }
 
 impl WriteReport {
-    pub(crate) fn assert_all_acknowledged(&self) -> Result<()> {
+    /// Fails unless there was a write, and every write was acknowledged.
+    pub fn assert_all_acknowledged(&self) -> Result<()> {
         let first = self.refused.first();
         anyhow::ensure!(
             first.is_none() && self.unknown.is_empty(),
