@@ -1,6 +1,7 @@
 //! The campaigns of `cargo xtask campaign`, as presets of [`meridian_tests::runner`], and the tests in [`paths`].
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
+mod failures;
 mod losses;
 mod mirror;
 mod moves;

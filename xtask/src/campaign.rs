@@ -52,7 +52,7 @@ pub(crate) enum Campaign {
     Moves(Options),
     /// Run the scenarios of docs/failures.md and print the observations.
     Failures {
-        /// Run only the scenarios whose name contains one of these words.
+        /// Run only these components, faults or scenarios, such as `hub`, `freeze` or `home/restore-ahead`.
         cases: Vec<String>,
         /// Number of scenarios to run in parallel.
         #[arg(long, default_value_t = 4)]
@@ -119,7 +119,7 @@ const RELAY_FAULTS: &str = "--test faults relay::";
 const MIRROR_FAULTS: &str = "--test faults mirror::standby_matches";
 const MIRROR_LIMITS: &str = "--test it parity::limits::largest_revisions";
 const MOVES: &str = "--test faults moves::";
-const FAILURES: &str = "--test moves failures::scenarios";
+const FAILURES: &str = "--test faults failures::";
 const LOSSES: &str = "--test faults losses::";
 const ARCHIVE: &str = "--test moves archive::bucket";
 const RECIPES: &str = "--test zookeeper recipes_never";
@@ -183,7 +183,7 @@ impl Campaign {
                 jobs,
                 binary,
             } => {
-                let settings = format!("SCENARIOS={} JOBS={jobs}", cases.join(","));
+                let settings = format!("CASES={} JOBS={jobs}", cases.join(","));
                 LongTest::build(workspace, FAILURES, binary)?.run(&settings)
             }
             Self::Losses {

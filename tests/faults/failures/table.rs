@@ -1,12 +1,46 @@
 //! The list of scenarios.
 
-use super::{
-    faults::{
-        Fault::{self, *},
-        Target::{self, *},
-    },
-    steps::Step::{self, *},
+use std::fmt;
+
+use meridian_tests::runner::{
+    Action::{self, *},
+    Direction::*,
 };
+
+use self::Step::*;
+use super::trial::Component::{self, *};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Inject(Component, Action),
+    Repair(Component, Action),
+    /// Lets a fault last this many seconds.
+    Hold(u64),
+    /// Waits until several more writes are acknowledged.
+    Writes,
+    /// Waits until a problem in the component's status contains the text.
+    Reports(Component, &'static str),
+    /// Checks the value of `meridian_mirror_state` for one state.
+    MirrorState(Component, &'static str, u8),
+    /// Runs a command against the component's admin port. It must succeed and print the text.
+    Run(Component, &'static str, &'static str),
+    /// Like `Run`, but the command must fail.
+    Fails(Component, &'static str, &'static str),
+    /// Copies etcd's data directory, or a hub's state directory.
+    Backup(Component),
+    /// Passes the home's backup through `etcdutl snapshot restore --bump-revision`.
+    BumpBackup,
+    /// Restarts the component from that copy.
+    Restore(Component),
+    /// Writes 100 revisions to an etcd cluster, bypassing Meridian.
+    WriteDirectly(Component),
+    /// Runs `mirror bootstrap` and restarts the cluster from the result.
+    Rebuild(Component),
+    /// Starts a gateway, which must get its snapshot from the delegate.
+    JoinRegion,
+    /// Creates a standby that is not a site, promotes it, and starts its mirror again by mistake.
+    BootstrapAndPromote,
+}
 
 /// One row of the failure table.
 pub(super) struct Scenario {
@@ -33,15 +67,21 @@ impl Scenario {
     }
 
     /// The faults that it injects.
-    pub(super) fn faults(&self) -> impl Iterator<Item = (Target, Fault)> {
+    pub(super) fn faults(&self) -> impl Iterator<Item = (Component, Action)> {
         self.steps.iter().filter_map(|step| match step {
-            Inject(target, fault) => Some((*target, *fault)),
+            Inject(component, action) => Some((*component, *action)),
             _ => None,
         })
     }
 }
 
-const TARGETS: [(&str, Target); 9] = [
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+const COMPONENTS: [(&str, Component); 9] = [
     ("member", Member),
     ("leader", Leader),
     ("home", Home),
@@ -54,51 +94,56 @@ const TARGETS: [(&str, Target); 9] = [
 ];
 
 /// Each fault, with its duration in seconds.
-const FAULTS: [(&str, Fault, u64); 8] = [
-    ("crash", Crash, 10),
+const FAULTS: [(&str, Action, u64); 8] = [
+    ("crash", Kill, 10),
     ("sigterm", Terminate, 0),
     ("freeze", Freeze, 60),
-    ("full-disk", FullDisk, 10),
-    ("cut-inbound", CutInbound, 10),
-    ("cut-outbound", CutOutbound, 10),
-    ("clock-forward", Clock("+1d"), 10),
-    ("clock-back", Clock("-1d"), 10),
+    ("full-disk", FillDisk, 10),
+    ("cut-inbound", Blackhole(Inbound), 10),
+    ("cut-outbound", Blackhole(Outbound), 10),
+    ("clock-forward", ShiftClock("+1d"), 10),
+    ("clock-back", ShiftClock("-1d"), 10),
 ];
 
 /// All scenarios.
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = restores();
     all.extend(commands());
-    for (kind, fault, seconds) in FAULTS {
-        for (component, target) in TARGETS
+    for (kind, action, seconds) in FAULTS {
+        for (name, component) in COMPONENTS
             .into_iter()
-            .filter(|(_, target)| applies(*target, fault))
+            .filter(|(_, component)| applies(*component, action))
         {
-            let mut steps = vec![Inject(target, fault), Hold(seconds)];
-            steps.extend(expected_report(target, fault));
-            steps.push(Repair(target, fault));
-            all.push(Scenario::new(&format!("{component}/{kind}"), &steps));
+            // A link has no process, so its crash or freeze is a cut in both directions.
+            let action = match (component, action) {
+                (Link, Kill | Freeze) => Blackhole(Both),
+                _ => action,
+            };
+            let mut steps = vec![Inject(component, action), Hold(seconds)];
+            steps.extend(expected_report(component, action));
+            steps.push(Repair(component, action));
+            all.push(Scenario::new(&format!("{name}/{kind}"), &steps));
         }
     }
     all
 }
 
-fn applies(target: Target, fault: Fault) -> bool {
+fn applies(component: Component, action: Action) -> bool {
     !matches!(
-        (target, fault),
+        (component, action),
         // libfaketime has no effect on Go programs.
-        (Member | Leader | Home | Standby, Clock(_))
+        (Member | Leader | Home | Standby, ShiftClock(_))
             // An etcd alarm affects the whole cluster.
-            | (Member | Leader, FullDisk)
-            | (Link, Terminate | FullDisk | Clock(_))
+            | (Member | Leader, FillDisk)
+            | (Link, Terminate | FillDisk | ShiftClock(_))
     )
 }
 
-fn expected_report(target: Target, fault: Fault) -> Option<Step> {
-    Some(match (target, fault) {
-        (Home, FullDisk) => Reports(Gateway, "NOSPACE"),
-        (Standby, FullDisk) => Reports(StandbyHub, "mirror BLOCKED"),
-        (_, Terminate | FullDisk | Clock(_)) | (Delegate | Gateway, _) => return None,
+fn expected_report(component: Component, action: Action) -> Option<Step> {
+    Some(match (component, action) {
+        (Home, FillDisk) => Reports(Gateway, "NOSPACE"),
+        (Standby, FillDisk) => Reports(StandbyHub, "mirror BLOCKED"),
+        (_, Terminate | FillDisk | ShiftClock(_)) | (Delegate | Gateway, _) => return None,
         (Member | Leader, _) => Reports(Gateway, "is unhealthy"),
         (Home, _) => Reports(Hub, "has lost quorum for good"),
         (Hub | Link, _) => Reports(StandbyHub, "the home is unavailable"),
@@ -109,16 +154,16 @@ fn expected_report(target: Target, fault: Fault) -> Option<Step> {
 
 fn restores() -> Vec<Scenario> {
     // The restored home passes its old revision while the hub is frozen or down.
-    let ahead = |name, fault| {
+    let ahead = |name, action| {
         Scenario::lossy(
             name,
             &[
                 Backup(Home),
                 Writes,
-                Inject(Hub, fault),
+                Inject(Hub, action),
                 Restore(Home),
                 WriteDirectly(Home),
-                Repair(Hub, fault),
+                Repair(Hub, action),
                 Reports(StandbyHub, "mirror DIVERGED"),
                 Rebuild(Standby),
             ],
@@ -126,7 +171,7 @@ fn restores() -> Vec<Scenario> {
     };
     vec![
         ahead("home/restore-ahead", Freeze),
-        ahead("home/restore-ahead-hub-restarted", Crash),
+        ahead("home/restore-ahead-hub-restarted", Kill),
         Scenario::lossy(
             "home/restore-bumped",
             &[
@@ -145,12 +190,12 @@ fn restores() -> Vec<Scenario> {
                 Backup(Standby),
                 Run(Hub, "move switchover --to eu", ""),
                 Hold(5),
-                Inject(Link, Crash),
+                Inject(Link, Blackhole(Both)),
                 Writes,
-                Inject(StandbyHub, Crash),
+                Inject(StandbyHub, Kill),
                 Restore(Standby),
-                Repair(Link, Crash),
-                Repair(StandbyHub, Crash),
+                Repair(Link, Blackhole(Both)),
+                Repair(StandbyHub, Kill),
                 Reports(StandbyHub, "older than its last move"),
                 Run(Hub, "move failover --to us --accept-loss any", ""),
             ],
@@ -198,14 +243,14 @@ fn commands() -> Vec<Scenario> {
             "standby/no-quorum",
             &[
                 Run(Gateway, "status --details", " behind"),
-                Inject(StandbyQuorum, Crash),
+                Inject(StandbyQuorum, Kill),
                 Reports(StandbyHub, "mirror waiting"),
                 Run(
                     StandbyHub,
                     "status --details",
                     "no: its site cannot stand in",
                 ),
-                Repair(StandbyQuorum, Crash),
+                Repair(StandbyQuorum, Kill),
             ],
         ),
         Scenario::new(
@@ -231,26 +276,26 @@ fn commands() -> Vec<Scenario> {
         Scenario::new(
             "move/switchover-standby-down",
             &[
-                Inject(StandbyHub, Crash),
+                Inject(StandbyHub, Kill),
                 Fails(Hub, "move switchover --to eu", ""),
-                Repair(StandbyHub, Crash),
+                Repair(StandbyHub, Kill),
             ],
         ),
         Scenario::new(
             "move/switchover-full-home",
             &[
-                Inject(Home, FullDisk),
+                Inject(Home, FillDisk),
                 Fails(Hub, "move switchover --to eu", ""),
-                Repair(Home, FullDisk),
+                Repair(Home, FillDisk),
             ],
         ),
         Scenario::new(
             "move/switchover-full-state-dir",
             &[
-                Inject(StandbyHub, FullDisk),
+                Inject(StandbyHub, FillDisk),
                 Hold(5),
                 Fails(Hub, "move switchover --to eu", ""),
-                Repair(StandbyHub, FullDisk),
+                Repair(StandbyHub, FillDisk),
             ],
         ),
         Scenario::new(
@@ -264,17 +309,17 @@ fn commands() -> Vec<Scenario> {
         Scenario::lossy(
             "move/failover-with-loss",
             &[
-                Inject(Link, Crash),
+                Inject(Link, Blackhole(Both)),
                 Writes,
-                Inject(Hub, Crash),
+                Inject(Hub, Kill),
                 Reports(StandbyHub, "the home is unavailable"),
                 Run(StandbyHub, "status --details", "NOT HEALTHY"),
-                Repair(Link, Crash),
+                Repair(Link, Blackhole(Both)),
                 Run(StandbyHub, "move failover --to eu --accept-loss any", ""),
                 Writes,
                 // The delegate has rewound its replica, and must serve snapshots again.
                 JoinRegion,
-                Repair(Hub, Crash),
+                Repair(Hub, Kill),
                 Reports(Hub, "mirror DIVERGED"),
                 MirrorState(Hub, "diverged", 1),
                 Run(Hub, "lost-writes", "load/"),
@@ -284,12 +329,12 @@ fn commands() -> Vec<Scenario> {
         Scenario::lossy(
             "move/failover-across-a-cut",
             &[
-                Inject(Link, Crash),
+                Inject(Link, Blackhole(Both)),
                 Writes,
                 Reports(StandbyHub, "mirror waiting"),
                 Run(StandbyHub, "move failover --to eu --accept-loss any", ""),
                 Hold(5),
-                Repair(Link, Crash),
+                Repair(Link, Blackhole(Both)),
                 Reports(Hub, "mirror DIVERGED"),
                 Run(Hub, "lost-writes", "load/"),
                 Rebuild(Home),
@@ -298,11 +343,11 @@ fn commands() -> Vec<Scenario> {
         Scenario::new(
             "home/no-quorum",
             &[
-                Inject(Member, Crash),
-                Inject(Leader, Crash),
+                Inject(Member, Kill),
+                Inject(Leader, Kill),
                 Reports(Hub, "has lost quorum for good"),
-                Repair(Member, Crash),
-                Repair(Leader, Crash),
+                Repair(Member, Kill),
+                Repair(Leader, Kill),
             ],
         ),
         Scenario::new(
