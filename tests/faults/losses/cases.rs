@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use meridian_tests::installation::{Group, Role};
+use meridian_tests::{
+    installation::{Group, Role},
+    runner::Action,
+};
 
 /// The indexes of two regions of a shape: the home, and the standby that is in sync.
 pub(super) const HOME: usize = 0;
@@ -32,17 +35,10 @@ pub(super) struct Place {
     pub(super) machine: usize,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Action {
-    /// The machines are killed at the same moment.
-    Lose,
-    /// They run `meridian leave`, one after another.
-    Leave,
-}
-
 #[derive(Debug)]
 pub(super) struct Case {
     pub(super) shape: Shape,
+    /// The machines are either killed at the same moment, or leave one after another.
     pub(super) action: Action,
     pub(super) places: Vec<Place>,
 }
@@ -112,7 +108,10 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let action = format!("{:?}", self.action).to_lowercase();
+        let action = match self.action {
+            Action::Leave => "leave",
+            _ => "lose",
+        };
         write!(f, "{}/{action}/", self.shape_name())?;
         for Place { region, machine } in &self.places {
             write!(f, "{}{}", ['a', 'b', 'c'][*region], machine + 1)?;
@@ -152,7 +151,7 @@ fn subsets(shape: Shape, seats: usize) -> Vec<Vec<Place>> {
 fn losses(shape: Shape) -> impl Iterator<Item = Case> {
     let case = move |places| Case {
         shape,
-        action: Action::Lose,
+        action: Action::Kill,
         places,
     };
     let all = subsets(shape, usize::from(has_seats(shape))).into_iter();
