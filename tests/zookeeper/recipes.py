@@ -174,6 +174,7 @@ class Scenario:
         assert not self.in_fault, "a client passed the closed barrier"
 
     def run(self, fault):
+        inject("round", fault.__name__)
         self.in_fault = True
         barrier = self.control.Barrier("/barrier")
         barrier.create()
@@ -216,7 +217,7 @@ class Scenario:
         spawn(lost.lock, old[0], holder)
         eventually("the isolated home grants the lock", lambda: old[0] in lost.holders)
         inject("freeze", *old)
-        inject("kill-hub", self.home)
+        inject("kill", self.home)
         inject("failover", OTHER[self.home])
         spawn(lost.lock, new[0], rival)
         eventually("the new home grants the lock", lambda: new[0] in lost.holders)
