@@ -6,7 +6,7 @@
 //! `MERIDIAN_SEED` sets the seed, `MERIDIAN_SECONDS` the duration, and `MERIDIAN_MINUTES` an upper limit for it.
 #![allow(clippy::print_stdout, reason = "tests report progress")]
 
-use std::time::{Duration, Instant};
+use std::{ops::Range, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
@@ -14,20 +14,20 @@ use meridian_tests::{
     cluster::Cluster,
     compactions::{self, Outcome},
     gateway::{Gateway, GatewayPlan},
-    registers::{self, Histories, PREFIX, Registers},
+    installation::{Installation, Plan},
+    registers::{self, PREFIX, RegisterClients, Registers},
     release::Release,
+    runner::{Action::*, End, Fault, Preset, Round, Runner, Target, World},
     wait::{TIMEOUT, eventually},
-    watcher::{Watcher, compare, home_events},
+    watcher::{Watcher, home_events},
 };
-use rustix::process::Signal;
-use tokio::time::sleep;
 
 const DEFAULT_SECONDS: u64 = 14;
 const REGISTERS: u64 = 5;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Length of a fault, and of the pause after it. Longer than the election timeout of 0.5 s.
-const FAULT_INTERVAL: Duration = Duration::from_millis(1_200);
+const HOLD_MS: Range<u64> = 1_200..1_201;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn histories_are_linearizable_under_faults() -> Result<()> {
@@ -45,18 +45,19 @@ async fn histories_are_linearizable_under_faults() -> Result<()> {
 async fn compactions_are_linearizable_under_faults() -> Result<()> {
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    let (mut cluster, mut gateways) = start().await?;
-    let urls = gateways.iter().map(Gateway::endpoint).collect();
+    let mut world = start().await?;
+    let urls = world
+        .direct_gateways
+        .iter()
+        .map(Gateway::endpoint)
+        .collect();
     let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
-    let writers = [0, 1, 2, 3].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
+    let writers = RegisterClients::start(registers.clone(), 4);
     let clients = [0, 1, 2, 3].map(|n| tokio::spawn(compactions::run_client(registers.clone(), n)));
 
-    inject_faults(campaign, &mut cluster, &mut gateways).await?;
-    registers.stop();
+    inject_faults(&mut world).await?;
 
-    for writer in writers {
-        writer.await??;
-    }
+    writers.stop().await?;
     let mut history = Vec::new();
     for client in clients {
         history.extend(client.await??);
@@ -66,7 +67,7 @@ async fn compactions_are_linearizable_under_faults() -> Result<()> {
     compactions::check(&history)
 }
 
-async fn start() -> Result<(Cluster, Vec<Gateway>)> {
+async fn start() -> Result<World> {
     let cluster = Cluster::triple(Release::newest()?).await?;
     let mut gateways = Vec::new();
     for node in ["gw-1", "gw-2"] {
@@ -76,85 +77,86 @@ async fn start() -> Result<(Cluster, Vec<Gateway>)> {
         };
         gateways.push(Gateway::start(&plan).await?);
     }
-    Ok((cluster, gateways))
+    let mut world = World::new(Installation::without_machines(
+        &Plan::default(),
+        vec![cluster],
+    )?)?;
+    world.direct_gateways = gateways;
+    Ok(world)
 }
 
 async fn run(campaign: Campaign) -> Result<()> {
-    let (mut cluster, mut gateways) = start().await?;
-    let urls: Vec<_> = gateways.iter().map(Gateway::endpoint).collect();
+    let mut world = start().await?;
+    let urls: Vec<_> = world
+        .direct_gateways
+        .iter()
+        .map(Gateway::endpoint)
+        .collect();
 
     let watchers = [0, 0, 1, 1].map(|n| Watcher::start(&urls[n], &urls[n], PREFIX, 1));
     let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
-    let clients =
-        [0, 1, 2, 3, 4, 5].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
+    let clients = RegisterClients::start(registers.clone(), 6);
     let readers =
         [0, 1].map(|n| tokio::spawn(registers::check_monotonic_reads(registers.clone(), n)));
 
-    inject_faults(campaign, &mut cluster, &mut gateways).await?;
-    registers.stop();
+    inject_faults(&mut world).await?;
 
-    let mut histories = Histories::new();
-    for client in clients {
-        for (key, operation) in client.await?? {
-            histories.entry(key).or_default().push(operation);
-        }
-    }
+    let histories = clients.stop().await?;
     for reader in readers {
         reader.await??;
     }
-    let home = cluster.connect(0)?;
+    let home = world.installation.clusters[0].connect(0)?;
     let last = eventually(TIMEOUT, "the final write", || {
         home.write(format!("{PREFIX}end"), "1")
     })
     .await?;
     let expected = home_events(&home, PREFIX, 1, last).await?;
     for watcher in watchers {
-        let name = watcher.name.clone();
-        let reached = watcher.wait_for(last, TIMEOUT).await;
-        compare(&name, &watcher.stop().await?, &expected)?;
-        reached?;
+        watcher.check(&expected, last).await?;
     }
     registers::check_linearizable(&histories, 500)
 }
 
-/// Cycles through five faults and undoes each.
-async fn inject_faults(
-    campaign: Campaign,
-    cluster: &mut Cluster,
-    gateways: &mut [Gateway],
-) -> Result<()> {
+async fn inject_faults(world: &mut World) -> Result<()> {
+    let runner = Runner::new(world);
     let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(DEFAULT_SECONDS);
-    let deadline = Instant::now() + campaign.at_most(Duration::from_secs(seconds));
+    let length = runner.campaign.at_most(Duration::from_secs(seconds));
+    runner.run(async |_| Ok(Cycle { length })).await
+}
 
-    for round in (campaign.seed % 5..).take_while(|_| Instant::now() < deadline) {
-        match round % 5 {
-            0 => {
-                let leader = cluster.leader().await?;
-                cluster.kill(leader);
-                sleep(FAULT_INTERVAL).await;
-                cluster.restart(leader)?;
-                cluster.wait_healthy(leader).await?;
-            }
-            fault @ (1 | 3) => {
-                let gateway = &mut gateways[usize::from(fault == 3)];
-                gateway.restart()?;
-                gateway.ready().await?;
-            }
-            2 => {
-                // The leader and a follower in turn.
-                let member =
-                    (cluster.leader().await? + usize::from(round % 2 == 1)) % cluster.size();
-                cluster.pause(member)?;
-                sleep(FAULT_INTERVAL).await;
-                cluster.resume(member)?;
-            }
-            _ => {
-                gateways[0].process().signal(Signal::STOP)?;
-                sleep(FAULT_INTERVAL).await;
-                gateways[0].process().signal(Signal::CONT)?;
-            }
+/// Cycles through five faults for this long.
+struct Cycle {
+    length: Duration,
+}
+
+impl<'w> Preset<&'w mut World> for Cycle {
+    type Plan = ();
+
+    async fn next_round(&mut self, runner: &mut Runner<&'w mut World>) -> Result<Option<Round>> {
+        if runner.elapsed() >= self.length {
+            return Ok(None);
         }
-        sleep(FAULT_INTERVAL).await;
+        let cluster = &runner.world.installation.clusters[0];
+        let turn = (runner.campaign.seed % 5) as usize + runner.summary.rounds;
+        let gateway = |action, index| Fault::new(action, Target::DirectGateway, [index]);
+        let member = |action, index| Fault::new(action, Target::Member(0), [index]);
+        let (fault, hold_ms) = match turn % 5 {
+            0 => (member(Kill, cluster.leader().await?), HOLD_MS),
+            1 => (gateway(Kill, 0), 0..0),
+            2 => {
+                // The leader and a follower are frozen in turn.
+                let index = (cluster.leader().await? + turn % 2) % cluster.size();
+                (member(Freeze, index), HOLD_MS)
+            }
+            3 => (gateway(Kill, 1), 0..0),
+            _ => (gateway(Freeze, 0), HOLD_MS),
+        };
+        let round = Round::new(fault.label(), [fault], ());
+        Ok(Some(round.holding(hold_ms).ending(End::HealAndWait)))
     }
-    Ok(())
+
+    async fn after_healing(&mut self, runner: &mut Runner<&'w mut World>, _: &Round) -> Result<()> {
+        runner.hold(HOLD_MS).await;
+        Ok(())
+    }
 }
