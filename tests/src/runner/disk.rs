@@ -20,7 +20,10 @@ use crate::{installation::Machine, process::stdout_of};
 const BYTES: u64 = 3 << 30;
 const FILLER: &str = "filler";
 
-/// A tmpfs of 1 MB, which is unmounted on drop.
+/// A node reports a problem once less than 16 MiB are free, so a disk that is not full must be larger than that.
+const SMALL_BYTES: usize = 64 << 20;
+
+/// A tmpfs that is unmounted on drop.
 #[derive(Debug)]
 pub(super) struct SmallDisk(PathBuf);
 
@@ -28,7 +31,7 @@ impl SmallDisk {
     pub(super) fn mount(path: PathBuf) -> Result<Self> {
         fs::create_dir(&path)?;
         let status = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"])
+            .args(["-t", "tmpfs", "-o", &format!("size={SMALL_BYTES}"), "tmpfs"])
             .arg(&path)
             .status()?;
         ensure!(
@@ -43,7 +46,7 @@ impl SmallDisk {
         if !is_full {
             return Ok(fs::remove_file(filler)?);
         }
-        let result = fs::write(filler, vec![0; 2 << 20]);
+        let result = fs::write(filler, vec![0; SMALL_BYTES + 1]);
         ensure!(result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
         Ok(())
     }
