@@ -97,7 +97,7 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Linter {
-    /// Check dependencies between components, import cycles and source conventions.
+    /// Check dependencies between components, import cycles, source conventions and shell scripts.
     Tidy,
     /// Build the docs into target/book, and check their links.
     Book,
