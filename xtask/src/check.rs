@@ -24,7 +24,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     report(workspace, Tests::Unit, |skipped| {
-        test::lint_and_install(workspace, Tests::Unit)?;
+        test::lint(workspace, || test::install(workspace, Tests::Unit))?;
         let selection = match &options.filter {
             Some(filter) => ["--".to_owned(), filter.clone()],
             None => {

@@ -1,6 +1,8 @@
 //! Runs tests with cargo-nextest. `.config/nextest.toml` selects and schedules them.
 
 use std::{
+    collections::BTreeSet,
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -9,6 +11,8 @@ use anyhow::{Context, Result};
 use tempfile::TempDir;
 
 use crate::{build::BINARY_VARIABLE, setup, workspace::Workspace};
+
+const CONFIG_FILE: &str = ".config/nextest.toml";
 
 /// Tests keep their data here if there is room, because a slow disk doubles their run time. They kill
 /// processes, not machines, so they need no real disk.
@@ -59,6 +63,27 @@ impl<'a> Nextest<'a> {
     }
 }
 
+/// Returns cargo's arguments for the unit tests, and for the integration tests that the filters of `profiles` name.
+pub(crate) fn targets(workspace: &Workspace, profiles: &[&str]) -> Result<Vec<String>> {
+    let text = fs::read_to_string(workspace.root().join(CONFIG_FILE))?;
+    let config: toml::Table = toml::from_str(&text)?;
+    let mut names = BTreeSet::new();
+    for profile in profiles {
+        let filter = config["profile"][*profile]["default-filter"].as_str();
+        let filter = filter.with_context(|| format!("the profile {profile} has no filter"))?;
+        for rest in filter.split("binary_id(").skip(1) {
+            let id = rest.split(')').next().unwrap_or_default();
+            let (_package, name) = id
+                .split_once("::")
+                .with_context(|| format!("{CONFIG_FILE}: `{id}` is not PACKAGE::TEST"))?;
+            names.insert(name);
+        }
+    }
+    let mut targets = vec!["--lib".to_owned(), "--bins".to_owned()];
+    targets.extend(names.into_iter().map(|name| format!("--test={name}")));
+    Ok(targets)
+}
+
 fn scratch_dir() -> Result<TempDir> {
     let free_bytes = rustix::fs::statvfs(RAM_DISK)
         .map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
@@ -68,4 +93,18 @@ fn scratch_dir() -> Result<TempDir> {
         std::env::temp_dir()
     };
     TempDir::with_prefix_in("meridian-", parent).context("cannot create a temporary directory")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_needs_the_unit_tests_and_the_binaries_that_it_names() {
+        let workspace = Workspace::open().unwrap();
+        assert_eq!(
+            targets(&workspace, &["conformance"]).unwrap(),
+            ["--lib", "--bins", "--test=conformance"]
+        );
+    }
 }

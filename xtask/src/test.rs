@@ -35,13 +35,18 @@ pub(crate) struct AllOptions {
 /// Runs the linters, the selection of `.config/nextest.toml` and conformance, with fixed seeds.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(workspace, Tests::Default, |skipped| {
-        lint_and_install(workspace, Tests::Default)?;
-        check_book_and_workflow(workspace, skipped)?;
-        let tests = build_tests(workspace, skipped)?;
-        stage("test", || process::run(&mut tests.command("default")))?;
-        stage("conformance", || {
-            process::run(&mut tests.command("conformance"))
-        })
+        lint(workspace, || {
+            install(workspace, Tests::Default)?;
+            check_book_and_workflow(workspace, skipped)
+        })?;
+        let targets = nextest::targets(workspace, &["default", "conformance"])?;
+        let tests = Nextest::prepare(workspace, skipped)?;
+        let run = |profile, flags: &[&str]| {
+            process::run(tests.command(profile).args(&targets).args(flags))
+        };
+        stage("build", || run("default", &["--no-run"]))?;
+        stage("test", || run("default", &[]))?;
+        stage("conformance", || run("conformance", &[]))
     })
 }
 
@@ -73,17 +78,20 @@ pub(crate) fn run_release(workspace: &Workspace) -> Result<()> {
 
 fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Result<()> {
     if options.names.is_empty() {
-        lint_and_install(workspace, Tests::All)?;
-        check_book_and_workflow(workspace, skipped)?;
+        lint(workspace, || {
+            install(workspace, Tests::All)?;
+            check_book_and_workflow(workspace, skipped)
+        })?;
         check_dependencies_and_docs(workspace, skipped)?;
         stage("macos", || match macos::install_target(workspace) {
             Ok(()) => macos::check(workspace),
             Err(error) => skip(skipped, "macos", "Rust's library for macOS", &error),
         })?;
     } else {
-        stage("setup", || setup::install(workspace, Tests::All))?;
+        install(workspace, Tests::All)?;
     }
-    let tests = build_tests(workspace, skipped)?;
+    stage("build", || build::run(workspace))?;
+    let tests = Nextest::prepare(workspace, skipped)?;
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
     let mut command = tests.command("all");
     command
@@ -101,9 +109,12 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         .with_context(|| format!("to repeat a test, run `cargo xtask test-all --seed {seed} NAME`"))
 }
 
-/// Runs rustfmt, `tidy` and clippy. Meanwhile it installs what `tests` need, so that a failed download ends the
-/// command before the build.
-pub(crate) fn lint_and_install(workspace: &Workspace, tests: Tests) -> Result<()> {
+/// Runs rustfmt, `tidy` and clippy. The work in `downloads` runs beside clippy, because it mostly waits for the
+/// network, and so that a failed download ends the command before the build.
+pub(crate) fn lint(
+    workspace: &Workspace,
+    downloads: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
     stage("fmt", || {
         process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
             .context("run `cargo fmt --all`")
@@ -116,8 +127,13 @@ pub(crate) fn lint_and_install(workspace: &Workspace, tests: Tests) -> Result<()
                 process::run(&mut workspace.cargo(clippy.split(' ')))
             })
         },
-        || stage("setup", || setup::install(workspace, tests)),
+        downloads,
     )
+}
+
+/// Installs what `tests` need, as a stage of its own.
+pub(crate) fn install(workspace: &Workspace, tests: Tests) -> Result<()> {
+    stage("setup", || setup::install(workspace, tests))
 }
 
 fn check_book_and_workflow(workspace: &Workspace, skipped: &Path) -> Result<()> {
@@ -167,9 +183,4 @@ fn skip(skipped: &Path, name: &str, needed: &str, error: &anyhow::Error) -> Resu
     let error = format!("{error:#}").replace(['\n', '\t'], " ");
     let mut file = File::options().append(true).open(skipped)?;
     Ok(writeln!(file, "{name}\t{needed}\t{error}")?)
-}
-
-fn build_tests<'a>(workspace: &'a Workspace, skipped: &'a Path) -> Result<Nextest<'a>> {
-    stage("build", || build::run(workspace))?;
-    Nextest::prepare(workspace, skipped)
 }
