@@ -22,8 +22,10 @@ use bytes::Bytes;
 use futures_core::{Stream, stream::BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName};
-use meridian_etcd_api::{Latency, Method};
-use meridian_home::{Call, CallClass, CallError, Outcome, Replies, Reply, StreamCall};
+use meridian_etcd_api::{EtcdError, Latency, Method};
+use meridian_home::{
+    Call, CallClass, CallError, Outcome, Replies, Reply, StreamCall, cluster::NODE_TOKEN,
+};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -119,6 +121,28 @@ impl Deadlines {
     }
 }
 
+/// The pool's generation when a call with a node's token arrived, or `None` for any other call.
+#[derive(Clone, Copy)]
+struct TokenGeneration(Option<u64>);
+
+impl TokenGeneration {
+    fn of(pool: &Pool, metadata: &MetadataMap) -> Self {
+        Self(metadata.contains_key(NODE_TOKEN).then(|| pool.generation()))
+    }
+
+    /// Rejects the token if the pool has reconnected since, so that the node logs in again. The cluster may have
+    /// been rebuilt, and would then block the call until it reaches the raft index in the token.
+    fn check(self, pool: &Pool) -> Result<(), CallError> {
+        match self.0 {
+            Some(generation) if generation != pool.generation() => Err(CallError::etcd(
+                EtcdError::INVALID_AUTH_TOKEN,
+                Outcome::Rejected,
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
 pub(super) async fn unary(
     pool: &Pool,
     mut call: Call,
@@ -126,11 +150,12 @@ pub(super) async fn unary(
 ) -> Result<Reply, CallError> {
     call.check_sendable()?;
     let method = call.method;
+    let token = TokenGeneration::of(pool, &call.metadata);
     call.metadata = forwarded_metadata(&call.metadata);
     let mut span = call.start_span("call etcd");
     let result = match method {
         Method::MaintenanceDefragment => Box::pin(defragment(pool, call, call_timeout)).await,
-        _ => send_with_retries(pool, call, call_timeout).await,
+        _ => send_with_retries(pool, call, token, call_timeout).await,
     };
     metrics::call_ended(method, &result);
     result.inspect_err(|error| span.fail(format_args!("{:?}", error.code)))
@@ -165,6 +190,7 @@ async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<R
 async fn send_with_retries(
     pool: &Pool,
     call: Call,
+    token: TokenGeneration,
     call_timeout: Duration,
 ) -> Result<Reply, CallError> {
     let deadlines = Deadlines::of(&call, call_timeout);
@@ -182,6 +208,7 @@ async fn send_with_retries(
             .choose(route, failed_endpoint.as_ref(), deadlines.connect_by)
             .await;
         let target = target.ok_or_else(|| deadlines.unreachable())?;
+        token.check(pool)?;
         // A future that is passed by value takes its space in both the caller and the callee.
         let error =
             match unless_frozen(pool, &target, &call, pin!(send(&target, &call, &deadlines))).await
@@ -341,6 +368,7 @@ async fn try_open(
         requests,
     } = call;
     let connect_by = Instant::now() + call_timeout;
+    let token = TokenGeneration::of(pool, &metadata);
     let metadata = forwarded_metadata(&metadata);
     let requests = SharedRequests(Arc::new(Mutex::new((requests, false))));
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
@@ -350,6 +378,7 @@ async fn try_open(
             .choose(Route::Sticky, failed_endpoint.as_ref(), connect_by)
             .await;
         let target = target.ok_or_else(CallError::no_connection)?;
+        token.check(pool)?;
         let limit = match method {
             Method::MaintenanceSnapshot | Method::KvRangeStream => FROZEN_WRITE_AFTER,
             _ => FROZEN_AFTER,

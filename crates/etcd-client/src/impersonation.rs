@@ -14,7 +14,7 @@ use meridian_etcd_api::{
 };
 use meridian_home::{
     Call, CallError, Outcome, Replies, Reply, StreamCall, certificate_user,
-    cluster::{Access, AuthInventory, Cluster, ReadRange},
+    cluster::{Access, AuthInventory, Cluster, NODE_TOKEN, ReadRange},
     grants::{covers, merge},
 };
 use parking_lot::Mutex;
@@ -172,8 +172,11 @@ impl Impersonator {
     }
 
     async fn add_login(&self, metadata: &mut MetadataMap) -> Result<(), CallError> {
-        if let Some(token) = self.client.metadata().await.map_err(not_sent)?.get("token") {
-            metadata.insert("token", token.clone());
+        let login = self.client.metadata().await.map_err(not_sent)?;
+        for key in ["token", NODE_TOKEN] {
+            if let Some(value) = login.get(key) {
+                metadata.insert(key, value.clone());
+            }
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ pub use builtin::BuiltinUser;
 pub use credentials::{Credentials, FRONTEND_USER, HUB_USER};
 pub use lease::*;
 pub use limits::{MIRROR_MARGIN_BYTES, RequestLimits};
-pub use login::{LOGIN_TIMEOUT, LOGIN_WAIT_MAX, Login};
+pub use login::{LOGIN_TIMEOUT, LOGIN_WAIT_MAX, Login, NODE_TOKEN};
 pub use maintenance::*;
 pub use proposer::{PeerPortError, Proposer, ProposerError, RaftPort};
 pub use read::*;

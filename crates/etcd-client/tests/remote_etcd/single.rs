@@ -1,6 +1,6 @@
 //! Calls, snapshots, the log and authentication against a single member.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, fs, process::Command, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -298,26 +298,92 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     assert!(tasks.stop(TIMEOUT).await.is_clean());
 }
 
+/// Adds the user `root` with the password `secret`, and enables authentication.
+async fn enable_auth(home: &TestHome) {
+    let user = pb::AuthUserAddRequest {
+        name: "root".into(),
+        password: "secret".into(),
+        ..Default::default()
+    };
+    let _: pb::AuthUserAddResponse = home.call(Method::AuthUserAdd, &user).await.unwrap();
+    let grant = pb::AuthUserGrantRoleRequest {
+        user: "root".into(),
+        role: "root".into(),
+    };
+    let _: pb::AuthUserGrantRoleResponse =
+        home.call(Method::AuthUserGrantRole, &grant).await.unwrap();
+    let enable = pb::AuthEnableRequest {};
+    let _: pb::AuthEnableResponse = home.call(Method::AuthEnable, &enable).await.unwrap();
+}
+
+#[tokio::test]
+async fn calls_that_wait_for_a_rebuilt_cluster_log_in_again() {
+    let mut etcd = start(Release::newest().unwrap(), 1).await;
+    let setup = TestHome::of(&etcd).await;
+    enable_auth(&setup).await;
+    setup.stop().await;
+    etcd.stop(0).await.unwrap();
+    let older = etcd.dir().join("older");
+    let copied = Command::new("cp")
+        .arg("-R")
+        .args([&etcd.data_dir(0), &older])
+        .status();
+    assert!(copied.unwrap().success());
+    etcd.start_all().await.unwrap();
+
+    let tasks = TaskGroup::root("test");
+    let root = Credentials::new("root", "secret");
+    let config = RemoteConfig {
+        credentials: Some(root.clone()),
+        call_timeout: TIMEOUT,
+        ..RemoteConfig::of(etcd.endpoints())
+    };
+    let home = RemoteHome::connect(config, &tasks).unwrap();
+    let write = async |cluster: &Cluster| {
+        let request = put("key", "value");
+        cluster
+            .call::<pb::PutResponse>(Method::KvPut, &request)
+            .await
+    };
+    // The tokens below get a raft index that the older data will not reach.
+    let writer = Cluster::new(home.clone(), Some(root.clone()));
+    for _ in 0..100 {
+        write(&writer).await.unwrap();
+    }
+    let cluster = Cluster::new(home.clone(), Some(root));
+    write(&cluster).await.unwrap();
+    home.read_index(ReadIndex::Node).await.unwrap();
+
+    etcd.kill(0);
+    let is_disconnected = || async {
+        let is_healthy = home.describe().endpoints[0].healthy;
+        (!is_healthy).then_some(()).ok_or("still healthy")
+    };
+    eventually(TIMEOUT, "the connections end", is_disconnected)
+        .await
+        .unwrap();
+    fs::remove_dir_all(etcd.data_dir(0)).unwrap();
+    fs::rename(older, etcd.data_dir(0)).unwrap();
+    let watch = home.watch_range(KeyRange::all(), Revision::new(1));
+    let (written, watch, started) = tokio::join!(
+        biased;
+        write(&cluster),
+        timeout(TIMEOUT, watch),
+        etcd.start_all()
+    );
+    started.unwrap();
+    assert_eq!(written.unwrap().header.unwrap().revision, 2);
+    assert_eq!(until(&mut watch.unwrap().unwrap(), 2).await.len(), 1);
+    assert!(tasks.stop(TIMEOUT).await.is_clean());
+}
+
 #[tokio::test]
 async fn auth_is_detected_with_and_without_auth_status() {
     for release in Release::tested().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         assert!(!home.home.auth_enabled().await.unwrap());
-        let user = pb::AuthUserAddRequest {
-            name: "root".into(),
-            password: "secret".into(),
-            ..Default::default()
-        };
-        let _: pb::AuthUserAddResponse = home.call(Method::AuthUserAdd, &user).await.unwrap();
-        let grant = pb::AuthUserGrantRoleRequest {
-            user: "root".into(),
-            role: "root".into(),
-        };
-        let _: pb::AuthUserGrantRoleResponse =
-            home.call(Method::AuthUserGrantRole, &grant).await.unwrap();
-        let enable = pb::AuthEnableRequest {};
-        let _: pb::AuthEnableResponse = home.call(Method::AuthEnable, &enable).await.unwrap();
+        enable_auth(&home).await;
         assert!(home.home.auth_enabled().await.unwrap(), "{release:?}");
         assert!(
             home.home

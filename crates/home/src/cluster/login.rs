@@ -32,6 +32,10 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a call waits for such a login. The same as the default timeout of the call itself.
 pub const LOGIN_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// The metadata key that marks a token as that of a [`Login`]. If such a call has waited for another
+/// [`generation`](crate::Home::generation), the home rejects the token without sending it to etcd.
+pub const NODE_TOKEN: &str = "meridian-node-token";
+
 /// Whether etcd has ever asked this process for a token. Built-in users log in only then, so that they cost nothing
 /// while authentication is off. Their connections have no certificate that names a user.
 static IS_TOKEN_REQUIRED: AtomicBool = AtomicBool::new(false);
@@ -108,7 +112,7 @@ impl Login {
             let state = &mut *self.state.lock();
             match (&state.token, &state.attempt) {
                 (Some((token, issued_in)), _) if *issued_in == current => {
-                    metadata.insert("token", token.clone());
+                    insert(metadata, token.clone());
                     return Ok(());
                 }
                 (_, Some((attempt, begun_in))) if *begun_in == current && is_running(attempt) => {
@@ -125,7 +129,7 @@ impl Login {
         let result = finished.ok().and_then(|result| result.ok()?.clone());
         let timed_out = || CallError::etcd(EtcdError::TIMEOUT, Outcome::NotSent);
         if let Some(token) = result.ok_or_else(timed_out)?? {
-            metadata.insert("token", token);
+            insert(metadata, token);
         }
         Ok(())
     }
@@ -157,6 +161,11 @@ impl Login {
         });
         attempt
     }
+}
+
+fn insert(metadata: &mut MetadataMap, token: AsciiMetadataValue) {
+    metadata.insert("token", token);
+    metadata.insert(NODE_TOKEN, AsciiMetadataValue::from_static("1"));
 }
 
 fn is_running(attempt: &Attempt) -> bool {
