@@ -19,6 +19,10 @@ const CONFIG_FILE: &str = ".config/nextest.toml";
 const RAM_DISK: &str = "/dev/shm";
 const RAM_DISK_BYTES_MIN: u64 = 8 << 30;
 
+/// Selects the simulations of whole installations. They run on virtual time, so their speed changes no result.
+const SIMULATIONS: &str =
+    "kind(lib) & (package(meridian-site) | package(meridian-installation)) & test(/^tests::/)";
+
 /// The variable that seeds property tests. Unlike our own random tests, they have no default seed.
 pub(crate) const PROPTEST_SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 
@@ -48,7 +52,22 @@ impl<'a> Nextest<'a> {
 
     /// Returns the command that runs the tests of a profile with fixed seeds. It fails if no test is selected.
     pub(crate) fn command(&self, profile: &str) -> Command {
-        let mut command = self.workspace.program(&self.program);
+        self.configure(self.workspace.program(&self.program), profile)
+    }
+
+    /// Returns the command that runs the [`SIMULATIONS`] of the default selection with the lowest priority. They
+    /// use the time in which other tests wait, and do not delay those.
+    pub(crate) fn simulations(&self) -> Command {
+        let mut nice = self.workspace.program("nice");
+        nice.args(["-n", "19"]).arg(&self.program);
+        let mut command = self.configure(nice, "simulations");
+        command
+            .args(["-E", SIMULATIONS])
+            .env("NEXTEST_HIDE_PROGRESS_BAR", "1");
+        command
+    }
+
+    fn configure(&self, mut command: Command, profile: &str) -> Command {
         command
             .args(["nextest", "run", "--workspace", "--locked"])
             .args(["--profile", profile])
@@ -61,6 +80,11 @@ impl<'a> Nextest<'a> {
             .env(BINARY_VARIABLE, self.workspace.binary("debug", "meridian"));
         command
     }
+}
+
+/// Returns the arguments that leave out the tests of [`Nextest::simulations`].
+pub(crate) fn without_simulations() -> [String; 2] {
+    ["-E".to_owned(), format!("not ({SIMULATIONS})")]
 }
 
 /// Returns cargo's arguments for the unit tests, and for the integration tests that the filters of `profiles` name.

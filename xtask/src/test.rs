@@ -1,6 +1,6 @@
 //! `cargo xtask test`, `test-all` and `test-release`. `CONTRIBUTING.md` says what each covers.
 
-use std::{fs::File, io::Write, path::Path};
+use std::{fs::File, io::Write, path::Path, process::Command};
 
 use anyhow::{Context, Result};
 
@@ -41,12 +41,21 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         })?;
         let targets = nextest::targets(workspace, &["default", "conformance"])?;
         let tests = Nextest::prepare(workspace, skipped)?;
-        let run = |profile, flags: &[&str]| {
-            process::run(tests.command(profile).args(&targets).args(flags))
-        };
-        stage("build", || run("default", &["--no-run"]))?;
-        stage("test", || run("default", &[]))?;
-        stage("conformance", || run("conformance", &[]))
+        let run =
+            |name, command: &mut Command| stage(name, || process::run(command.args(&targets)));
+        run("build", tests.command("default").arg("--no-run"))?;
+        concurrently(
+            || {
+                run(
+                    "test",
+                    tests
+                        .command("default")
+                        .args(nextest::without_simulations()),
+                )?;
+                run("conformance", &mut tests.command("conformance"))
+            },
+            || run("simulations", &mut tests.simulations()),
+        )
     })
 }
 
@@ -93,19 +102,39 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
     stage("build", || build::run(workspace))?;
     let tests = Nextest::prepare(workspace, skipped)?;
     let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
-    let mut command = tests.command("all");
-    command
-        .args(&options.names)
-        .env(ALL_RELEASES_VARIABLE, "1")
-        .env(nextest::PROPTEST_SEED_VARIABLE, seed.to_string())
-        .env("MERIDIAN_EVERY_CASE", "1")
-        .env("MERIDIAN_SEED", seed.to_string())
-        .env(
-            "MERIDIAN_ZOOKEEPER_SEEDS",
-            format!("{seed}..{}", seed + ZOOKEEPER_SEQUENCES),
-        );
+    let run = |name, command: &mut Command| {
+        command
+            .env(ALL_RELEASES_VARIABLE, "1")
+            .env(nextest::PROPTEST_SEED_VARIABLE, seed.to_string())
+            .env("MERIDIAN_EVERY_CASE", "1")
+            .env("MERIDIAN_SEED", seed.to_string())
+            .env(
+                "MERIDIAN_ZOOKEEPER_SEEDS",
+                format!("{seed}..{}", seed + ZOOKEEPER_SEQUENCES),
+            );
+        stage(name, || process::run(command))
+    };
     println!("seed {seed}");
-    stage("test", || process::run(&mut command))
+    let result = if options.names.is_empty() {
+        run("build tests", tests.command("all").arg("--no-run"))?;
+        concurrently(
+            || {
+                run(
+                    "test",
+                    tests.command("all").args(nextest::without_simulations()),
+                )
+            },
+            || {
+                run(
+                    "simulations",
+                    tests.simulations().arg("--ignore-default-filter"),
+                )
+            },
+        )
+    } else {
+        run("test", tests.command("all").args(&options.names))
+    };
+    result
         .with_context(|| format!("to repeat a test, run `cargo xtask test-all --seed {seed} NAME`"))
 }
 
