@@ -2,12 +2,13 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Result, ensure};
-use meridian_etcd_api::etcdserverpb::AlarmRequest;
+use anyhow::{Context, Result, ensure};
+use meridian_etcd_api::etcdserverpb::{AlarmRequest, LeaseTimeToLiveRequest};
 use meridian_tests::{
-    cluster::Cluster,
-    installation::{ASYNCHRONOUS, Installation, Plan, REGIONS, Roles},
+    cluster::{Cluster, EtcdConfig},
+    installation::{ASYNCHRONOUS, Installation, Plan, REGIONS, Roles, TOLERANT},
     process::{clean_command, stdout_of},
+    release::Release,
     request,
     wait::poll,
     watching::{self, WatchStream},
@@ -32,6 +33,66 @@ fn restore(cluster: &mut Cluster, backup: &Path, flags: &[&str]) -> Result<()> {
     command.arg("--initial-cluster-token").arg(cluster.dir());
     stdout_of(command.arg("--data-dir").arg(cluster.data_dir(0)))?;
     cluster.restart(0)
+}
+
+#[tokio::test]
+async fn snapshot_from_a_gateway_has_leases_that_expire_in_plain_etcd() -> Result<()> {
+    let _permit = permit().await;
+    for release in Release::tested()? {
+        let config = EtcdConfig::new(release, 1);
+        let plan = Plan::one_site(&[("eu", 1)])?.with_etcd(config.clone());
+        let mut sites = Installation::start(&plan.set(TOLERANT)).await?;
+        let checked = back_up_leases(&mut sites, &config).await;
+        sites.explain(checked)?;
+    }
+    Ok(())
+}
+
+async fn back_up_leases(sites: &mut Installation, config: &EtcdConfig) -> Result<()> {
+    /// Their encodings have one to five bytes.
+    const TTLS: [i64; 5] = [127, 600, 86_400, 3_000_000, 400_000_000];
+    let gateway = sites.gateways.last().context("there is a gateway")?;
+    let client = gateway.connect()?;
+    let endpoint = sites.plaintext(gateway.client_address()).await?;
+    // The database keeps a few leases in its root page, and many in pages of their own.
+    for count in [TTLS.len(), 400] {
+        let mut granted = Vec::new();
+        for ttl in TTLS.into_iter().cycle().take(count) {
+            granted.push((client.lease_grant(request::lease(ttl)).await?.id, ttl));
+        }
+        let mut leader = request::put(format!("leader/{count}"), vec![b'x'; 100_000]);
+        leader.lease = client.lease_grant(request::lease(10)).await?.id;
+        client.put(leader).await?;
+
+        let file = sites.dir().join("backup.db");
+        let mut save = clean_command(&config.release.etcdctl);
+        save.arg(format!("--endpoints={endpoint}"));
+        save.args(["snapshot", "save"]).arg(&file);
+        // The proxy runs on this thread.
+        tokio::task::spawn_blocking(move || stdout_of(&mut save)).await??;
+        // This checks the database's structure, and the restore checks its hash.
+        let mut status = clean_command(&config.release.restore_tool());
+        stdout_of(status.args(["snapshot", "status"]).arg(&file))?;
+        let mut plain = Cluster::single(config.release).await?;
+        restore(&mut plain, &file, &[])?;
+        plain.wait_healthy(0).await?;
+
+        let direct = plain.connect(0)?;
+        for (id, ttl) in granted {
+            let lookup = LeaseTimeToLiveRequest { id, keys: false };
+            let restored = direct.lease_time_to_live(lookup).await?.granted_ttl;
+            ensure!(restored == ttl, "a lease of {ttl} s has {restored} s");
+        }
+        poll("the dead leader's key expires", || async {
+            let found = direct
+                .range(request::get(format!("leader/{count}")))
+                .await?;
+            ensure!(found.count == 0, "it still exists");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ mod rewind;
 mod snapshot;
 mod state;
 mod tool;
+mod ttl_editor;
 
 pub use bolt::DatabaseError;
 pub use check::{CheckError, CheckedStandby, check};
@@ -28,3 +29,4 @@ pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member, shell
 pub use rewind::rewind;
 pub use snapshot::{ETCD_MINOR_MAX, database_revision, fuzz_database};
 pub use tool::{Tool, bundled_program};
+pub use ttl_editor::TtlEditor;

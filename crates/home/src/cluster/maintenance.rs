@@ -17,13 +17,19 @@ use meridian_etcd_api::{
 use meridian_keyspace::Revision;
 use prost::Message;
 use tokio::time::timeout;
-use tonic::{Code, metadata::MetadataMap};
+use tonic::{
+    Code,
+    metadata::{MetadataMap, MetadataValue},
+};
 
 use super::{Cluster, decode};
 use crate::{Call, CallError, Outcome, Replies, ResponseHeader, StreamCall};
 
 /// Maximum time to wait for the next 32 KiB of a snapshot.
 const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The metadata key that asks a hub for the database as etcd has sent it, with a site's extended TTLs.
+pub const UNEDITED_SNAPSHOT: &str = "meridian-unedited-snapshot";
 
 /// The status of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,7 +235,11 @@ impl Cluster {
     }
 
     /// Like [`Cluster::snapshot`], with a client's credentials.
-    pub async fn snapshot_as(&self, metadata: MetadataMap) -> Result<SnapshotDownload, CallError> {
+    pub async fn snapshot_as(
+        &self,
+        mut metadata: MetadataMap,
+    ) -> Result<SnapshotDownload, CallError> {
+        metadata.insert(UNEDITED_SNAPSHOT, MetadataValue::from_static("1"));
         let request = Bytes::from(SnapshotRequest {}.encode_to_vec());
         let call = StreamCall {
             method: Method::MaintenanceSnapshot,

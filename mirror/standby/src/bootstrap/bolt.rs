@@ -5,7 +5,7 @@
 //! and then update the meta pages, so they are atomic. Damaged input causes an error, never a panic
 //! or a loop.
 
-use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
+use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt};
 
 use bytes::BufMut;
 use meridian_keyspace::fnv1a;
@@ -444,13 +444,10 @@ impl PagesWithoutKeys {
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<()> {
         self.incomplete.extend(bytes);
         if self.page_bytes == 0 {
-            let Ok(size) = number(&self.incomplete, PAGE_HEADER_BYTES as u64 + 8, 4) else {
+            let Some(page_bytes) = page_bytes(&self.incomplete)? else {
                 return Ok(());
             };
-            self.page_bytes = (512..=1 << 20)
-                .contains(&size)
-                .then_some(size as usize)
-                .ok_or(DAMAGED)?;
+            self.page_bytes = page_bytes;
             self.keep_until = 2;
         }
         // Each page is judged alone, because the header of a free page can claim pages that are in use again.
@@ -473,6 +470,66 @@ impl PagesWithoutKeys {
         self.incomplete.drain(..complete);
         Ok(())
     }
+}
+
+/// Returns the page size of a file that begins with `start`, or `None` if that is too short.
+pub(super) fn page_bytes(start: &[u8]) -> Result<Option<usize>> {
+    match number(start, PAGE_HEADER_BYTES as u64 + 8, 4) {
+        Ok(size @ 512..=0x10_0000) => Ok(Some(size as usize)),
+        Ok(_) => Err(DAMAGED),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Where a leaf's key and value lie.
+pub(super) struct Element {
+    is_bucket: bool,
+    pub(super) key: Range<usize>,
+    pub(super) value: Range<usize>,
+}
+
+/// Finds the elements of the page `id` with which `bytes` begin, if it is a leaf, and of the bucket `inline` if that
+/// page holds it. Leaves out those that end after `bytes`. The page may be a free one, with any contents.
+pub(super) fn elements_of_leaf(bytes: &[u8], id: u64, inline: &[u8]) -> Vec<Element> {
+    if number(bytes, 0, 8).ok() != Some(id) {
+        return Vec::new();
+    }
+    let (buckets, mut elements): (Vec<_>, _) = leaf_elements(bytes, 0).partition(|it| it.is_bucket);
+    for Element { key, value, .. } in buckets {
+        if bytes[key] == *inline && number(&bytes[value.clone()], 0, 8).ok() == Some(0) {
+            elements.extend(leaf_elements(
+                &bytes[..value.end],
+                value.start + BUCKET_HEADER_BYTES,
+            ));
+        }
+    }
+    elements
+}
+
+/// The readable elements of the leaf that begins at `start`.
+fn leaf_elements(bytes: &[u8], start: usize) -> impl Iterator<Item = Element> {
+    let page = bytes.get(start..).unwrap_or_default();
+    let count = match page_kind(page) {
+        Ok(LEAF_PAGE) => element_count(page).unwrap_or(0),
+        _ => 0,
+    };
+    (0..count).map_while(move |index| leaf_element(bytes, start, index).ok())
+}
+
+fn leaf_element(bytes: &[u8], start: usize, index: usize) -> Result<Element> {
+    let at = start as u64 + element_offset(index);
+    let word = |offset| number(bytes, at + offset, 4);
+    let key = at + word(4)?;
+    let value = key + word(8)?;
+    let end = value + word(12)?;
+    if end > bytes.len() as u64 {
+        return Err(DAMAGED);
+    }
+    Ok(Element {
+        is_bucket: word(0)? & BUCKET_ELEMENT != 0,
+        key: key as usize..value as usize,
+        value: value as usize..end as usize,
+    })
 }
 
 /// Whether the page's first key is a revision: `main` u64, an underscore, `sub` u64, and a mark if it is a deletion.
@@ -531,14 +588,11 @@ fn element_offset(index: usize) -> u64 {
 }
 
 fn leaf_entry(page: &[u8], index: usize) -> Result<Entry> {
-    let at = element_offset(index);
-    let word = |offset| number(page, at + offset, 4);
-    let key_at = at + word(4)?;
-    let key_len = word(8)?;
+    let element = leaf_element(page, 0, index)?;
     Ok(Entry {
-        is_bucket: word(0)? & BUCKET_ELEMENT != 0,
-        key: slice(page, key_at, key_len)?.to_vec(),
-        value: slice(page, key_at + key_len, word(12)?)?.to_vec(),
+        is_bucket: element.is_bucket,
+        key: page[element.key].to_vec(),
+        value: page[element.value].to_vec(),
     })
 }
 

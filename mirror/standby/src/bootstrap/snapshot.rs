@@ -24,7 +24,7 @@ pub const ETCD_MINOR_MAX: u32 = 7;
 /// A snapshot ends with the SHA-256 of the database.
 pub(super) const CHECKSUM_BYTES: u64 = 32;
 pub(super) const BUFFER_BYTES: usize = 1 << 20;
-const LEASE_BUCKET: &[u8] = b"lease";
+pub(super) const LEASE_BUCKET: &[u8] = b"lease";
 
 /// The key of a revision: `main` u64, an underscore, and `sub` u64.
 const REVISION_BYTES: usize = 17;
@@ -199,7 +199,7 @@ fn add_hold(file: &File, hold: Hold) -> Result<(), DatabaseError> {
     database.put_bucket(LEASE_BUCKET, leases)
 }
 
-fn for_each_lease(
+pub(super) fn for_each_lease(
     database: &Database<'_>,
     mut visit: impl FnMut(LeaseId, i64),
 ) -> Result<(), DatabaseError> {
@@ -207,13 +207,19 @@ fn for_each_lease(
         return Ok(());
     };
     database.for_each(&bucket, |entry| {
-        let lease = StoredLease::decode(entry.value.as_slice())
-            .ok()
-            .filter(|lease| !entry.is_bucket && entry.key == lease.id.to_be_bytes())
+        let (id, ttl) = decode_lease(&entry.key, &entry.value)
+            .filter(|_| !entry.is_bucket)
             .ok_or(DatabaseError::Invalid("a lease is malformed"))?;
-        visit(LeaseId::new(lease.id), lease.ttl);
+        visit(id, ttl);
         Ok(())
     })
+}
+
+/// The inverse of [`lease_entry`]. Returns `None` for any other entry.
+pub(super) fn decode_lease(key: &[u8], value: &[u8]) -> Option<(LeaseId, i64)> {
+    let id = i64::from_be_bytes(key.try_into().ok()?);
+    let lease = StoredLease::decode(value).ok()?;
+    (lease.id == id).then_some((LeaseId::new(id), lease.ttl))
 }
 
 pub(super) fn lease_entry(id: LeaseId, ttl: i64) -> Entry {

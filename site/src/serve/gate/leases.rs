@@ -4,6 +4,7 @@
 //! not touch it. The gate shows clients the original TTL, and [`Gate::expire_leases`] revokes a lease when that has
 //! run out. etcd still records the time of the last renewal. The table here only says when to look.
 
+mod backup;
 mod overdue;
 
 use std::{

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_home::{
     Call, CallClass, CallError, Durability, Method, Outcome, ReadIndex, Replies, StreamCall,
+    cluster::UNEDITED_SNAPSHOT,
     durability::{LeaseChange, revealed_revision},
     keepalive::{decode_response, encode_response},
 };
@@ -189,10 +190,15 @@ impl Gate {
     ) -> Result<Replies, CallError> {
         let method = call.method;
         let gate = self.this();
+        let is_backup =
+            method == Method::MaintenanceSnapshot && !call.metadata.contains_key(UNEDITED_SNAPSHOT);
         let Replies {
             mut metadata,
-            messages,
+            mut messages,
         } = self.etcd.stream(call).await?;
+        if is_backup {
+            messages = self.with_original_ttls(messages).await;
+        }
         permit.cluster.add_epoch(&mut metadata);
         let messages = release_each(permit, messages, move |permit, message, is_first| {
             let gate = gate.clone();
