@@ -24,10 +24,14 @@ fn number(variable: &str, default: u64) -> u64 {
     }
 }
 
-fn explain(seed: u64, outcome: &scenario::Outcome) -> String {
-    let again = scenario::run_faults(seed, |layout| layout.is_traced = true);
+/// Describes a failed seed. `traced` repeats its run with a trace.
+fn explain(
+    seed: u64,
+    outcome: &scenario::Outcome,
+    traced: impl FnOnce() -> scenario::Outcome,
+) -> String {
     if std::env::var_os("MERIDIAN_TRACE").is_some() {
-        for line in &again.trace {
+        for line in &traced().trace {
             println!("{line}");
         }
     }
@@ -49,7 +53,8 @@ fn every_seed_recovers_without_a_gap() {
         let outcome = scenario::run_faults(seed, |_| {});
         slowest = slowest.max((outcome.slowest, seed));
         if !outcome.violations.is_empty() {
-            println!("{}", explain(seed, &outcome));
+            let traced = || scenario::run_faults(seed, |layout| layout.is_traced = true);
+            println!("{}", explain(seed, &outcome, traced));
             failed.push(seed);
             if failed.len() >= 10 {
                 break;
@@ -69,13 +74,10 @@ fn every_seed_follows_moves() {
     let count = number("MERIDIAN_SEEDS", SEEDS);
     let mut failed = Vec::new();
     for seed in first..first.saturating_add(count) {
-        let outcome = scenario::run_moves(seed);
+        let outcome = scenario::run_moves(seed, |_| {});
         if !outcome.violations.is_empty() {
-            println!(
-                "seed {seed}: {}\n  {}",
-                outcome.violations.join("; "),
-                outcome.steps.join("\n  ")
-            );
+            let traced = || scenario::run_moves(seed, |layout| layout.is_traced = true);
+            println!("{}", explain(seed, &outcome, traced));
             failed.push(seed);
         }
     }

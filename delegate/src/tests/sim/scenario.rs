@@ -79,10 +79,11 @@ pub(crate) fn run_faults(seed: u64, change: impl FnOnce(&mut Layout)) -> Outcome
     scenario.finish()
 }
 
-pub(crate) fn run_moves(seed: u64) -> Outcome {
+pub(crate) fn run_moves(seed: u64, change: impl FnOnce(&mut Layout)) -> Outcome {
     let mut rng = Rng::with_seed(seed);
     let mut layout = Layout::random(&mut rng);
     layout.hubs = rng.usize(2..4);
+    change(&mut layout);
     let steps = vec![format!("{layout:?}")];
     let simulator = Simulator::new(rng.u64(..), layout);
     let mut scenario = Scenario {
