@@ -143,7 +143,7 @@ pub(crate) struct SourceChooser {
     position: Revision,
     head: HeadHistory,
     assignment: Option<Assignment>,
-    /// A newer assignment from a peer, which applies only if the hub fails.
+    /// A newer assignment from a peer, which applies only if the hub sends no further heartbeat.
     gossip: Option<Assignment>,
     next_complaint: Duration,
     commands: Vec<Command>,
@@ -263,6 +263,9 @@ impl SourceChooser {
             Event::HubHeartbeat { head } => {
                 self.note_contact(now, &Source::Hub);
                 self.head.record(now, head);
+                // A hub that still responds sends its own assignments. This one may be from a former hub, and its
+                // higher term would outrank the gossip that matters when this hub fails.
+                self.gossip = None;
             }
             Event::DelegateHeartbeat {
                 delegate,

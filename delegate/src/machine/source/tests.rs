@@ -299,6 +299,18 @@ fn partitioned_delegate_adopts_the_gossiped_assignment() {
 }
 
 #[test]
+fn gossip_about_a_former_hub_does_not_outrank_the_next_assignment() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    harness.on(Event::Assigned(assignment(1, "m")));
+    harness.on(up(Source::Hub));
+    harness.on(Event::Gossip(assignment(9, "m")));
+    harness.advance(1000, &[hub_beat(0)]);
+    assert_eq!(harness.advance(1000, &[]), ["800: drop hub"]);
+    assert_eq!(harness.on(Event::Gossip(assignment(2, "e"))), ["connect e"]);
+}
+
+#[test]
 fn process_pause_does_not_time_out_peers() {
     let mut harness = member();
     harness.advance(1000, &[hub_beat(5), beat("d", 5, 0)]);
