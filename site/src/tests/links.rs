@@ -208,6 +208,8 @@ fn load_balancer_that_accepts_does_not_hide_the_loss_of_its_site() {
         ..BEHIND_BALANCERS
     };
     scenario(setup, async |world| {
+        // A write in flight may reach only the etcd of the frozen site, which then needs a rebuild.
+        *world.rebuilds.lock() = true;
         let lost = tokio::time::Instant::now();
         let _frozen: Vec<_> = world.hubs_of(US).map(Node::freeze).collect();
         world
