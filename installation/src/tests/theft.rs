@@ -89,6 +89,7 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
             // A hub that has followed the thief is replaced, and a damaged arbiter too.
             if is_off && role == Role::Site {
                 world.lose(&[sleeper]);
+                recover_unless_writes_continue(world).await?;
                 world.remove(OPERATOR, sleeper).await?;
             }
             world.settle_with_operator().await?;
@@ -148,6 +149,11 @@ async fn remove_stolen(world: &World, host: usize) -> Result<()> {
     }
     // The worst that it can do now is to take its votes away.
     world.lose(&[host]);
+    recover_unless_writes_continue(world).await
+}
+
+/// Does what the status advises when the loss of a machine has left the home without its lease.
+async fn recover_unless_writes_continue(world: &World) -> Result<()> {
     if world.until(secs(30), State::writing_home).await.is_err() {
         timeout(secs(120), world.recover(OPERATOR)).await??;
     }
