@@ -99,6 +99,11 @@ pub(crate) async fn serve(
             let response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             with_header(response, header::ALLOW, "GET")
         }
+        // Clients such as Patroni crash on an empty version, but retry an error.
+        ("/version", ..) if version.is_empty() => plain(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "meridian: this gateway has not reached the home yet\n",
+        ),
         ("/version", ..) => dialect.version_response(&version),
         ("/health", ..) => health::health(engine, query, dialect.since(5, 0)).await,
         (_, Some(checks), _) => health::run_checks(engine, checks, query).await,

@@ -300,7 +300,10 @@ impl Home for Gate {
     }
 
     fn describe(&self) -> HomeStatus {
-        self.target().describe()
+        let mut status = self.target().describe();
+        // Clients ask for the version before their first call, also while a new home has not described itself yet.
+        status.version = status.version.or_else(|| self.etcd.describe().version);
+        status
     }
 
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {

@@ -162,7 +162,7 @@ impl Dialect {
             None => "not_decided".to_owned(),
         };
         let mut text = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}""#);
-        if self.since(6, 0) && !server.is_empty() {
+        if self.since(6, 0) {
             text += &format!(r#","storage":"{cluster}""#);
         }
         respond(StatusCode::OK, JSON, text + "}")

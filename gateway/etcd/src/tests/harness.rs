@@ -265,7 +265,10 @@ impl FaultyHome {
 #[async_trait]
 impl Home for FaultyHome {
     fn describe(&self) -> HomeStatus {
-        self.home.describe()
+        match self.check() {
+            Ok(()) => self.home.describe(),
+            Err(_) => HomeStatus::default(),
+        }
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {

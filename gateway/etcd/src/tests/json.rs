@@ -164,6 +164,8 @@ async fn version_and_health_reflect_the_home() {
     assert_eq!(body, r#"{"health":"true","reason":""}"#);
     let (_, body) = fetch(&gateway, "/livez").await;
     assert_eq!(body, "ok\n");
+    let (head, _) = fetch(&gateway, "/version").await;
+    assert!(head.starts_with("HTTP/1.1 503"), "{head}");
     gateway.stop().await;
 }
 
