@@ -10,7 +10,7 @@ use std::{
 
 use meridian_etcd_client::SEND_DELAY_MAX;
 use meridian_home::Durability;
-use meridian_revlog::topology::Trust;
+use meridian_revlog::{Epoch, topology::Trust};
 
 /// The prefix of the keys at the arbiter. The cluster id follows, so that installations can share an arbiter.
 pub(crate) const ARBITER_PREFIX: &str = "meridian/v1/arbiter/";
@@ -76,6 +76,12 @@ impl SiteConfig {
     }
 }
 
+/// Whether the home of `epoch` is an adopted cluster that has never been anything but the home. Its operator must be able
+/// to go back by deleting Meridian, so its leases keep their original TTLs.
+pub(crate) fn is_on_trial(is_managed: bool, epoch: Epoch) -> bool {
+    !is_managed && epoch == Epoch::FIRST
+}
+
 /// The newest version of a site's configuration. It changes only while no driver runs.
 ///
 /// Earlier versions are kept, so that readers need no lock. There is one for each hub that was added or removed.
@@ -110,7 +116,7 @@ pub struct Recovery {
     /// The region that becomes the home.
     pub home: String,
     /// Its epoch.
-    pub epoch: meridian_revlog::Epoch,
+    pub epoch: Epoch,
 }
 
 /// Whether an environment variable must be kept from an etcd that Meridian starts.

@@ -235,7 +235,7 @@ fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool 
     epochs.any(|entry| entry.epoch > since && entry.lossy)
 }
 
-/// Renews the leases that clients have granted directly at a former home, until the mirror takes over. It can do so
+/// Renews the leases without an extended TTL at a former home, until the mirror takes over. It can do so
 /// only after the new home has responded. An expired lease would delete its keys only here, and the cluster would
 /// diverge.
 async fn renew_until_mirrored(cluster: &Cluster) {

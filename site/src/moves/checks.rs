@@ -12,11 +12,13 @@ use meridian_revlog::topology::{Phase, Topology};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
+    config::is_on_trial,
     moves::{
         accepted_loss::{AcceptedLoss, PossibleLoss},
         takeover,
     },
     role::{
+        health::DIRECT_RENEWAL,
         machine::{Role, Stage},
         peers,
         record::{self, with_timeout},
@@ -79,6 +81,11 @@ pub(crate) async fn switchover(
         "{region}'s etcd has no alarm and is within its quota"
     ));
     report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+    if is_on_trial(cx.parts.config.is_managed, record.epoch) {
+        report.add_check(format!(
+            "after this first move, deleting Meridian no longer takes you back to {region}'s etcd. `meridian leave --all` does"
+        ));
+    }
 
     let (target, auth) = tokio::join!(peers::health(&cx.parts.hub, to), monitor::check_auth(cx));
     home.auth = auth;
@@ -88,6 +95,11 @@ pub(crate) async fn switchover(
         }
         if let Some(warning) = home.settings_warning(to, &target) {
             report.add_check(format!("warning: {warning}"));
+        }
+        if target.is_external {
+            report.add_check(format!(
+                "warning: keep all clients on gateways. In {to}, {DIRECT_RENEWAL}"
+            ));
         }
         report.add_check(target.describe_verification(to));
         target.check_target(to, &home)?;

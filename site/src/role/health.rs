@@ -19,6 +19,11 @@ const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-byt
 const FREE_MANAGED_SPACE: &str =
     "Delete keys, or raise --quota-backend-bytes in the setting etcd.flags";
 
+/// Why clients must not use an external home directly once the home has moved. etcd cannot change a lease's TTL, and the
+/// hub cannot reliably tell such a renewal from its own, so Meridian can only warn.
+pub const DIRECT_RENEWAL: &str = "a client that takes a lease from a gateway and renews it directly at etcd is told a TTL of 47 years. \
+    It then stops renewing, and loses the lease without an error";
+
 /// The health of a site's cluster, as reported to the other sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteHealth {
@@ -27,6 +32,9 @@ pub struct SiteHealth {
     pub(crate) urls: Vec<String>,
     /// The quota in bytes that the hub enforces. The members then report a higher one.
     pub(crate) space_quota: Option<u64>,
+    /// Whether the operator runs the cluster, so that clients can reach it without a gateway.
+    #[serde(default)]
+    pub is_external: bool,
     /// Whether clients could only read and delete here, because of that quota. Moves still work.
     #[serde(default)]
     pub(crate) is_full: bool,

@@ -40,7 +40,7 @@ impl LocalReads {
     pub const WAIT_MS_MAX: u32 = WAIT_MS_MAX;
 
     /// The key that holds the setting, as JSON.
-    pub(crate) const KEY: &[u8] = b"meridian/v1/local-reads";
+    pub const KEY: &[u8] = b"meridian/v1/local-reads";
 
     /// Parses the record of [`Self::KEY`]. A value that is not valid turns local reads off.
     pub(crate) fn of(record: Option<&Record>) -> Self {

@@ -162,6 +162,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     let mut health = cx.health.lock();
     health.set_members(members);
     health.urls = urls;
+    health.is_external = !cx.parts.config.is_managed;
     health.space_quota = cx.parts.config.space_quota;
     health.is_full = alarm.is_raised();
     health.disk_problem = match disk {

@@ -135,6 +135,35 @@ fn no_move_or_election_changes_a_key_or_ends_a_lease_early() {
 }
 
 #[test]
+fn adopted_cluster_has_the_original_ttls_until_the_home_first_moves() {
+    scenario(SMALL, async |world| {
+        *world.configure.lock() = Some(Box::new(|config| config.is_managed = false));
+        drop(world.hub(US).crash());
+        world.settle().await?;
+        let client = world.client(world.gateway(SA));
+        let direct = world.etcd[US].direct().unwrap();
+        let ttl_at_etcd = async |lease| direct.lease_keep_alive(&[lease]).await.unwrap()[0].ttl;
+        let kept = client.put_with_lease("kept", 10).await.unwrap();
+        assert_eq!(ttl_at_etcd(kept).await, 10);
+
+        // The former home must not expire that lease by itself while it is a standby.
+        let moves = async {
+            world.switch_over(US, EU).await?;
+            sleep(TTL * 3).await;
+            world.switch_over(EU, US).await
+        };
+        tokio::select! {
+            result = keep_alive(&client, kept) => result?,
+            result = moves => result?,
+        }
+        assert_eq!(ttl_at_etcd(kept).await, 10);
+        let later = client.put_with_lease("later", 10).await.unwrap();
+        assert_eq!(ttl_at_etcd(later).await, extension::extend(10));
+        Ok(())
+    });
+}
+
+#[test]
 fn new_home_applies_an_override_and_then_removes_it() {
     scenario(SMALL, async |world| {
         let client = world.client(world.gateway(SA));

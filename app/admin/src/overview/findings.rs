@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_site::{LocalReadsStatus, Origin, SiteStatus, VERIFICATION_INTERVAL};
+use meridian_revlog::Epoch;
+use meridian_site::{
+    DIRECT_RENEWAL, ElectionRole, LocalReadsStatus, Origin, SiteStatus, Stage,
+    VERIFICATION_INTERVAL,
+};
 use meridian_standby::status::VerifyVerdict;
 
 use super::{
@@ -154,6 +158,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
             .filter_map(|archive| of_archive(&archive.problems)),
     );
     all.extend(status.site.iter().flat_map(of_local_reads));
+    all.extend(status.site.iter().filter_map(of_external_home));
     let host = status
         .host
         .findings
@@ -213,6 +218,19 @@ fn of_archive(problems: &[String]) -> Option<Finding> {
             )
         }),
     }
+}
+
+/// Warns of the extended TTLs at an external home. Its elected hub does, so that the site has one such finding.
+fn of_external_home(site: &SiteStatus) -> Option<Finding> {
+    let has_extended_ttls = site.health.is_external && site.epoch > Epoch::FIRST;
+    let acts_as_home = site.stage == Stage::Leading && site.election.role == ElectionRole::Elected;
+    (has_extended_ttls && acts_as_home).then(|| {
+        Check::Health.finding(
+            Level::Notice,
+            format!("since the home has moved, {DIRECT_RENEWAL}"),
+            "Keep all clients on gateways. To use etcd directly again, first run `meridian leave --all`.",
+        )
+    })
 }
 
 /// Warns of local reads that cost more than they save.

@@ -521,7 +521,7 @@ impl LeaseKeeper {
                     tracing::warn!(
                         %lease,
                         "standby lease has no hold and expires soon if the mirror stops. This is \
-                    normal on a former home whose etcd had direct clients. Otherwise, create the standby with `meridian mirror \
+                    normal on an adopted cluster after a move. Otherwise, create the standby with `meridian mirror \
                     bootstrap`"
                     );
                 });

@@ -17,7 +17,7 @@ use super::{
     Gate, RELEASE_TIMEOUT, not_released,
     permit::{Checks, Permit},
 };
-use crate::users::state::changes_users;
+use crate::{config::is_on_trial, users::state::changes_users};
 
 /// How much more the mirror's nesting of transactions can take than a client's, per operation.
 const NESTED_OP_BYTES: usize = 2;
@@ -220,7 +220,11 @@ pub(super) struct LeaseTtls;
 
 impl Layer for LeaseTtls {
     fn before(&self, exchange: &mut Exchange<'_>, sent: &mut Call) -> Result<(), CallError> {
-        exchange.gate.leases.rewrite_request(sent)
+        let Exchange { gate, permit, .. } = &*exchange;
+        if is_on_trial(gate.is_managed, permit.cluster.epoch) {
+            return Ok(());
+        }
+        gate.leases.extend_grant(sent)
     }
 
     fn after<'a>(&self, exchange: &'a mut Exchange<'_>, response: &'a mut Response) -> Wait<'a> {

@@ -3,6 +3,9 @@
 //! Every site's etcd holds [extended TTLs](extension), so a lease has the same TTL in all clusters and a move need
 //! not touch it. The gate shows clients the original TTL, and [`Gate::expire_leases`] revokes a lease when that has
 //! run out. etcd still records the time of the last renewal. The table here only says when to look.
+//!
+//! An adopted cluster is the exception until the home first moves. Its clients may still use it directly, and its
+//! operator may delete Meridian, so it gets the original TTLs and expires the leases itself.
 
 mod backup;
 mod overdue;
@@ -100,7 +103,7 @@ struct Entry {
     check_at: Instant,
     /// Who has granted it through this hub.
     owner: Origin,
-    /// A client has granted it directly at etcd, which therefore expires it.
+    /// Its TTL is not extended, so etcd expires it.
     expires_in_etcd: bool,
     /// It has expired. No renewal succeeds any more.
     is_revoking: bool,
@@ -256,7 +259,7 @@ impl Leases {
     }
 
     /// Extends the TTL in a grant.
-    pub(super) fn rewrite_request(&self, call: &mut Call) -> Result<(), CallError> {
+    pub(super) fn extend_grant(&self, call: &mut Call) -> Result<(), CallError> {
         // etcd rejects a request that is malformed or above its limit.
         if call.method == Method::LeaseGrant
             && let Ok(LeaseGrantRequest { id, ttl }) = Message::decode(&call.message[..])
