@@ -345,7 +345,8 @@ impl Driver {
     /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Relaxed);
-        if self.local.dir.departure().is_some() {
+        let departure = self.local.dir.departure();
+        if departure.is_some_and(|departure| departure != Departure::Ended) {
             self.members.send_replace(Members::default());
             let left = async {
                 for member in [&self.site_member, &self.arbiter_member] {
@@ -630,7 +631,7 @@ impl Driver {
         }
     }
 
-    fn site_launch(&self) -> Option<Launch> {
+    pub(crate) fn site_launch(&self) -> Option<Launch> {
         Some(self.members.borrow().get(Kind::Site)?.launch.clone())
     }
 

@@ -24,6 +24,7 @@ mod default_route;
 mod directory;
 mod disk;
 mod duties;
+mod ending;
 mod endorsement;
 pub mod etcd;
 mod fuzz;
@@ -57,6 +58,9 @@ pub use duties::{
         turn::RESTART_TIMEOUT,
     },
 };
+pub use ending::cluster::{
+    PlainCluster, delete_own_users, has_active_hub, make_plain, remove_members,
+};
 pub use endorsement::{endorse, has_same_issuer};
 pub use fuzz::fuzz;
 pub use hub::site::{HomeConnector, SiteHub};
@@ -64,7 +68,7 @@ pub use invitation::{Grant, Invitation};
 pub use keys::{Key, PublicKey, request::RequestedKey};
 pub use local::LocalRecord;
 pub use protocol::{
-    HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
+    EndStep, HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
 };
 pub use record::{ClientCa, KEY, Machine, Record, Restore, Role, removal::Departure};
 pub use server::listen;

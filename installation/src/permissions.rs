@@ -88,6 +88,7 @@ fn callers(request: &HubRequest) -> &'static [Standing] {
         | HubRequest::RevokeToken(_)
         | HubRequest::Endorse(_)
         | HubRequest::Remove { .. }
+        | HubRequest::End(_)
         | HubRequest::LockOut(_)
         | HubRequest::AddClients(_)
         | HubRequest::RevokeClient(_)

@@ -187,6 +187,8 @@ pub enum HubRequest {
     Endorse(String),
     /// Removes the caller.
     Leave,
+    /// Performs a step of `meridian leave --all`, which keeps the caller's site.
+    End(EndStep),
     /// Removes a machine whose keys may be in other hands.
     Remove {
         /// `REGION/NAME`.
@@ -233,6 +235,18 @@ impl HubRequest {
         settings: None,
         report: None,
     });
+}
+
+/// The steps that end an installation, in their order.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndStep {
+    /// Removes all machines outside the caller's site, which must be the home. That site goes on serving.
+    RemoveOthers,
+    /// Makes the site's machines restart without their hubs and gateways. A machine refuses it until it has done so.
+    StopServing,
+    /// Stops the node of such a machine for good.
+    Exit,
 }
 
 /// What the caller of [`HubRequest::Sync`] has.
@@ -294,6 +308,8 @@ pub struct Reply {
     pub(crate) turn: Option<Result<(), TurnRefusal>>,
     /// The answer to [`HubRequest::Lagging`].
     pub lagging: Option<Lagging>,
+    /// The answer to [`EndStep::StopServing`]: the shell command that starts the machine's member as plain etcd, if it has one.
+    pub plain_etcd: Option<String>,
     /// The answer to [`HubRequest::Outlook`].
     pub outlook: Option<meridian_site::Outlook>,
 }
@@ -304,6 +320,15 @@ pub struct LastRecovery {
     /// Zero if there was none.
     pub(crate) epoch: Epoch,
     pub(crate) author: Option<RecoveryAuthor>,
+}
+
+impl LastRecovery {
+    pub(crate) fn of(record: &Record) -> Self {
+        Self {
+            epoch: record.recovery_epoch(),
+            author: record.recovered_by.clone(),
+        }
+    }
 }
 
 /// Why a request failed.

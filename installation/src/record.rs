@@ -417,6 +417,9 @@ pub struct Record {
     /// The same for the arbiter.
     #[serde(default)]
     pub arbiter_restart: i64,
+    /// Whether `meridian leave --all` has ended the installation. Its remaining machines then run only their etcd members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
 }
 
 impl Record {

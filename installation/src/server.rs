@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_delegate::route::Service;
+use meridian_macros::async_trait;
 use meridian_runtime::{
     TaskGroup, connect,
     limits::{ClientLimits, Limiter},
@@ -21,11 +22,11 @@ use crate::{
     duties::{Driver, HubMachine},
     endorsement,
     keys::PublicKey,
-    local::Commit,
+    local::{Commit, LocalRecord},
     permissions::Standing,
     protocol::{
-        Envelope, HubRequest, LastRecovery, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal, Reply,
-        challenge, hash, receive, send,
+        EndStep, Envelope, HubRequest, LastRecovery, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal,
+        Reply, challenge, hash, receive, send,
     },
     record::{Address, Machine, Record, Role},
 };
@@ -41,15 +42,35 @@ pub fn listen(
     password_file: Option<PathBuf>,
     tasks: &TaskGroup,
 ) -> Result<()> {
-    let machine = driver.as_hub()?;
-    let dir = &machine.local.dir;
+    let server = Server {
+        machine: driver.as_hub()?,
+        password_file,
+    };
+    accept_requests(&driver.local, Arc::new(server), tasks)
+}
+
+/// What handles the requests at a machine's port: its hub, or what is left when the installation has ended.
+#[async_trait]
+pub(crate) trait Responder: Send + Sync {
+    /// Handles a request that `key` has signed. It has no `source` if another machine has passed it on.
+    async fn respond(
+        &self,
+        key: &PublicKey,
+        source: Option<IpAddr>,
+        request: HubRequest,
+    ) -> Result<Reply, Refusal>;
+}
+
+pub(crate) fn accept_requests(
+    local: &Arc<LocalRecord>,
+    server: Arc<dyn Responder>,
+    tasks: &TaskGroup,
+) -> Result<()> {
+    let local = local.clone();
+    let dir = &local.dir;
     let mut connections = dir.router()?.accept(Service::Installation);
     let tls = tls::server_config(&dir.path(CERTIFICATE), &dir.path(Directory::NODE_KEY), None)?;
     let tls = Arc::new(tls);
-    let server = Arc::new(Server {
-        machine,
-        password_file,
-    });
     let limiter = Limiter::new(ClientLimits::default());
     let requests = tasks.child("installation");
     tasks.spawn_until_stopped("installation requests", async move {
@@ -57,9 +78,10 @@ pub fn listen(
             let source = incoming.source();
             let account = limiter.account(source.unwrap_or(Ipv4Addr::UNSPECIFIED.into()));
             let server = server.clone();
+            let local = local.clone();
             let tls = tls.clone();
             let handler = move |stream, _| async move {
-                if let Err(error) = server.serve(stream, source).await {
+                if let Err(error) = serve(&*server, &local, stream, source).await {
                     tracing::debug!(?source, %error, "installation request failed");
                 }
             };
@@ -75,40 +97,45 @@ pub fn listen(
     Ok(())
 }
 
+async fn serve(
+    server: &dyn Responder,
+    local: &LocalRecord,
+    stream: Stream<connect::Stream>,
+    source: Option<IpAddr>,
+) -> Result<()> {
+    let Stream::Right(mut stream) = stream else {
+        return Ok(());
+    };
+    let Envelope {
+        key,
+        signature,
+        request,
+    } = timeout(REQUEST_TIMEOUT, receive(&mut stream, REQUEST_BYTES_MAX)).await??;
+    ensure!(
+        key.has_signed(&challenge(stream.get_ref().1)?, &signature),
+        "the signature is wrong"
+    );
+    // A hub counts a machine as running for as long as this request is open.
+    let ends_with_caller = matches!(request, HubRequest::Sync(_));
+    let response = tokio::select! {
+        response = server.respond(&key, source, request) => response,
+        _ = stream.read_u8(), if ends_with_caller => return Ok(()),
+    };
+    let reply = response.map(|reply| Reply {
+        time: local.now(),
+        ..reply
+    });
+    timeout(RESPONSE_TIMEOUT, send(&mut stream, &reply)).await?
+}
+
 pub(crate) struct Server {
     pub(crate) machine: HubMachine,
     pub(crate) password_file: Option<PathBuf>,
 }
 
-impl Server {
-    async fn serve(&self, stream: Stream<connect::Stream>, source: Option<IpAddr>) -> Result<()> {
-        let Stream::Right(mut stream) = stream else {
-            return Ok(());
-        };
-        let Envelope {
-            key,
-            signature,
-            request,
-        } = timeout(REQUEST_TIMEOUT, receive(&mut stream, REQUEST_BYTES_MAX)).await??;
-        ensure!(
-            key.has_signed(&challenge(stream.get_ref().1)?, &signature),
-            "the signature is wrong"
-        );
-        // A hub counts a machine as running for as long as this request is open.
-        let ends_with_caller = matches!(request, HubRequest::Sync(_));
-        let response = tokio::select! {
-            response = self.respond(&key, source, request) => response,
-            _ = stream.read_u8(), if ends_with_caller => return Ok(()),
-        };
-        let reply = response.map(|reply| Reply {
-            time: self.machine.local.now(),
-            ..reply
-        });
-        timeout(RESPONSE_TIMEOUT, send(&mut stream, &reply)).await?
-    }
-
-    /// Handles a request that `key` has signed. It has no `source` if another machine has passed it on.
-    pub(crate) async fn respond(
+#[async_trait]
+impl Responder for Server {
+    async fn respond(
         &self,
         key: &PublicKey,
         source: Option<IpAddr>,
@@ -122,12 +149,7 @@ impl Server {
         let known = self.authorize(key, &request)?;
         let mut reply = Reply::default();
         match &request {
-            HubRequest::LastRecovery => {
-                reply.recovery = Some(LastRecovery {
-                    epoch: known.recovery_epoch(),
-                    author: known.recovered_by.clone(),
-                });
-            }
+            HubRequest::LastRecovery => reply.recovery = Some(LastRecovery::of(&known)),
             HubRequest::MissedRecovery => {
                 // A thief's home is no choice to offer.
                 let mut hubs = known
@@ -155,7 +177,9 @@ impl Server {
         }
         Ok(reply)
     }
+}
 
+impl Server {
     /// Fails unless `key` may make `request`. Returns the record that allows it.
     fn authorize(&self, key: &PublicKey, request: &HubRequest) -> Result<Arc<Record>, Refusal> {
         let local = &self.machine.local;
@@ -204,6 +228,15 @@ impl Server {
                 reply.record = Some(self.set_address(caller, address, commit).await?)
             }
             HubRequest::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
+            HubRequest::End(step) => {
+                reply.record = Some(self.machine.end(caller, *step, commit).await?);
+                if matches!(step, EndStep::StopServing) {
+                    return Err(Refusal::Unavailable(format!(
+                        "{} has not stopped serving yet",
+                        local.me.id()
+                    )));
+                }
+            }
             HubRequest::Remove {
                 id,
                 is_stolen,

@@ -269,6 +269,14 @@ struct Channel {
 }
 
 impl AdminClient {
+    /// Selects the node on this machine that has the directory `dir`.
+    pub fn of_dir(dir: PathBuf) -> Self {
+        Self {
+            dir: NodeDir { dir: Some(dir) },
+            ..Self::default()
+        }
+    }
+
     /// Returns the configuration file of the selected node. `None` with `--admin`, and if this user cannot read the default one.
     pub fn config(&self) -> Option<PathBuf> {
         let file = self.admin.is_none().then(|| self.dir.config())?;

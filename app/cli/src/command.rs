@@ -1,7 +1,9 @@
 //! What all commands share: exit codes, output, the async runtime, signals and the configuration.
 
 use std::{
+    fs,
     io::Write,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::OnceLock,
     time::Duration,
@@ -11,7 +13,7 @@ use anyhow::{Context, Result};
 use futures_util::future::LocalBoxFuture;
 use meridian_admin::{client::NodeDir, printable::printable_lines};
 use meridian_node::NodeSpec;
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, os};
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -207,4 +209,18 @@ impl Signals {
             _ = self.interrupt.recv() => "SIGINT",
         }
     }
+}
+
+/// Makes root continue as the owner of `dir`, so that the service can use the new files. No thread may have started.
+pub(crate) fn become_owner(dir: &Path) -> Result<()> {
+    if let Ok(owner) = fs::metadata(dir)
+        && rustix::process::geteuid().is_root()
+        && owner.uid() != 0
+    {
+        os::switch_user(owner.uid(), owner.gid()).with_context(|| {
+            let dir = dir.display();
+            format!("cannot act as the owner of {dir}. Run this command as that user")
+        })?;
+    }
+    Ok(())
 }

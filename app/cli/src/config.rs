@@ -22,8 +22,10 @@ use tokio::time::{Instant, sleep};
 use toml::{Table, Value};
 
 use crate::{
-    command::{Exit, block_on, report, show_error, show_note, show_warning, with_config},
-    setup::{become_owner, check_archive_lasts},
+    command::{
+        Exit, become_owner, block_on, report, show_error, show_note, show_warning, with_config,
+    },
+    setup::check_archive_lasts,
     status::overview::table,
 };
 

@@ -2,7 +2,7 @@
 
 mod bootstrap;
 pub(crate) mod dry_run;
-mod promote;
+pub(crate) mod promote;
 mod verify;
 
 use anyhow::Result;

@@ -11,7 +11,7 @@ use meridian_admin::{
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 
-use crate::command::{Exit, block_on, is_json, report};
+use crate::command::{Exit, become_owner, block_on, is_json, report};
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -102,7 +102,7 @@ pub(crate) fn as_node_user(
     if let Some(dir) = dir(&spec) {
         let config = std::path::absolute(config)?;
         let mut paths = dir.ancestors().take(2).chain(config.parent());
-        paths.try_for_each(crate::setup::become_owner)?;
+        paths.try_for_each(become_owner)?;
     }
     block_on(async |tasks| command(&spec, tasks).await)
 }

@@ -184,7 +184,11 @@ async fn start_installed(file: &Path, dir: &Path, size: SiteSize<'_>) -> Result<
         Ok(local) => match read_config(file) {
             Some(NodeSpec { conf, .. }) => {
                 let layout = local.layout()?;
-                run(file, &NodeSpec { conf, layout }, Some(local), size).await
+                let spec = NodeSpec { conf, layout };
+                if local.get().has_ended {
+                    return run_after_end(&spec, local).await;
+                }
+                run(file, &spec, Some(local), size).await
             }
             None => invalid,
         },
@@ -235,7 +239,10 @@ async fn run(
         }
         never = systemd::report_readiness(|| node.as_ref().map_or_else(|| witness.as_ref()?.not_ready(), Node::not_ready)) => match never {},
     };
-    if matches!(end, End::Restart) {
+    let has_ended = driver.is_some_and(|driver| driver.record().has_ended);
+    if has_ended {
+        reason = StopReason::Ended;
+    } else if matches!(end, End::Restart) {
         reason = StopReason::Restart;
     }
     let stop = async {
@@ -268,6 +275,23 @@ async fn run(
     }
 }
 
+/// Runs only the machine's etcd member, so that `meridian leave --all` can finish.
+async fn run_after_end(spec: &NodeSpec, local: Arc<LocalRecord>) -> Result<End> {
+    let mut signals = Signals::listen()?;
+    let tasks = TaskGroup::root(spec.conf.node.name.clone());
+    let driver = installation::start_driver(spec, local).await?;
+    let not_ready = || Some("the installation is ending".to_owned());
+    let result = tokio::select! {
+        result = driver.serve_until_exit(&spec.conf, &tasks) => result,
+        _ = signals.next() => Ok(()),
+        failure = driver.failed() => Err(anyhow!("shutting down after a failure: {failure}")),
+        never = systemd::report_readiness(not_ready) => match never {},
+    };
+    systemd::report_stopping();
+    driver.stop().await;
+    result.map(|()| End::Exit(Exit::Success))
+}
+
 /// Keeps the machine in step with its installation, until it is removed, has to restart or fails.
 async fn follow(
     driver: &Arc<Driver>,
@@ -281,6 +305,7 @@ async fn follow(
     let result = tokio::select! {
         result = removed => result.map(|()| End::Exit(Exit::Success)),
         result = outdated => result.map(|()| End::Restart),
+        () = driver.ended() => Ok(End::Restart),
         failure = driver.failed() => Err(anyhow!("shutting down after a failure: {failure}")),
     };
     result.unwrap_or_else(|error| {

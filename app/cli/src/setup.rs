@@ -3,15 +3,14 @@
 
 mod archive;
 mod credentials;
+mod end;
 mod machine;
 mod remove;
 mod service;
 mod token;
 
 use std::{
-    fs,
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -28,7 +27,7 @@ pub(crate) use self::{
     service::check_archive_lasts,
     token::record_at_home,
 };
-use crate::command::{Exit, block_on, report, show_note, show_warning};
+use crate::command::{Exit, become_owner, block_on, report, show_note, show_warning, with_config};
 
 /// How long a command waits for a hub. That includes the start of the first one.
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);
@@ -78,8 +77,25 @@ pub(crate) enum Command {
         #[command(flatten)]
         options: credentials::Options,
     },
-    /// Remove this machine from the installation and stop its node. Its data stays on disk
-    Leave(Dir),
+    /// Remove this machine from the installation, or end the installation and keep plain etcd
+    #[command(after_help = "\
+Without --all, this machine's node stops, and its data stays on disk.
+
+With --all, run the command on a machine of the site whose etcd cluster you want to keep. It shows its \
+plan and asks. It then moves the home there, stops all machines, gives the leases their original TTLs, \
+and deletes Meridian's own keys, leases, users and roles. For managed etcd, it prints the commands that \
+start plain etcd on the same data. After an interruption, repeat it.
+
+Examples:
+  meridian leave
+  meridian leave --all --dry-run
+  meridian leave --all")]
+    Leave {
+        #[command(flatten)]
+        dir: Dir,
+        #[command(flatten)]
+        options: end::Options,
+    },
     /// Remove a dead or stolen machine from the installation, and revoke its keys
     ///
     /// The etcd members that it could reach restart. After the removal of a site's machine, writes can pause for a few seconds.
@@ -110,29 +126,22 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
         Command::Credentials { dir, options } => {
             block_on(async |_| credentials::run(&open(&dir)?, &options).await)?
         }
-        Command::Leave(dir) => {
+        Command::Leave { dir, options } => {
             become_owner(&dir.dir)?;
-            block_on(async |_| leave(&open(&dir)?).await)?;
+            let dir = open(&dir)?;
+            if options.all {
+                dir.record()?;
+                return with_config(&dir.path(Directory::CONFIG), async |spec, tasks| {
+                    end::run(&dir, spec, &options, tasks).await
+                });
+            }
+            block_on(async |_| leave(&dir).await)?;
         }
         Command::Remove { dir, options } => {
             block_on(async |_| remove::run(&open(&dir)?, &options).await)?
         }
     }
     Ok(Exit::Success)
-}
-
-/// Makes root continue as the owner of `dir`, so that the service can use the new files. No thread may have started.
-pub(crate) fn become_owner(dir: &Path) -> Result<()> {
-    if let Ok(owner) = fs::metadata(dir)
-        && rustix::process::geteuid().is_root()
-        && owner.uid() != 0
-    {
-        os::switch_user(owner.uid(), owner.gid()).with_context(|| {
-            let dir = dir.display();
-            format!("cannot act as the owner of {dir}. Run this command as that user")
-        })?;
-    }
-    Ok(())
 }
 
 /// Parses the name of a region, a machine or a client.
@@ -174,7 +183,11 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
 }
 
 async fn leave(dir: &Directory) -> Result<()> {
-    let machine = dir.record()?.1;
+    let (before, machine) = dir.record()?;
+    ensure!(
+        !before.has_ended,
+        "the installation is ending or has ended. Run `meridian leave --all`"
+    );
     let id = machine.id().to_string();
     let mut record = None;
     if dir.departure().is_none() {
@@ -187,6 +200,14 @@ async fn leave(dir: &Directory) -> Result<()> {
     dir.set_departure(&Departure::Removed)?;
     if machine.role != Role::Gateway {
         wait_for_stop(dir).await?;
+    }
+    let has_sibling =
+        |record: &Record| record.hubs().iter().any(|hub| hub.region == machine.region);
+    if machine.is_external && record.as_ref().is_some_and(|record| !has_sibling(record)) {
+        show_warning(&format!(
+            "the etcd cluster in {} gets no more writes, and most of its leases never expire. Stop it, and do not point clients at it",
+            machine.region
+        ));
     }
     show_removed(&id, record);
     Ok(())

@@ -6,7 +6,7 @@ pub(crate) mod overview;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use console::{Term, style, truncate_str};
 use meridian_admin::{
@@ -96,6 +96,10 @@ async fn watch(options: &Options) -> Result<Exit> {
 /// Returns the lines to print. They have no control characters from a node.
 async fn load(options: &Options) -> Result<Vec<String>> {
     let admin = &options.admin;
+    ensure!(
+        !local_record(admin).is_some_and(|(record, _)| record.has_ended),
+        "the installation is ending or has ended. `meridian leave --all` finishes that, and shows what is left to do"
+    );
     let text = client::get(admin, "/status.json").await?;
     let overview = client::get_json::<Overview>(admin, "/overview.json").await;
     let invalid = || format!("{admin} is not the admin port of a node that runs this release");

@@ -19,6 +19,9 @@ use tonic::{Code, Status, metadata::MetadataMap};
 /// Meridian's own keys, which only operators may access.
 pub const RESERVED_PREFIX: &[u8] = b"meridian/";
 
+/// Followed by a region, the key that names the gateway which that region's clients see as the leader.
+pub const LEADER_PREFIX: &str = "meridian/v1/leader/";
+
 /// Where a revision must be stored before a client sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]

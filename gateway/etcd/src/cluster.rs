@@ -84,7 +84,11 @@ fn can_replace(url: &str, own: &str) -> bool {
 
 /// The key that holds the name of the region's nominal leader. Only `MoveLeader` writes it.
 fn leader_key(frontend: &Frontend) -> String {
-    format!("meridian/v1/leader/{}", frontend.engine.region())
+    format!(
+        "{}{}",
+        meridian_home::call::LEADER_PREFIX,
+        frontend.engine.region()
+    )
 }
 
 fn leader(frontend: &Frontend) -> u64 {

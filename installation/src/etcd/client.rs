@@ -110,14 +110,7 @@ impl Client for Connection {
     }
 
     async fn remove(&self, id: u64) -> Result<()> {
-        let request = MemberRemoveRequest { id };
-        let call = self.cluster.call(Method::ClusterMemberRemove, &request);
-        within::<()>(CALL_TIMEOUT, call).await?;
-        // etcd stores that the removal is committed only with its next log entry, which listing the alarms is. A last
-        // member that is killed before that needs the removed one's vote for ever. This fails if it removed itself.
-        let entry = self.cluster.call::<()>(Method::MaintenanceAlarm, &());
-        let _ = within(PROBE_TIMEOUT, entry).await;
-        Ok(())
+        remove_member(&self.cluster, id).await
     }
 
     async fn set_peer_url(&self, id: u64, url: String) -> Result<()> {
@@ -151,4 +144,15 @@ impl Client for Connection {
         };
         within(CALL_TIMEOUT, reset).await
     }
+}
+
+pub(crate) async fn remove_member(cluster: &Cluster, id: u64) -> Result<()> {
+    let request = MemberRemoveRequest { id };
+    let call = cluster.call(Method::ClusterMemberRemove, &request);
+    within::<()>(CALL_TIMEOUT, call).await?;
+    // etcd stores that the removal is committed only with its next log entry, which listing the alarms is. A last
+    // member that is killed before that needs the removed one's vote for ever. This fails if it removed itself.
+    let entry = cluster.call::<()>(Method::MaintenanceAlarm, &());
+    let _ = within(PROBE_TIMEOUT, entry).await;
+    Ok(())
 }

@@ -186,59 +186,94 @@ impl Launch {
         database_bytes: u64,
         socket_dir: Option<&Path>,
     ) -> Vec<String> {
-        let Identity { cert, key } = &self.identity;
-        let ca = self.ca.display();
-        let cert = cert.display();
-        let key = key.display();
-        let (allowed, limit) = match self.kind {
-            // etcd's default request size plus 4 KiB for the mirror's guard.
-            Kind::Site => (SITE_NAME, "--max-request-bytes=1577000"),
-            Kind::Arbiter => (ARBITER_NAME, "--auto-compaction-retention=1h"),
-        };
-        // Behind NAT a peer's source address is not in its certificate.
-        let prefix = if minor < 6 { "experimental-" } else { "" };
         let socket_url = |name| Some(format!("unix://{}", socket_dir?.join(name).display()));
         let mut client_urls = vec![listen_url(&self.client, self.client.port())];
         client_urls.extend(socket_url(GRPC_SOCKET));
         let mut flags = vec![
-            format!("--name={}", self.member_name()),
             format!("--listen-client-urls={}", client_urls.join(",")),
             format!("--advertise-client-urls=https://{}", self.client),
+            format!("--client-cert-allowed-hostname={}", self.allowed_name()),
+            "--enable-grpc-gateway=false".to_owned(),
+            "--logger=zap".to_owned(),
+        ];
+        // On a TLS port that also serves HTTP, etcd needs half as much CPU again per write. Early releases of 3.5 lack the flag.
+        if let Some(url) = socket_url(HTTP_SOCKET).filter(|_| minor >= 6) {
+            flags.push(format!("--listen-client-http-urls={url}"));
+        }
+        flags.extend(self.tls_flags("", "client"));
+        flags.extend(self.member_flags(minor));
+        if self.kind == Kind::Site {
+            // etcd uses the last occurrence of a flag.
+            flags.extend(limit_flag(&self.flags, database_bytes));
+        }
+        flags
+    }
+
+    /// The flags with which a site's member continues as plain etcd 3.`minor`, apart from those of its client port.
+    pub(crate) fn plain_arguments(&self, minor: u32, data: &Path) -> Vec<String> {
+        let mut flags = vec![
+            format!("--data-dir={}", data.display()),
+            // Without its data, the member must not start an empty cluster.
+            format!(
+                "--initial-cluster={}={}",
+                self.member_name(),
+                self.peer_url()
+            ),
+            "--initial-cluster-state=existing".to_owned(),
+            // The hub has compacted the cluster and enforced its quota until now.
+            "--auto-compaction-retention=1h".to_owned(),
+            format!("{QUOTA_FLAG}{DEFAULT_QUOTA}"),
+        ];
+        flags.extend(self.member_flags(minor));
+        flags
+    }
+
+    /// The flags that do not concern the client port. The operator's come last, so that they override the others.
+    fn member_flags(&self, minor: u32) -> Vec<String> {
+        let limit = match self.kind {
+            // etcd's default request size plus 4 KiB for the mirror's guard.
+            Kind::Site => "--max-request-bytes=1577000",
+            Kind::Arbiter => "--auto-compaction-retention=1h",
+        };
+        // Behind NAT a peer's source address is not in its certificate.
+        let prefix = if minor < 6 { "experimental-" } else { "" };
+        let mut flags = vec![
+            format!("--name={}", self.member_name()),
             // The host in the peer URL may be a placeholder.
             format!(
                 "--listen-peer-urls={}",
                 listen_url(&self.client, self.peer.port())
             ),
             format!("--initial-advertise-peer-urls={}", self.peer_url()),
-            format!("--client-cert-allowed-hostname={allowed}"),
-            format!("--peer-cert-allowed-hostname={allowed}"),
+            format!("--peer-cert-allowed-hostname={}", self.allowed_name()),
             format!("--{prefix}peer-skip-client-san-verification"),
+            "--pre-vote".to_owned(),
+            limit.to_owned(),
         ];
-        // On a TLS port that also serves HTTP, etcd needs half as much CPU again per write. Early releases of 3.5 lack the flag.
-        if let Some(url) = socket_url(HTTP_SOCKET).filter(|_| minor >= 6) {
-            flags.push(format!("--listen-client-http-urls={url}"));
-        }
-        for port in ["", "peer-"] {
-            flags.extend([
-                format!("--{port}cert-file={cert}"),
-                format!("--{port}key-file={key}"),
-                format!("--{port}trusted-ca-file={ca}"),
-                format!("--{port}client-cert-auth"),
-            ]);
-        }
-        if let Some(crl) = &self.crl {
-            flags.extend(
-                ["client", "peer"].map(|port| format!("--{port}-crl-file={}", crl.display())),
-            );
-        }
-        let fixed = ["--pre-vote", "--enable-grpc-gateway=false", "--logger=zap"];
-        flags.extend(fixed.into_iter().chain([limit]).map(String::from));
+        flags.extend(self.tls_flags("peer-", "peer"));
         flags.extend_from_slice(&self.flags);
-        if self.kind == Kind::Site {
-            // etcd uses the last occurrence of a flag.
-            flags.extend(limit_flag(&self.flags, database_bytes));
-        }
         flags
+    }
+
+    /// The flags for mutual TLS on one `port`. etcd starts most of them with `prefix`.
+    fn tls_flags(&self, prefix: &str, port: &str) -> Vec<String> {
+        let Identity { cert, key } = &self.identity;
+        let mut flags = vec![
+            format!("--{prefix}cert-file={}", cert.display()),
+            format!("--{prefix}key-file={}", key.display()),
+            format!("--{prefix}trusted-ca-file={}", self.ca.display()),
+            format!("--{prefix}client-cert-auth"),
+        ];
+        let crl = self.crl.as_ref();
+        flags.extend(crl.map(|crl| format!("--{port}-crl-file={}", crl.display())));
+        flags
+    }
+
+    fn allowed_name(&self) -> &'static str {
+        match self.kind {
+            Kind::Site => SITE_NAME,
+            Kind::Arbiter => ARBITER_NAME,
+        }
     }
 }
 

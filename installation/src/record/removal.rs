@@ -49,6 +49,11 @@ pub enum Departure {
          start it with a token"
     )]
     Surplus,
+    /// `meridian leave --all` has kept its site's cluster.
+    #[error(
+        "the installation has ended, and this machine's site has left plain etcd behind. `meridian leave --all` shows how to use that"
+    )]
+    Ended,
 }
 
 /// Why a record must not replace an earlier one.
@@ -88,6 +93,10 @@ impl Machine {
     /// Whether other machines follow this one, if they know of the removals `missed` that the record lacks.
     pub(crate) fn is_trusted(&self, missed: &[Removal]) -> bool {
         self.state.suspended_in.is_none() && !self.is_among(missed)
+    }
+
+    fn runs_site(&self, region: &str) -> bool {
+        self.role == Role::Site && self.region == region && self.state.has_started
     }
 
     pub(crate) fn is_among(&self, removals: &[Removal]) -> bool {
@@ -151,7 +160,7 @@ impl Record {
         if old.role == Role::Site && old.state.has_started && !sites.contains(&old.region) {
             ensure!(
                 !sites.is_empty(),
-                "{id} is the last hub. To end the installation, stop it and delete its directory"
+                "{id} is the last hub. To end the installation and keep its etcd cluster, run `meridian leave --all`"
             );
             ensure!(
                 home.is_some_and(|home| home != old.region),
@@ -170,6 +179,42 @@ impl Record {
         }
         self.add_removed(old);
         Ok(())
+    }
+
+    /// Removes the tokens, the arbiter, and all machines but those that run the site in `region`.
+    pub(crate) fn keep_only(&mut self, region: &str) -> Result<()> {
+        let founder = self
+            .site(region)
+            .next()
+            .context("the site has no machine")?;
+        let founder = founder.key.clone();
+        let has_seats = self.machines.iter().any(|one| one.state.in_arbiter);
+        let is_other = |one: &mut Machine| !one.runs_site(region);
+        let others: Vec<_> = self.machines.extract_if(.., is_other).collect();
+        for old in others {
+            self.add_removed(old);
+        }
+        self.invitations.clear();
+        region.clone_into(&mut self.first);
+        // One region cannot have an arbiter, so this founds no new one.
+        if has_seats {
+            self.replace_arbiter(&founder, &[]);
+        }
+        Ok(())
+    }
+
+    /// Ends an installation that has only one site left.
+    pub(crate) fn end(&mut self) -> Result<()> {
+        ensure!(
+            self.is_one_site(),
+            "the installation still has other machines than those of this site"
+        );
+        self.has_ended = true;
+        Ok(())
+    }
+
+    fn is_one_site(&self) -> bool {
+        self.machines.iter().all(|one| one.runs_site(&self.first))
     }
 
     /// Revokes the key of a machine that has been taken out of the list.
@@ -320,7 +365,8 @@ impl Record {
         missed: &[Removal],
         now: i64,
     ) -> Result<(), InvalidSuccessor> {
-        if !new.has_usable_counters(now) || new.format < self.format {
+        let ends_too_early = new.has_ended && !new.is_one_site();
+        if !new.has_usable_counters(now) || new.format < self.format || ends_too_early {
             return Err(InvalidSuccessor::Implausible);
         }
         planted!(AdoptsAnyNewerRecord, return Ok(()));

@@ -21,7 +21,7 @@ use crate::{
     etcd::MemberOptions,
     hub::Hub,
     protocol::{CONNECT_TIMEOUT, Caller, HubAddress, Network},
-    server::Server,
+    server::{Responder, Server},
     settings::progress::MachineReport,
 };
 

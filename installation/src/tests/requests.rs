@@ -5,7 +5,8 @@ use tokio::time::timeout;
 
 use super::{Shape, secs, simulate};
 use crate::{
-    Clients, Edit, Grant, HubRequest, Invitation, Machine, Record, Refusal, Role, SettingsRequest,
+    Clients, Edit, EndStep, Grant, HubRequest, Invitation, Machine, Record, Refusal, Role,
+    SettingsRequest,
     permissions::Standing,
     protocol::{SyncRequest, hash},
     record::Address,
@@ -48,6 +49,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
             ..SyncRequest::default()
         }),
         HubRequest::Leave,
+        HubRequest::End(EndStep::RemoveOthers),
         HubRequest::Renew,
         HubRequest::Outlook,
         HubRequest::Move(Address::of(caller)),

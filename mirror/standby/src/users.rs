@@ -24,7 +24,7 @@ const SNAPSHOT_PAUSE_FACTOR: u32 = 4;
 const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Adding and deleting this role raises a standby's auth revision.
-const TEMPORARY_ROLE: &str = "meridian-revision";
+pub const TEMPORARY_ROLE: &str = "meridian-revision";
 const TEMPORARY_ROLES_MAX: u64 = 500;
 
 /// Why users cannot be read or copied.

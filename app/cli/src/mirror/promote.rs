@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::client;
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
-use meridian_standby::{
-    leases::Hold,
-    promote::{self, PromoteOptions, PromoteProgress, PromotionReport, Step},
-};
+use meridian_standby::promote::{self, PromoteOptions, PromoteProgress, PromotionReport, Step};
 
 use super::PATH;
 use crate::command::{Exit, NodeFile, report, with_config};
@@ -22,9 +19,8 @@ Stop the mirror permanently first; a running mirror would extend the leases agai
 values. Each key with a lease is written twice, so the standby's revision increases. Run the \
 command again to resume after an interruption.
 
-With the configuration of a site's hub, it prepares its external etcd for use without Meridian: etcd \
-then expires the leases by itself again. Stop the hubs of all sites first. To move the home between \
-sites, use `meridian move` instead.")]
+A site's etcd is not promoted. Use `meridian move` to make it the home, or `meridian leave --all` to \
+use it without Meridian.")]
 pub(crate) struct Options {
     #[command(flatten)]
     node: NodeFile,
@@ -40,46 +36,24 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
 }
 
 async fn run(options: &Options, spec: &NodeSpec, tasks: &TaskGroup) -> Result<Exit> {
-    if spec.layout.site_member().is_some() {
-        bail!(
-            "this site's etcd runs only with its node, so it cannot be promoted. To make it the home, run `meridian move switchover --to {}`. \
-             To use the data without Meridian, restore it into your own etcd (docs/backup.md)",
-            spec.conf.node.region
-        );
-    }
-    let (standby, promotion, path) = match (
-        spec.conf.mirror.as_ref(),
-        meridian_node::site_cluster(spec, tasks)?,
-    ) {
-        (Some(mirror), _) => {
-            let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
-                .context("cannot use [mirror.standby]")?;
-            (
-                standby,
-                PromoteOptions {
-                    hold: options.hold,
-                    logical: meridian_node::logical_scope(mirror)?,
-                },
-                PATH,
-            )
-        }
-        (None, Some(site)) => (
-            site,
-            PromoteOptions {
-                hold: Some(Hold::EXTENDED.duration()),
-                logical: None,
-            },
-            "/status.json",
-        ),
-        (None, None) => {
-            let file = options.node.path().display().to_string();
-            bail!(
-                "{file} configures neither a mirror nor a site's machine. Run the command at the standby"
-            );
-        }
+    ensure!(
+        spec.layout.site().is_none(),
+        "a site's etcd cannot be promoted, because another site may have later writes. To make it the home, run \
+         `meridian move switchover --to {}`. To use it without Meridian, start the node and run `meridian leave --all`",
+        spec.conf.node.region
+    );
+    let mirror = spec.conf.mirror.as_ref().with_context(|| {
+        let file = options.node.path().display().to_string();
+        format!("{file} configures no mirror. Run the command at the standby")
+    })?;
+    let standby = meridian_node::connect_cluster(&mirror.standby, tasks)
+        .context("cannot use [mirror.standby]")?;
+    let promotion = PromoteOptions {
+        hold: options.hold,
+        logical: meridian_node::logical_scope(mirror)?,
     };
     let admin = client::AdminClient::default().or_configured(&spec.conf.admin)?;
-    match client::get(&admin, path).await {
+    match client::get(&admin, PATH).await {
         Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
         Err(error) if client::is_inconclusive(&error) => bail!(
             "the node at {admin} does not respond and may still run the mirror. Stop it \
@@ -87,16 +61,22 @@ async fn run(options: &Options, spec: &NodeSpec, tasks: &TaskGroup) -> Result<Ex
         ),
         Err(_) => {}
     }
-    let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
-    let bar = ProgressBar::new(0).with_style(style);
-    let promoted = promote::run(&standby.cluster, &promotion, &|progress| {
-        draw(&bar, progress)
-    })
-    .await;
-    bar.finish_and_clear();
-    let promoted = promoted?;
+    let promoted =
+        with_progress_bar(async |draw| Ok(promote::run(&standby.cluster, &promotion, draw).await?))
+            .await?;
     report(&describe(&promoted), promoted);
     Ok(Exit::Success)
+}
+
+/// Runs a `promotion`, and gives it the function that shows its progress.
+pub(crate) async fn with_progress_bar<T>(
+    promotion: impl AsyncFnOnce(&(dyn Fn(PromoteProgress) + Sync)) -> Result<T>,
+) -> Result<T> {
+    let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
+    let bar = ProgressBar::new(0).with_style(style);
+    let result = promotion(&|progress| draw(&bar, progress)).await;
+    bar.finish_and_clear();
+    result
 }
 
 fn draw(bar: &ProgressBar, progress: PromoteProgress) {

@@ -23,9 +23,9 @@ use meridian_runtime::{TaskGroup, address::HostPort, unix_ms};
 use serde_json::{Value, json};
 
 use crate::{
-    command::{Signals, block_on, report, show_warning},
+    command::{Signals, become_owner, block_on, report, show_warning},
     doctor::probes::PATH_FIX,
-    setup::{archive, become_owner, name, service},
+    setup::{archive, name, service},
 };
 
 const HUB_TIMEOUT: Duration = Duration::from_secs(20);

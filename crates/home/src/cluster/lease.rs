@@ -91,10 +91,16 @@ impl Cluster {
 
     /// Lists all leases except those of hub elections. The responding member may lag behind the leader.
     pub async fn leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
+        let (header, mut ids) = self.all_leases().await?;
+        ids.retain(|id| !id.is_hub_election());
+        Ok((header, ids))
+    }
+
+    /// Like [`Self::leases`], with those of hub elections.
+    pub async fn all_leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
         let request = LeaseLeasesRequest {};
         let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
         let ids = response.leases.iter().map(|lease| LeaseId::new(lease.id));
-        let ids = ids.filter(|id| !id.is_hub_election());
         Ok((ResponseHeader::from_etcd(response.header), ids.collect()))
     }
 

@@ -1,0 +1,442 @@
+//! `meridian leave --all`: ends the installation, and keeps the cluster of this machine's site as plain etcd (decision 0049).
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use futures_util::future::join_all;
+use meridian_admin::{
+    client::AdminClient,
+    moves::{Line, Query},
+};
+use meridian_home::cluster::Cluster;
+use meridian_installation::{
+    Departure, Directory, EndStep, HubRequest, Machine, PlainCluster, Record, Role,
+    delete_own_users, has_active_hub, make_plain, remove_members,
+};
+use meridian_node::NodeSpec;
+use meridian_runtime::TaskGroup;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::{HUB_TIMEOUT, POLL_INTERVAL, STOP_TIMEOUT};
+use crate::{
+    command::{Exit, report, show_note, show_warning},
+    mirror::promote::with_progress_bar,
+    moving::request_at,
+    recover::confirm,
+};
+
+/// Has the [`Outcome`] once only the built-in users are left to delete. The command may then no longer be able to log in.
+const OUTCOME: &str = "ended.json";
+
+/// A running machine asks the hubs for the record at least once in this time.
+const NOTICE_TIME: Duration = Duration::from_secs(2);
+
+/// Longer than a switchover or an election of the hub.
+const HOME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long to wait for another machine before going on without it.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    /// End the whole installation, and keep the cluster of this machine's site as plain etcd
+    #[arg(long)]
+    pub(super) all: bool,
+    /// Show the plan only; change nothing
+    #[arg(long, requires = "all", conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, requires = "all")]
+    yes: bool,
+}
+
+/// What the operator needs to know afterwards.
+#[derive(Serialize, Deserialize)]
+struct Outcome {
+    region: String,
+    #[serde(flatten)]
+    cluster: PlainCluster,
+    /// The command that starts plain etcd, by `REGION/NAME`. It is empty if the site's etcd is external.
+    commands: BTreeMap<String, String>,
+    /// The machines that may still run, because they have not confirmed the end.
+    unconfirmed: Vec<String>,
+}
+
+pub(super) async fn run(
+    dir: &Directory,
+    spec: &NodeSpec,
+    options: &Options,
+    tasks: &TaskGroup,
+) -> Result<Exit> {
+    let (record, me) = dir.record()?;
+    ensure!(
+        me.role == Role::Site,
+        "a {} has no copy of the data. Run the command on a machine of the site whose cluster you want to keep",
+        me.role
+    );
+    if let Some(departure) = dir.departure().filter(|it| *it != Departure::Ended) {
+        bail!("{departure}");
+    }
+    let is_finished = dir.departure().is_some();
+    let mut unconfirmed = Vec::new();
+    if !record.has_ended {
+        let admin = AdminClient::of_dir(dir.path(""));
+        let plan = Plan::new(dir, &admin, record, me.clone()).await?;
+        show_note(&plan.describe());
+        if options.dry_run {
+            return Ok(Exit::Success);
+        }
+        if !options.yes && !confirm()? {
+            show_note("Nothing was changed. Add --yes to end the installation.");
+            return Ok(Exit::Failure);
+        }
+        unconfirmed = plan.remove_other_machines(dir, &admin).await?;
+    } else if options.dry_run && !is_finished {
+        show_note("No machine serves any more. Run `meridian leave --all` to finish.");
+        return Ok(Exit::Success);
+    }
+    if !is_finished {
+        let site = meridian_node::site_cluster(spec, tasks)?.context("the site has no cluster")?;
+        let released = release_cluster(dir, &me, &site.cluster, unconfirmed).await;
+        released.context("the installation has not ended yet. Repeat `meridian leave --all`")?;
+        dir.set_departure(&Departure::Ended)?;
+    }
+    // In a container, this command ends with the node.
+    let outcome: Outcome = serde_json::from_str(&dir.read(OUTCOME)?)?;
+    outcome.show();
+    stop_nodes(dir, &me).await?;
+    Ok(Exit::Success)
+}
+
+/// The installation before the command has changed anything.
+struct Plan {
+    record: Record,
+    me: Machine,
+    home: String,
+    /// The machines without contact to this one, as `REGION/NAME`.
+    silent: Vec<String>,
+}
+
+impl Plan {
+    /// Fails unless this site has every write, or can get them by a switchover.
+    async fn new(
+        dir: &Directory,
+        admin: &AdminClient,
+        record: Record,
+        me: Machine,
+    ) -> Result<Self> {
+        let home = wait_for_home(dir, &me).await?;
+        let contacts = dir.call_hub(&me, &HubRequest::Lagging(0)).await?.lagging;
+        let plan = Self {
+            silent: contacts.unwrap_or_default().unreachable,
+            record,
+            me,
+            home,
+        };
+        plan.switch_over(admin, "&dry_run", |_| {}).await?;
+        Ok(plan)
+    }
+
+    fn is_kept(&self, machine: &Machine) -> bool {
+        machine.role == Role::Site && machine.region == self.me.region
+    }
+
+    fn others(&self) -> impl Iterator<Item = &Machine> {
+        self.record.started().filter(|one| !self.is_kept(one))
+    }
+
+    fn describe(&self) -> String {
+        let region = &self.me.region;
+        let others: Vec<_> = self.others().map(|one| one.id().to_string()).collect();
+        let mut steps = Vec::new();
+        if self.home != *region {
+            steps.push(format!("move the home from {} to {region}", self.home));
+        }
+        if !others.is_empty() {
+            steps.push(format!("remove and stop {}", others.join(", ")));
+        }
+        steps.push(format!("stop the gateways in {region}, for all protocols"));
+        steps.push("give the leases their original TTLs".to_owned());
+        steps.push("delete Meridian's own keys, leases, users and roles".to_owned());
+        let mut text = format!(
+            "This ends the installation, and keeps the etcd cluster in {region} with every acknowledged write. It will:\n- {}\n",
+            steps.join("\n- ")
+        );
+        text += if self.me.is_external {
+            "Point the clients at that etcd only when the command has finished. Before that, they could lose their leases."
+        } else {
+            "Clients then have no etcd until you start plain etcd, with the commands that this one prints."
+        };
+        let has_revocations = !self.record.clients.revoked.is_empty()
+            || self.record.client_cas.iter().any(|ca| ca.is_closed);
+        if has_revocations && !self.me.is_external {
+            text += "\nPlain etcd accepts the certificates that you have revoked. Give it your own CA, or delete those clients' users.";
+        }
+        if !self.silent.is_empty() {
+            text += &format!(
+                "\nThese machines do not respond: {}. The command goes on without them. Disable their service before they return.",
+                self.silent.join(", ")
+            );
+        }
+        text
+    }
+
+    /// Does nothing if this site is the home.
+    async fn switch_over(
+        &self,
+        admin: &AdminClient,
+        flags: &str,
+        show: impl Fn(&Line) + Sync,
+    ) -> Result<()> {
+        let (home, region) = (&self.home, &self.me.region);
+        if home == region {
+            return Ok(());
+        }
+        let path = format!("/move?switchover&to={region}{flags}");
+        let each = |line: &Line| {
+            show(line);
+            Ok(())
+        };
+        let moved = request_at(admin, &path, each).await;
+        moved.map(drop).with_context(|| {
+            format!(
+                "only {home} has every write. Run this command there to keep that cluster, or first make \
+                 `meridian move switchover --to {region}` succeed"
+            )
+        })
+    }
+
+    /// Makes this site the home and the only part of the installation. Returns the machines that may not know that.
+    async fn remove_other_machines(
+        &self,
+        dir: &Directory,
+        admin: &AdminClient,
+    ) -> Result<Vec<String>> {
+        let show_result = |line: &Line| {
+            if line.is_last() && !line.is_failure() {
+                show_note(line.to_string().trim_start());
+            }
+        };
+        self.switch_over(admin, "", show_result).await?;
+        let removed = async {
+            if self.others().any(|one| one.role == Role::Site) {
+                let path = format!("/move?{}", Query::Pause(true));
+                request_at(admin, &path, |_| Ok(())).await?;
+            }
+            let request = HubRequest::End(EndStep::RemoveOthers);
+            anyhow::Ok(dir.call(&request, HUB_TIMEOUT).await?)
+        };
+        removed.await.context(
+            "the other machines are not removed yet. Repeat the command, or keep the installation with `meridian move resume`",
+        )?;
+        show_note("Waiting for the other machines to stop");
+        sleep(NOTICE_TIME).await;
+        let mut unconfirmed = self.silent.clone();
+        let hubs = self.others().filter(|one| one.role == Role::Site);
+        let running = hubs.filter(|hub| !self.silent.contains(&hub.id().to_string()));
+        let waits = running.map(async |hub| {
+            let stopped = async {
+                while dir.call_hub(hub, &HubRequest::LastRecovery).await.is_ok() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            let is_late = timeout(PEER_TIMEOUT, stopped).await.is_err();
+            is_late.then(|| hub.id().to_string())
+        });
+        unconfirmed.extend(join_all(waits).await.into_iter().flatten());
+        Ok(unconfirmed)
+    }
+}
+
+/// Returns the region of the working home. An interrupted run may have left a move or a restart in progress.
+async fn wait_for_home(dir: &Directory, me: &Machine) -> Result<String> {
+    let started = Instant::now();
+    loop {
+        let reply = dir.call_hub(me, &HubRequest::Outlook).await;
+        let home = reply
+            .context("the node must be running. Start it, and repeat the command")
+            .and_then(|reply| {
+                reply.outlook.and_then(|it| it.working_home).context(
+                    "no home works, so this site may lack acknowledged writes. Do what `meridian status` advises, and repeat the command",
+                )
+            });
+        if home.is_ok() || started.elapsed() > HOME_TIMEOUT {
+            return home;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Stops the site's hubs, turns its cluster into plain etcd, and stores the [`Outcome`].
+async fn release_cluster(
+    dir: &Directory,
+    me: &Machine,
+    cluster: &Cluster,
+    mut unconfirmed: Vec<String>,
+) -> Result<()> {
+    if !dir.path(OUTCOME).exists() {
+        show_note(&format!("Stopping the gateways in {}", me.region));
+        let StoppedSite { commands, silent } = stop_serving(dir, me).await?;
+        wait_for_quorum(cluster).await?;
+        if !silent.is_empty() {
+            let (record, _) = dir.record()?;
+            let mut absent = record.hubs();
+            absent.retain(|hub| hub.in_site_cluster() && silent.contains(&hub.id().to_string()));
+            remove_members(cluster, &absent).await?;
+            wait_for_idle_election(cluster, &silent).await?;
+        }
+        unconfirmed.retain(|id| !commands.contains_key(id) && !silent.contains(id));
+        unconfirmed.extend(silent);
+        let outcome = Outcome {
+            region: me.region.clone(),
+            cluster: with_progress_bar(async |draw| make_plain(cluster, draw).await).await?,
+            commands: commands
+                .into_iter()
+                .filter_map(|(id, command)| Some((id, command?)))
+                .collect(),
+            unconfirmed,
+        };
+        dir.write(OUTCOME, serde_json::to_vec(&outcome)?)?;
+    }
+    delete_own_users(cluster).await
+}
+
+/// The machines of the kept site, as `REGION/NAME`.
+struct StoppedSite {
+    /// Those that no longer serve, with the command that starts plain etcd there.
+    commands: BTreeMap<String, Option<String>>,
+    silent: Vec<String>,
+}
+
+/// Repeats [`EndStep::StopServing`] at each machine of the site. Only this machine has to confirm it.
+async fn stop_serving(dir: &Directory, me: &Machine) -> Result<StoppedSite> {
+    let (record, _) = dir.record()?;
+    let site = record.hubs().into_iter();
+    let request = &HubRequest::End(EndStep::StopServing);
+    let calls = site.filter(|hub| hub.region == me.region).map(async |hub| {
+        let limit = if hub.key == me.key {
+            STOP_TIMEOUT
+        } else {
+            PEER_TIMEOUT
+        };
+        let started = Instant::now();
+        loop {
+            let reply = dir.call_hub(hub, request).await;
+            if reply.is_ok() || started.elapsed() > limit {
+                return (hub, reply);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    });
+    let mut stopped = StoppedSite {
+        commands: BTreeMap::new(),
+        silent: Vec::new(),
+    };
+    for (hub, reply) in join_all(calls).await {
+        let id = hub.id().to_string();
+        match reply {
+            Ok(reply) => drop(stopped.commands.insert(id, reply.plain_etcd)),
+            Err(refusal) if hub.key == me.key => return Err(refusal.into()),
+            Err(_) => stopped.silent.push(id),
+        }
+    }
+    Ok(stopped)
+}
+
+/// Managed members have just restarted with their nodes.
+async fn wait_for_quorum(cluster: &Cluster) -> Result<()> {
+    let mut last_error = "it does not respond".to_owned();
+    let wait = async {
+        while let Err(error) = cluster.read_index().await {
+            last_error = error.to_string();
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    ensure!(
+        timeout(STOP_TIMEOUT, wait).await.is_ok(),
+        "cannot use the site's etcd: {last_error}. Start a majority of its members"
+    );
+    Ok(())
+}
+
+/// A machine that does not respond may still be the elected hub, and would go on extending TTLs.
+async fn wait_for_idle_election(cluster: &Cluster, silent: &[String]) -> Result<()> {
+    let started = Instant::now();
+    while has_active_hub(cluster).await? {
+        ensure!(
+            started.elapsed() < PEER_TIMEOUT,
+            "a hub still uses the site's etcd. Stop the nodes of {}",
+            silent.join(", ")
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Stops the nodes of the site, and with them their etcd members.
+async fn stop_nodes(dir: &Directory, me: &Machine) -> Result<()> {
+    let (record, _) = dir.record()?;
+    let request = &HubRequest::End(EndStep::Exit);
+    // A node may have stopped in an earlier run, or may stop before its response arrives.
+    let others = record.machines.iter().filter(|one| one.key != me.key);
+    join_all(others.map(|hub| dir.call_hub(hub, request))).await;
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while dir.try_lock()?.is_none() {
+        ensure!(
+            Instant::now() < deadline,
+            "the installation has ended, but this machine's node has not stopped. Stop its service"
+        );
+        let _ = dir.call_hub(me, request).await;
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+impl Outcome {
+    fn show(&self) {
+        let PlainCluster {
+            restored_leases,
+            extended_leases,
+            kept_keys,
+        } = &self.cluster;
+        let mut text = format!(
+            "The installation has ended. The etcd cluster in {} has every acknowledged write, and expires its leases itself \
+             ({restored_leases} got their TTL back).\n",
+            self.region
+        );
+        if *kept_keys > 0 {
+            text += &format!(
+                "It keeps {kept_keys} keys under meridian/, with the data of the other protocols.\n"
+            );
+        }
+        if self.commands.is_empty() {
+            text += "Point the clients at it now.\n";
+        } else {
+            text += "Start plain etcd now, as the owner of each machine's directory. It serves the gateway's port, with the same certificates:\n";
+            for (id, command) in &self.commands {
+                text += &format!("  {id}: {command}\n");
+            }
+            text += "That script names the etcd program. If it is from Meridian's package, change that before you uninstall the package.\n";
+        }
+        text += "Every other copy of the data is now outdated. To uninstall Meridian, see docs/leave.md.";
+        report(&text, self);
+        if !extended_leases.is_empty() {
+            show_warning(&format!(
+                "these leases have a key of more than 300 KiB, and never expire: {}. End them with `etcdctl lease revoke`",
+                extended_leases.join(", ")
+            ));
+        }
+        if !self.unconfirmed.is_empty() {
+            show_warning(&format!(
+                "{} did not confirm the end. Disable the service there, and never run `meridian recover` there",
+                self.unconfirmed.join(", ")
+            ));
+        }
+    }
+}

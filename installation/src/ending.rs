@@ -1,0 +1,134 @@
+//! Ends an installation, and leaves one site's cluster as plain etcd (decision 0049).
+//!
+//! `meridian leave --all` runs on a machine of the site that is kept. It brings the home there, pauses automatic failover,
+//! and then requests each [`EndStep`] in turn. Between the last two, it turns the cluster into plain etcd with the functions
+//! of `cluster`. Every step can be repeated, so the command needs no state of its own to resume.
+
+pub(crate) mod cluster;
+mod plain;
+
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use meridian_conf::Conf;
+use meridian_macros::async_trait;
+use meridian_runtime::TaskGroup;
+use tokio::sync::Notify;
+
+use crate::{
+    disk::blocking,
+    duties::{Driver, HubMachine},
+    keys::PublicKey,
+    local::Commit,
+    protocol::{EndStep, HubRequest, LastRecovery, Refusal, Reply},
+    record::{Machine, Record, removal::Departure},
+    server::{self, Responder},
+};
+
+impl HubMachine {
+    /// Handles a step at a machine that still runs its hub. Only the home's elected hub changes the record, because the
+    /// kept site must have every write.
+    pub(crate) async fn end(
+        &self,
+        caller: &Machine,
+        step: EndStep,
+        commit: Commit,
+    ) -> Result<Record, Refusal> {
+        let Self { local, hub, .. } = self;
+        let region = &caller.region;
+        let not_home = || format!("{} does not serve as the home in {region}", local.me.id());
+        if local.me.region != *region || !hub.is_home() {
+            return Err(Refusal::Unavailable(not_home()));
+        }
+        // The arbiter is dropped with the other sites. One that misses this change would otherwise take over.
+        let has_standby = local.get().hubs().iter().any(|hub| hub.region != *region);
+        if has_standby && !hub.is_paused().await {
+            return Err(Refusal::Unavailable(
+                "automatic failover is not paused".to_owned(),
+            ));
+        }
+        let change = |record: &mut Record| {
+            ensure!(hub.is_home(), not_home());
+            match step {
+                EndStep::RemoveOthers => record.keep_only(region),
+                EndStep::StopServing => record.end(),
+                EndStep::Exit => anyhow::bail!("this machine still serves"),
+            }
+        };
+        let commit = match commit {
+            Commit::DryRun => Commit::DryRun,
+            Commit::Normal | Commit::WithoutStandby => Commit::WithoutStandby,
+        };
+        local.change(&**hub, commit, change).await
+    }
+}
+
+impl Driver {
+    /// Waits until the record says that the installation has ended. The node must then restart, and call
+    /// [`Self::serve_until_exit`] instead of starting its hub.
+    pub async fn ended(&self) {
+        let mut records = self.local.subscribe();
+        let _ = records.wait_for(|record| record.has_ended).await;
+    }
+
+    /// Keeps the site's member running without a hub, until [`EndStep::Exit`] arrives. Call [`Self::stop`] afterwards.
+    pub async fn serve_until_exit(self: &Arc<Self>, conf: &Conf, tasks: &TaskGroup) -> Result<()> {
+        let server = Arc::new(EndedMachine {
+            driver: self.clone(),
+            plain_etcd: plain::prepare(self, conf).await?,
+            exit: Notify::new(),
+        });
+        server::accept_requests(&self.local, server.clone(), tasks)?;
+        tracing::warn!(
+            "the installation is ending, so this node serves no clients. If `meridian leave --all` was interrupted, repeat it"
+        );
+        server.exit.notified().await;
+        Ok(())
+    }
+}
+
+/// A machine of the kept site that no longer runs a hub.
+struct EndedMachine {
+    driver: Arc<Driver>,
+    /// See [`Reply::plain_etcd`].
+    plain_etcd: Option<String>,
+    exit: Notify,
+}
+
+#[async_trait]
+impl Responder for EndedMachine {
+    async fn respond(
+        &self,
+        key: &PublicKey,
+        _source: Option<std::net::IpAddr>,
+        request: HubRequest,
+    ) -> Result<Reply, Refusal> {
+        let local = &self.driver.local;
+        let record = local.get();
+        // A machine that has missed its removal learns of it from this refusal.
+        let standing = local.standing(key, &record);
+        standing.check(&request, record.recovery_epoch())?;
+        let mut reply = Reply::default();
+        match &request {
+            HubRequest::LastRecovery => reply.recovery = Some(LastRecovery::of(&record)),
+            HubRequest::Sync(inner) => {
+                let caller = record.machine(key).ok_or(Refusal::Removed)?;
+                reply = self.driver.exchange.serve(caller, inner).await;
+            }
+            HubRequest::End(EndStep::RemoveOthers) => {}
+            HubRequest::End(EndStep::StopServing) => reply.plain_etcd.clone_from(&self.plain_etcd),
+            HubRequest::End(EndStep::Exit) => {
+                let stored = blocking(|| local.dir.set_departure(&Departure::Ended));
+                stored.map_err(Refusal::unavailable)?;
+                self.exit.notify_one();
+            }
+            _ => {
+                return Err(Refusal::Rejected(
+                    "the installation is ending. Repeat `meridian leave --all` to finish that"
+                        .to_owned(),
+                ));
+            }
+        }
+        Ok(reply)
+    }
+}

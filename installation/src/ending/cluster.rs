@@ -1,0 +1,156 @@
+//! Takes out of a site's cluster all that only a hub needs or understands. No hub may use the cluster any more.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use meridian_home::{
+    CallError, EtcdError,
+    call::{LEADER_PREFIX, RESERVED_PREFIX},
+    cluster::{Cluster, FRONTEND_USER, HUB_USER, UserChange, WriteOp},
+};
+use meridian_keyspace::{KeyRange, LeaseId};
+use meridian_site::LocalReads;
+use meridian_standby::{
+    leases::{Hold, extension, renew_all},
+    promote::{self, PromoteError, PromoteOptions, PromoteProgress},
+    reserved,
+    users::TEMPORARY_ROLE,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    etcd::{
+        client::{remove_member, within},
+        split_name,
+    },
+    record::{self, Machine},
+};
+
+/// A hub renews its election lease four times a second. etcd rounds the remaining time down.
+const ELECTION_IDLE_S: i64 = 3;
+
+/// Enough for an election in etcd, after which a call is made again.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What [`make_plain`] has done.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PlainCluster {
+    /// The number of leases that have got their original TTL back.
+    pub restored_leases: u64,
+    /// The hexadecimal ids of the leases that have not, because they have a key of more than 300 KiB.
+    pub extended_leases: Vec<String>,
+    /// The number of keys that remain under `meridian/`. They hold the data of the other protocols' clients.
+    pub kept_keys: i64,
+}
+
+/// Returns whether a hub has acted for this cluster in the last few seconds.
+pub async fn has_active_hub(cluster: &Cluster) -> Result<bool> {
+    for id in election_leases(cluster).await? {
+        let lease = within(CALL_TIMEOUT, cluster.lease_time_to_live(id, false)).await?;
+        if lease.is_some_and(|lease| lease.granted_ttl - lease.remaining_ttl < ELECTION_IDLE_S) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Takes the members of these `machines` out of a managed cluster. It can be repeated.
+///
+/// A machine that has missed the end would otherwise find its cluster again, and run a hub on it.
+pub async fn remove_members(cluster: &Cluster, machines: &[&Machine]) -> Result<()> {
+    for member in within(CALL_TIMEOUT, cluster.members()).await? {
+        let name = split_name(&member.name).0;
+        if machines.iter().any(|one| one.member_name() == name) {
+            let removed = remove_member(cluster, member.id).await;
+            removed.with_context(|| format!("cannot remove the etcd member {name}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the leases their original TTLs, and deletes the installation's own leases and keys. It can be repeated.
+pub async fn make_plain(
+    cluster: &Cluster,
+    progress: &(dyn Fn(PromoteProgress) + Sync),
+) -> Result<PlainCluster> {
+    for id in election_leases(cluster).await? {
+        within(CALL_TIMEOUT, cluster.lease_revoke(id)).await?;
+    }
+    let options = PromoteOptions {
+        hold: Some(Hold::EXTENDED.duration()),
+        logical: None,
+    };
+    let promoted = match promote::run(cluster, &options, progress).await {
+        // That promotion may be from before the cluster was adopted.
+        Err(PromoteError::AlreadyPromoted) => {
+            delete(cluster, &[KeyRange::prefix(reserved::PROMOTION)]).await?;
+            promote::run(cluster, &options, progress).await?
+        }
+        result => result?,
+    };
+    let own_keys = [
+        record::KEY,
+        LocalReads::KEY,
+        LEADER_PREFIX.as_bytes(),
+        reserved::GUARD,
+        reserved::MARKER_CHECK,
+        reserved::PROMOTION,
+    ];
+    delete(cluster, &own_keys.map(KeyRange::prefix)).await?;
+
+    let mut leases = renew_all(cluster).await?;
+    leases.retain(|(_, ttl)| extension::original(*ttl).is_some());
+    let reserved = KeyRange::prefix(RESERVED_PREFIX);
+    Ok(PlainCluster {
+        restored_leases: promoted.leases,
+        extended_leases: leases
+            .iter()
+            .map(|(id, _)| format!("{:x}", id.get()))
+            .collect(),
+        kept_keys: within(CALL_TIMEOUT, cluster.count(&reserved, None)).await?,
+    })
+}
+
+/// Deletes the built-in users and roles. It can be repeated, also if `cluster` logs in as the last of those users.
+pub async fn delete_own_users(cluster: &Cluster) -> Result<()> {
+    let changes = [
+        UserChange::DeleteUser(FRONTEND_USER.to_owned()),
+        UserChange::DeleteRole(FRONTEND_USER.to_owned()),
+        UserChange::DeleteRole(TEMPORARY_ROLE.to_owned()),
+        UserChange::DeleteUser(HUB_USER.to_owned()),
+    ];
+    let is_done = |error: &CallError| {
+        error.is(EtcdError::USER_NOT_FOUND)
+            || error.is(EtcdError::ROLE_NOT_FOUND)
+            || error.is(EtcdError::AUTH_FAILED) && cluster.user() == Some(HUB_USER)
+    };
+    for change in &changes {
+        let deleted = async {
+            match cluster.change_users(change).await {
+                Err(error) if is_done(&error) => Ok(()),
+                result => result,
+            }
+        };
+        within(CALL_TIMEOUT, deleted).await?;
+    }
+    Ok(())
+}
+
+async fn election_leases(cluster: &Cluster) -> Result<Vec<LeaseId>> {
+    let (_, mut ids) = within(CALL_TIMEOUT, cluster.all_leases()).await?;
+    ids.retain(|id| id.is_hub_election());
+    Ok(ids)
+}
+
+async fn delete(cluster: &Cluster, ranges: &[KeyRange]) -> Result<()> {
+    let deletion = |range: &KeyRange| {
+        let (key, end) = range.to_wire();
+        WriteOp::DeleteRange {
+            key: key.to_vec().into(),
+            end: end.to_vec().into(),
+        }
+    };
+    let deletions: Vec<_> = ranges.iter().map(deletion).collect();
+    within(CALL_TIMEOUT, cluster.transact(&[], &deletions)).await?;
+    Ok(())
+}
