@@ -123,8 +123,8 @@ jobs:
           apt-get install --yes --no-install-recommends \
               curl jq openssl mmdebstrap systemd-container skopeo umoci dnsmasq-base qemu-user-static nftables \
               patroni python3-etcd python3-idna postgresql
-          # The test of the chart installs these two, and the test of the API server example runs after it.
-          printf '%s\n' "$PWD/.meridian/tools/kubernetes/bin" "$PWD/.meridian/tools/kubectl/bin" >>"$GITHUB_PATH"
+          # The test of the chart installs Kubernetes, and the test of the API server example runs after it.
+          echo "$PWD/.meridian/tools/kubernetes/bin" >>"$GITHUB_PATH"
       - run: cargo xtask setup
       - run: cargo xtask test-dist
 

@@ -5,7 +5,7 @@ source tests/deploy/cluster/lib.sh
 source tests/deploy/chart/lib.sh
 source tests/deploy/chart/one-region.sh
 source tests/deploy/chart/three-regions.sh
-for tool in kubernetes kubectl helm seaweedfs load; do PATH=$PATH:$repo/.meridian/tools/$tool/bin; done
+for tool in kubernetes helm seaweedfs load; do PATH=$PATH:$repo/.meridian/tools/$tool/bin; done
 need kube-apiserver kubectl helm etcd etcdctl weed load nft openssl curl jq
 enter_namespaces
 export KUBECONFIG=$PWD/us/kubeconfig:$PWD/eu/kubeconfig:$PWD/ap/kubeconfig

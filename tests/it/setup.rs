@@ -7,7 +7,7 @@ use meridian_tests::{
     gateway::binary,
     prerequisite::require,
     process::{clean_command, stdout_of},
-    release::Release,
+    release::{Release, tools_dir},
 };
 
 fn run(scenario: &str) -> Result<()> {
@@ -21,6 +21,7 @@ fn run(scenario: &str) -> Result<()> {
     let path = env::join_paths(
         first
             .into_iter()
+            .chain([tools_dir().join("kubernetes/bin")])
             .chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
     )?;
     let mut command: Command = clean_command("bash".as_ref());
@@ -90,6 +91,33 @@ fn secured_cluster_is_adopted_without_a_failed_write() -> Result<()> {
 #[test]
 fn adopted_cluster_stays_the_home_through_restarts_of_its_hub() -> Result<()> {
     run("adopt_slowly")
+}
+
+#[test]
+fn adoption_can_be_undone_from_every_step() -> Result<()> {
+    run("go_back")
+}
+
+#[test]
+fn managed_site_becomes_plain_etcd_after_a_failover() -> Result<()> {
+    run("leave_managed")
+}
+
+#[test]
+fn machine_that_misses_the_end_leaves_plain_etcd_alone() -> Result<()> {
+    run("leave_without_a_machine")
+}
+
+#[test]
+#[ignore = "needs Kubernetes; run `cargo xtask suite adoption`"]
+fn guide_adopts_and_gives_back_the_etcd_of_kubeadm() -> Result<()> {
+    run("kubeadm_cluster")
+}
+
+#[test]
+#[ignore = "needs Patroni; run `cargo xtask suite adoption`"]
+fn guide_adopts_and_gives_back_the_etcd_of_patroni() -> Result<()> {
+    run("patroni_cluster")
 }
 
 #[test]

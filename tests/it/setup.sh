@@ -12,9 +12,11 @@ prints() { "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected '$1' f
 # refuses TEXT COMMAND...: the command fails and prints TEXT.
 refuses() { ! "${@:2}" >out 2>&1 && grep -qF -- "$1" out || { echo "expected the error '$1' from ${*:2}, got: $(<out)"; return 1; }; }
 # lacks TEXT PATH...: all files can be read, and none has TEXT.
-lacks() {
+lacks() { finds_nothing -rF -- "$@"; }
+# finds_nothing ARGUMENTS...: grep can read all files, and selects no line.
+finds_nothing() {
     local status=0
-    grep -rF -- "$@" || status=$?
+    grep "$@" || status=$?
     [ $status = 1 ]
 }
 eventually() {
@@ -60,7 +62,8 @@ systemctl() {
     command meridian run &>>"$machine.log" &
     pid[$machine]=$!
 }
-sudo() {
+sudo() { sudo_on_machine "$@"; }
+sudo_on_machine() {
     [ "$1" != -u ] || shift 2
     case "$1 $2" in
     'meridian token') "$@" | grep -o '[a-z]*:[a-z]*:.*' >>tokens ;;
@@ -704,21 +707,34 @@ adopt_slowly() {
     lacks epoch=2 us-1.log eu-1.log
 }
 
-adopt() {
-    printf '127.0.0.1 localhost etcd-1\n' >hosts; mount --bind hosts /etc/hosts
+# Starts the cluster of adopt.md: three members with TLS and users. The name `balancer` leads to the first.
+secured_cluster() {
+    touch hosts; point_clients_at 127.0.0.11; mount --bind hosts /etc/hosts
     certify() { openssl req -x509 -config /dev/null -newkey ec -pkeyopt group:P-256 -noenc -keyout "$1.key" -out "$1.crt" -subj "${@:2}" 2>/dev/null; }
     certify ca /CN=ca -addext basicConstraints=critical,CA:TRUE
-    certify etcd /CN=etcd -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:etcd-1,IP:127.0.0.1
+    certify etcd /CN=etcd -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:etcd-1,DNS:etcd-2,DNS:etcd-3,IP:127.0.0.11,IP:127.0.0.12,IP:127.0.0.13
     certify meridian /O=meridian -CA ca.crt -CAkey ca.key -addext extendedKeyUsage=clientAuth
     certify app /CN=app -CA ca.crt -CAkey ca.key -addext extendedKeyUsage=clientAuth
-    etcd --data-dir old --listen-client-urls https://127.0.0.1:2379 --advertise-client-urls https://etcd-1:2379 --bcrypt-cost 4 \
-        --cert-file etcd.crt --key-file etcd.key --trusted-ca-file ca.crt --client-cert-auth &>old.txt &
+    local n
+    for n in 1 2 3; do
+        etcd --name $n --data-dir old-$n --listen-client-urls https://127.0.0.1$n:2379 --advertise-client-urls https://etcd-$n:2379 --bcrypt-cost 4 \
+            --listen-peer-urls http://127.0.0.1$n:2380 --initial-advertise-peer-urls http://127.0.0.1$n:2380 \
+            --initial-cluster 1=http://127.0.0.11:2380,2=http://127.0.0.12:2380,3=http://127.0.0.13:2380 \
+            --cert-file etcd.crt --key-file etcd.key --trusted-ca-file ca.crt --client-cert-auth &>old-$n.txt &
+    done
     client() { etcdctl --endpoints "$1" --cacert "$2" --cert app.crt --key app.key --command-timeout 30s --dial-timeout 30s "${@:3}"; }
     eventually client https://etcd-1:2379 ca.crt put old data
     for change in 'user add root:secret' 'user grant-role root root' 'auth enable'; do
         client https://etcd-1:2379 ca.crt $change
     done
     echo secret >root.password
+}
+
+# Clients of `balancer` go to that address when they next connect.
+point_clients_at() { printf '127.0.0.1 localhost\n127.0.0.11 etcd-1\n127.0.0.12 etcd-2\n127.0.0.13 etcd-3\n%s balancer\n' "$1" >hosts; }
+
+adopt() {
+    secured_cluster
 
     # write MACHINE ADDRESS: writes from the start of that gateway until just before us-1 leaves. No write may fail.
     write() {
@@ -739,7 +755,7 @@ adopt() {
         [ "$1" != leave ] || for writer in $writers; do touch stop; wait "$writer"; done
         command meridian "$@"
     }
-    page adopt.md
+    page adopt.md 'The etcd of a kubeadm cluster'
     eventually has_ended us-1
     local eu=(client "https://${address[eu-1]}:2379" eu-1/ca.crt)
     for name in us-1 eu-1; do
@@ -756,6 +772,290 @@ adopt() {
     echo "$SECONDS s: a password that etcd does not have is reported before a restart depends on it"
     on eu-1; echo wrong >wrong.password; meridian config set home.password_file=wrong.password
     eventually prints 'does not have the new password' meridian status
+}
+
+# A checked client of `balancer`: a writer that notes each acknowledged key, the holder of a lock, and a rival for that lock.
+# The rival gets it only after the holder has ended, which the holder does when it has lost its lease.
+start_checked_client() {
+    rm -f stop acknowledged holder.txt rival.txt
+    checked=(etcdctl --endpoints https://balancer:2379 --insecure-skip-tls-verify --cert app.crt --key app.key --user root:secret)
+    "${checked[@]}" --dial-timeout 30s lock --ttl 60 "lock-$round" &>holder.txt &
+    pid[holder]=$!
+    eventually grep -q "^lock-$round/" holder.txt
+    "${checked[@]}" --dial-timeout 30s lock --ttl 60 "lock-$round" &>rival.txt &
+    pid[rival]=$!
+    (
+        count=0
+        until [ -e stop ]; do
+            key=round-$round/$((++count))
+            if "${checked[@]}" put "$key" x &>/dev/null; then echo "$key" >>acknowledged; fi
+            sleep 0.1
+        done
+    ) &
+    pid[writer]=$!
+    eventually test -s acknowledged
+    # Its holder is dead. It cannot expire before the check.
+    orphan=$("${checked[@]}" lease grant 600 | cut -d' ' -f2)
+    "${checked[@]}" put "orphan-$round" x --lease "$orphan"
+}
+
+# Checks the plain etcd behind `balancer`, and ends the checked client.
+check_client() {
+    eventually "${checked[@]}" put probe x
+    touch stop; wait "${pid[writer]}"
+    "${checked[@]}" get "round-$round/" --prefix --keys-only >stored
+    finds_nothing -vxFf stored acknowledged
+    prints 'TTL(600s)' "${checked[@]}" lease timetolive "$orphan" --keys
+    grep -q "orphan-$round" out
+
+    has_ended holder || lacks "lock-$round/" rival.txt
+    local held
+    held=$(sed -n "s|^lock-$round/||p" holder.txt)
+    has_ended holder || prints 'TTL(60s)' "${checked[@]}" lease timetolive "$held"
+    kill "${pid[holder]}" "${pid[rival]}" || true
+}
+
+# Checks that the cluster behind `balancer` has nothing of Meridian, and no lease that outlives its TTL.
+check_plain() {
+    prints '"Count" : 0' "${checked[@]}" get --prefix meridian/ -w fields
+    { "${checked[@]}" user list; "${checked[@]}" role list; } >users
+    lacks meridian users
+    local lease
+    for lease in $("${checked[@]}" lease list | tail -n +2); do "${checked[@]}" lease timetolive "$lease"; done >leases
+    finds_nothing -E 'TTL\([0-9]{4,}s' leases
+}
+
+# Runs `meridian leave --all` on the current machine, and kills it at random points until one run has finished.
+leave_with_interruptions() {
+    local runs=0
+    until timeout -s KILL "$((runs / 3)).$((RANDOM % 9 + 1))" meridian leave --all --yes &>leave.txt; do
+        echo "$SECONDS s: interrupted after: $(tail -n 1 leave.txt)"
+        ((++runs < 200))
+    done
+}
+
+# Runs the steps of adopt.md up to this number on new machines.
+adopt_up_to() {
+    rm -rf us-1 eu-1 ap-1 tokens
+    page adopt.md "$(grep "^## $(($1 + 1))\. " "$docs/adopt.md" | cut -c4-)"
+}
+
+go_back() {
+    RANDOM=${MERIDIAN_SEED:-1}
+    secured_cluster
+    for round in 1 2 3 4 5; do
+        echo "$SECONDS s: back from step $round"
+        if ((round < 3)); then
+            start_checked_client
+            adopt_up_to "$round"
+        else
+            adopt_up_to "$round"
+            point_clients_at "${address[us-1]}"
+            start_checked_client
+        fi
+        on us-1
+        if ((round == 5)); then
+            eventually prints 'keep all clients on gateways' meridian move switchover --to us
+            eventually prints 'since the home has moved' meridian status
+            eventually meridian move switchover --to eu
+        fi
+        refuses 'Add --yes' meridian leave --all </dev/null
+        ((round != 3)) || point_clients_at 127.0.0.11
+        leave_with_interruptions
+        point_clients_at 127.0.0.11
+        prints 'Point the clients at it now' meridian leave --all
+        refuses 'has ended' meridian run
+        for name in "${!address[@]}"; do eventually has_ended "$name"; done
+        check_client
+        check_plain
+    done
+
+    echo "$SECONDS s: during the trial, Meridian can simply be killed and deleted"
+    round=6
+    adopt_up_to 3
+    point_clients_at "${address[us-1]}"
+    start_checked_client
+    point_clients_at 127.0.0.11
+    lose us-1 eu-1
+    check_client
+}
+
+leave_managed() {
+    RANDOM=${MERIDIAN_SEED:-1}
+    round=1
+    secured_cluster
+    adopt_up_to 4
+    on eu-1; join eu-2 site eu
+    on eu-1; join eu-3 site eu
+    on eu-1; eventually has_voters 3 eu-1 7381
+    eventually is_protected
+    point_clients_at "${address[eu-1]}"
+    start_checked_client
+
+    echo "$SECONDS s: after a failover, the adopted cluster is outdated and is not put into service"
+    lose us-1
+    eventually "${checked[@]}" put after failover
+    on us-1; refuses 'cannot be promoted' meridian mirror promote
+    refuses 'must be running' meridian leave --all --yes
+    on ap-1; refuses 'has no copy' meridian leave --all --yes
+
+    echo "$SECONDS s: the managed site is kept, although a machine does not respond"
+    local short
+    short=$("${checked[@]}" lease grant 30 | cut -d' ' -f2)
+    "${checked[@]}" put short x --lease "$short"
+    on eu-2; eventually prints 'do not respond: us/us-1' meridian leave --all --dry-run
+    leave_with_interruptions
+    for name in eu-1 eu-2 eu-3 ap-1; do eventually has_ended "$name"; done
+    meridian leave --all | sed -n 's|^  eu/eu-.: ||p' >commands
+    [ "$(wc -l <commands)" = 3 ]
+    local command
+    while read -r command; do $command &>>plain.log & done <commands
+    check_client
+    check_plain
+    eventually prints '"Count" : 0' "${checked[@]}" get short -w fields
+
+    echo "$SECONDS s: plain etcd has the gateway's certificates, serves JSON, and refuses strangers"
+    local url=https://${address[eu-3]}:2379
+    prints failover client "$url" eu-3/ca.crt --user root:secret get after
+    prints token curl -sS --cacert eu-3/ca.crt --cert meridian.crt --key meridian.key "$url/v3/auth/authenticate" -d '{"name":"root","password":"secret"}'
+    refuses Error anonymous --endpoints "$url" --cacert eu-3/ca.crt --user root:secret get after
+    refuses Error anonymous --endpoints "$url" --cacert eu-3/ca.crt --cert ap-1/node.crt --key ap-1/node.key --user root:secret get after
+    openssl x509 -in eu-3/node.crt -noout -checkend $((9 * 365 * 86400))
+
+    echo "$SECONDS s: the machine that was off does not become the home"
+    on us-1; systemctl
+    eventually prints 'Survives the loss' meridian status
+    refuses Error client "https://${address[us-1]}:2379" us-1/ca.crt --user root:secret put late write
+}
+
+leave_without_a_machine() {
+    on us-1; sudo meridian init --region us; systemctl
+    join us-2 site us
+    on us-1; join us-3 site us
+    on us-1; eventually has_voters 3 us-1 7381
+    meridian credentials app --out app
+    plain() { anonymous --endpoints "https://${address[us-1]}:2379" --cacert app/ca.crt --cert app/client.crt --key app/client.key "$@"; }
+    eventually plain put before end
+
+    lose us-3
+    eventually prints 'do not respond: us/us-3' meridian leave --all --dry-run
+    prints 'us/us-3 did not confirm the end' meridian leave --all --yes
+    sed -n 's|^  us/us-.: ||p' out >commands
+    [ "$(wc -l <commands)" = 2 ]
+    local command
+    while read -r command; do $command &>>plain.log & done <commands
+    eventually prints end plain get before
+
+    echo "$SECONDS s: the machine that was off cannot use the cluster any more"
+    plain member list >members
+    lacks us-3 members
+    on us-3; systemctl
+    eventually prints 'Survives the loss' meridian status
+    refuses Error anonymous --endpoints "https://${address[us-3]}:2379" --cacert app/ca.crt --cert app/client.crt --key app/client.key put late write
+    prints '"Count" : 0' plain get --prefix meridian/ -w fields
+}
+
+# Gives the scenario its own /etc and /var/lib, with the first machine's directory in its default place.
+private_system() {
+    mkdir etc-upper etc-work lib
+    mount -t overlay overlay -o lowerdir=/etc,upperdir=etc-upper,workdir=etc-work /etc
+    mount --bind lib /var/lib
+    ln -s "$PWD/us-1" /var/lib/meridian
+}
+
+kubeadm_cluster() {
+    private_system
+    address[us-1]=10.0.0.1; ip address add 10.0.0.1/24 dev lo; ip route add default dev lo
+    local version common=(--apiserver-advertise-address 10.0.0.1)
+    version=$(kube-apiserver --version | grep -o 'v[0-9]*\.[0-9]*\.[0-9]*')
+    kubeadm init phase certs all "${common[@]}" --kubernetes-version "$version"
+    kubeadm init phase kubeconfig super-admin "${common[@]}" --kubernetes-version "$version"
+    kubeadm init phase control-plane apiserver "${common[@]}" --kubernetes-version "$version"
+    kubeadm init phase etcd local
+    # Stands in for the kubelet: runs the command of a static pod again.
+    run_pod() {
+        [ -z "${pid[$1]:-}" ] || lose "$1"
+        local words
+        sed -n '/- command:/,/^    [a-z]/s/^    - //p' "/etc/kubernetes/manifests/$1.yaml" >words
+        mapfile -t words <words
+        "${words[@]}" &>>"$1.txt" &
+        pid[$1]=$!
+    }
+    kube() { kubectl --kubeconfig /etc/kubernetes/super-admin.conf --request-timeout 10s "$@"; }
+    run_pod etcd; run_pod kube-apiserver
+    eventually kube create configmap before
+
+    section adopt.md 'The etcd of a kubeadm cluster'
+    run_pod kube-apiserver
+    eventually kube create configmap through-the-gateway
+    join eu-1 site eu
+    on us-1; eventually meridian move switchover --to eu --allow-direct-writes
+    eventually kube create configmap in-eu
+
+    meridian leave --all --yes
+    cp kube-apiserver.before.yaml /etc/kubernetes/manifests/kube-apiserver.yaml
+    run_pod kube-apiserver
+    eventually kube get configmaps before through-the-gateway in-eu
+}
+
+patroni_cluster() {
+    local postgres
+    for postgres in /usr/lib/postgresql/*/bin; do PATH=$PATH:$postgres; done
+    private_system
+    printf '127.0.0.1 localhost\n127.0.1.1 us-1\n' >/etc/hosts
+    mkdir -p /etc/patroni
+    export PATRONICTL_CONFIG_FILE=$PWD/patroni.yml
+    cat >common.yml <<END
+scope: example
+name: one
+restapi: {listen: "127.0.0.1:8008", connect_address: "127.0.0.1:8008"}
+bootstrap: {dcs: {loop_wait: 2}}
+postgresql:
+  listen: 127.0.0.1:5432
+  connect_address: 127.0.0.1:5432
+  data_dir: $PWD/postgres
+  pgpass: $PWD/pgpass
+  parameters: {unix_socket_directories: ""}
+  authentication: {superuser: {username: postgres}, replication: {username: replicator}}
+  pg_hba: [host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust]
+END
+    local direct='etcd3: {hosts: "127.0.0.1:2379"}' through_gateway
+    through_gateway=$(sed -n '/^etcd3:/,/^```/p' "$docs/adopt.md" | sed '$d; s/us-1:/127.0.1.1:/')
+    # PostgreSQL refuses to run as root.
+    restart_patroni() {
+        [ -z "${pid[patroni]:-}" ] || { kill "${pid[patroni]}"; wait "${pid[patroni]}"; }
+        cat common.yml - <<<"$1" >patroni.yml
+        unshare --map-user 65534 --map-group 65534 patroni patroni.yml &>>patroni.log &
+        pid[patroni]=$!
+        eventually curl -fsS http://127.0.0.1:8008/leader
+    }
+    sudo() {
+        case "$*" in
+        'systemctl restart patroni') restart_patroni "$through_gateway" ;;
+        chown*) ;;
+        *) sudo_on_machine "$@" ;;
+        esac
+    }
+    start_time() { psql --host 127.0.0.1 --username postgres --no-align --tuples-only --command 'select pg_postmaster_start_time()'; }
+    etcd --data-dir old &>old.txt &
+    eventually etcdctl put old data
+    restart_patroni "$direct"
+    local started
+    started=$(start_time)
+
+    section adopt.md 'The etcd of Patroni'
+    join eu-1 site eu
+    on us-1; eventually meridian move switchover --to eu --allow-direct-writes
+    patronictl pause --wait
+    meridian leave --all --yes
+    restart_patroni "$direct"
+    patronictl resume --wait
+    prints "$started" start_time
+
+    echo "$SECONDS s: the key of a dead leader expires"
+    prints one etcdctl get /service/example/leader
+    lose patroni
+    eventually prints '"Count" : 0' etcdctl get /service/example/leader -w fields
 }
 
 "$@"

@@ -4,9 +4,8 @@ use anyhow::{Result, ensure};
 
 use crate::{build, long_test::Binary, process, setup, workspace::Workspace};
 
-/// The directory, a program and the conda-forge package of each tool besides Kubernetes' servers.
-const TOOLS: [(&str, &str, &str); 4] = [
-    ("kubectl", "kubectl", "kubernetes-client=1.34"),
+/// The directory, a program and the conda-forge package of each tool besides Kubernetes.
+const TOOLS: [(&str, &str, &str); 3] = [
     ("helm", "helm", "kubernetes-helm=3"),
     ("aiohttp", "python3", "aiohttp=3"),
     ("seaweedfs", "weed", setup::SEAWEEDFS),

@@ -477,13 +477,13 @@ pub(crate) fn prometheus() -> Result<()> {
     debian_programs(&[("prometheus", "prometheus"), ("promtool", "prometheus")])
 }
 
-/// Installs Kubernetes' API server, controller manager and scheduler.
+/// Installs the programs of Kubernetes, including kubeadm and kubectl.
 pub(crate) fn kubernetes(workspace: &Workspace) -> Result<()> {
     let prefix = workspace.tools().join("kubernetes");
     if prefix.join("bin/kube-apiserver").is_file() {
         return Ok(());
     }
-    conda_install(&prefix, "kubernetes-server=1.34")
+    conda_install(&prefix, "kubernetes=1.34")
 }
 
 /// The conda-forge package of the tests' S3 server.

@@ -12,6 +12,8 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Suite {
+    /// Adopt the etcd of kubeadm and of Patroni, and go back. Needs Debian's patroni, python3-etcd, python3-idna and postgresql. Installs Kubernetes with micromamba.
+    Adoption(Binary),
     /// Trigger each alert rule with a real fault, and run the dashboard's queries. Needs prometheus and promtool in PATH.
     Alerts,
     /// Test the status page in Chromium.
@@ -34,6 +36,7 @@ pub(crate) enum Suite {
 }
 
 // The arguments of `cargo test` that select each suite.
+const ADOPTION: &str = "--test it setup::guide_adopts";
 const ALERTS: &str = "--test moves monitoring::alerts";
 const KUBERNETES: &str = "--test moves kubernetes::";
 const UPGRADE: &str = "--test moves upgrade::upgrade_loses_no_write";
@@ -41,6 +44,10 @@ const UPGRADE: &str = "--test moves upgrade::upgrade_loses_no_write";
 impl Suite {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
         match self {
+            Self::Adoption(binary) => {
+                setup::kubernetes(workspace)?;
+                LongTest::build(workspace, ADOPTION, binary)?.run("")
+            }
             Self::Alerts => LongTest::build(workspace, ALERTS, Binary::default())?.run(""),
             Self::Browser(options) => browser::run(workspace, &options),
             Self::Chart(binary) => chart::run(workspace, binary),
