@@ -5,7 +5,7 @@
 //! of `cluster`. Every step can be repeated, so the command needs no state of its own to resume.
 
 pub(crate) mod cluster;
-mod plain;
+pub(crate) mod plain;
 
 use std::sync::Arc;
 

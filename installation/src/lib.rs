@@ -59,8 +59,10 @@ pub use duties::{
     },
 };
 pub use ending::cluster::{
-    PlainCluster, delete_own_users, has_active_hub, make_plain, remove_members,
+    PlainCluster, check_room, delete_own_users, end_election, has_active_hub, make_plain,
+    remove_members,
 };
+pub use ending::plain::PLAIN_ETCD_SCRIPT;
 pub use endorsement::{endorse, has_same_issuer};
 pub use fuzz::fuzz;
 pub use hub::site::{HomeConnector, SiteHub};

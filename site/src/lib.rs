@@ -57,6 +57,7 @@ pub use moves::recovery::Outlook;
 pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};
 pub use role::arbiter::FailoverStatus;
+pub use role::election::close_election;
 pub use role::health::{DIRECT_RENEWAL, MemberHealth, SiteHealth};
 pub use role::machine::Stage;
 pub use role::problem::{Origin, Problem};

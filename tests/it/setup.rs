@@ -109,6 +109,11 @@ fn machine_that_misses_the_end_leaves_plain_etcd_alone() -> Result<()> {
 }
 
 #[test]
+fn end_of_an_adoption_checks_the_quota_and_shuts_silent_hubs_out() -> Result<()> {
+    run("leave_unnoticed")
+}
+
+#[test]
 #[ignore = "needs Kubernetes; run `cargo xtask suite adoption`"]
 fn guide_adopts_and_gives_back_the_etcd_of_kubeadm() -> Result<()> {
     run("kubeadm_cluster")

@@ -945,6 +945,7 @@ leave_without_a_machine() {
     local command
     while read -r command; do $command &>>plain.log & done <commands
     eventually prints end plain get before
+    on us-2; prints "sh $PWD/us-2/run-etcd" meridian leave --all
 
     echo "$SECONDS s: the machine that was off cannot use the cluster any more"
     plain member list >members
@@ -953,6 +954,43 @@ leave_without_a_machine() {
     eventually prints 'Survives the loss' meridian status
     refuses Error anonymous --endpoints "https://${address[us-3]}:2379" --cacert app/ca.crt --cert app/client.crt --key app/client.key put late write
     prints '"Count" : 0' plain get --prefix meridian/ -w fields
+}
+
+leave_unnoticed() {
+    etcd --data-dir old --quota-backend-bytes 20000000 &>old.txt &
+    eventually etcdctl put old data
+    local external=(--endpoints http://127.0.0.1:2379)
+    on us-1; sudo meridian init --region us "${external[@]}"; systemctl
+    sudo meridian token --site us
+    on us-2; meridian join "$(<tokens)" --name us-2 --address "${address[us-2]}" "${external[@]}"; systemctl; rm tokens
+    on us-1; join eu-1 site eu
+    on us-1; eventually meridian move switchover --to eu --allow-direct-writes
+    eventually meridian move switchover --to us
+    prints 'can leave' meridian leave --dry-run
+    meridian credentials app --out app
+    gateway() { anonymous --endpoints "https://${address[$1]}:2379" --cacert app/ca.crt --cert app/client.crt --key app/client.key --command-timeout 5s "${@:2}"; }
+
+    echo "$SECONDS s: the command does not begin what would fill the quota"
+    local lease count
+    eventually gateway us-1 lease grant 600
+    lease=$(cut -d' ' -f2 last)
+    head -c 500000 /dev/zero >value
+    for count in {1..16}; do gateway us-1 put "large-$count" --lease "$lease" <value; done
+    refuses 'Its quota is 20000000' meridian leave --all --yes
+    gateway us-1 lease revoke "$lease"
+
+    echo "$SECONDS s: it names the machines that have just frozen, and the site that may have newer writes"
+    kill -STOP "${pid[us-2]}" "${pid[eu-1]}"
+    eventually prints 'If you have failed over to eu' meridian leave --all --dry-run
+    eventually prints 'eu/eu-1, us/us-2 did not confirm the end' meridian leave --all --yes
+    lacks 'every acknowledged write' out
+
+    echo "$SECONDS s: a hub that has missed the end leaves the cluster alone"
+    lose eu-1
+    kill -CONT "${pid[us-2]}"
+    on us-2; eventually prints 'closed this cluster to its hubs' meridian status --details
+    refuses Error gateway us-2 put late write
+    prints '"Count" : 0' etcdctl get --prefix meridian/ -w fields
 }
 
 # Gives the scenario its own /etc and /var/lib, with the first machine's directory in its default place.

@@ -135,7 +135,7 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
                     end::run(&dir, spec, &options, tasks).await
                 });
             }
-            block_on(async |_| leave(&dir).await)?;
+            block_on(async |_| leave(&dir, options.dry_run).await)?;
         }
         Command::Remove { dir, options } => {
             block_on(async |_| remove::run(&open(&dir)?, &options).await)?
@@ -182,13 +182,22 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
     }
 }
 
-async fn leave(dir: &Directory) -> Result<()> {
+async fn leave(dir: &Directory, is_dry_run: bool) -> Result<()> {
     let (before, machine) = dir.record()?;
     ensure!(
         !before.has_ended,
         "the installation is ending or has ended. Run `meridian leave --all`"
     );
     let id = machine.id().to_string();
+    if is_dry_run {
+        let request = HubRequest::DryRun(Box::new(HubRequest::Leave));
+        dir.call(&request, HUB_TIMEOUT).await?;
+        report(
+            &format!("{id} can leave. Nothing was changed."),
+            json!({ "can_leave": id }),
+        );
+        return Ok(());
+    }
     let mut record = None;
     if dir.departure().is_none() {
         match dir.call(&HubRequest::Leave, HUB_TIMEOUT).await {

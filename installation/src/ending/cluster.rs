@@ -1,15 +1,15 @@
 //! Takes out of a site's cluster all that only a hub needs or understands. No hub may use the cluster any more.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, ensure};
 use meridian_home::{
     CallError, EtcdError,
     call::{LEADER_PREFIX, RESERVED_PREFIX},
     cluster::{Cluster, FRONTEND_USER, HUB_USER, UserChange, WriteOp},
 };
 use meridian_keyspace::{KeyRange, LeaseId};
-use meridian_site::LocalReads;
+use meridian_site::{LocalReads, close_election};
 use meridian_standby::{
     leases::{Hold, extension, renew_all},
     promote::{self, PromoteError, PromoteOptions, PromoteProgress},
@@ -28,6 +28,9 @@ use crate::{
 
 /// A hub renews its election lease four times a second. etcd rounds the remaining time down.
 const ELECTION_IDLE_S: i64 = 3;
+
+/// About what etcd stores for a revision besides the key and the value.
+const REVISION_BYTES: usize = 100;
 
 /// Enough for an election in etcd, after which a call is made again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,14 +71,57 @@ pub async fn remove_members(cluster: &Cluster, machines: &[&Machine]) -> Result<
     Ok(())
 }
 
-/// Gives the leases their original TTLs, and deletes the installation's own leases and keys. It can be repeated.
+/// Revokes the leases of the hub election. With `closed_to`, leaves one that keeps the hubs of that region from ever serving
+/// again. It can be repeated.
+pub async fn end_election(cluster: &Cluster, closed_to: Option<&str>) -> Result<()> {
+    for id in election_leases(cluster).await? {
+        within(CALL_TIMEOUT, cluster.lease_revoke(id)).await?;
+    }
+    match closed_to {
+        Some(region) => within(CALL_TIMEOUT, close_election(cluster, region)).await,
+        None => Ok(()),
+    }
+}
+
+/// Fails if [`make_plain`] would fill the cluster's quota. etcd reports that only since 3.6.
+pub async fn check_room(cluster: &Cluster) -> Result<()> {
+    let status = within(CALL_TIMEOUT, cluster.status()).await?;
+    // Each key with an extended lease is written twice.
+    let needed = |leased: i64| status.db_in_use + 2 * leased;
+    let Some(quota) = status.db_quota.filter(|it| needed(status.db_in_use) > *it) else {
+        return Ok(());
+    };
+    let mut by_lease = BTreeMap::<LeaseId, usize>::new();
+    let mut scan = cluster.scan(&KeyRange::prefix(b""), status.header.revision);
+    while let Some(page) = within(CALL_TIMEOUT, scan.next_page()).await? {
+        for record in &page {
+            let fields = record.fields();
+            let bytes = fields.key.len() + fields.value.len() + REVISION_BYTES;
+            *by_lease.entry(fields.lease).or_default() += bytes;
+        }
+    }
+    by_lease.remove(&LeaseId::NONE);
+    let mut leased = 0;
+    for (id, bytes) in by_lease {
+        let lease = within(CALL_TIMEOUT, cluster.lease_time_to_live(id, false)).await?;
+        if lease.is_some_and(|lease| extension::original(lease.granted_ttl).is_some()) {
+            leased += i64::try_from(bytes)?;
+        }
+    }
+    ensure!(
+        needed(leased) <= quota,
+        "restoring the TTLs writes each key with a lease twice, after which etcd would have {} bytes. Its quota is {quota}. \
+         Raise --quota-backend-bytes, or compact it, and repeat the command",
+        needed(leased)
+    );
+    Ok(())
+}
+
+/// Gives the leases their original TTLs, and deletes the installation's own keys. It can be repeated.
 pub async fn make_plain(
     cluster: &Cluster,
     progress: &(dyn Fn(PromoteProgress) + Sync),
 ) -> Result<PlainCluster> {
-    for id in election_leases(cluster).await? {
-        within(CALL_TIMEOUT, cluster.lease_revoke(id)).await?;
-    }
     let options = PromoteOptions {
         hold: Some(Hold::EXTENDED.duration()),
         logical: None,
@@ -84,10 +130,17 @@ pub async fn make_plain(
         // That promotion may be from before the cluster was adopted.
         Err(PromoteError::AlreadyPromoted) => {
             delete(cluster, &[KeyRange::prefix(reserved::PROMOTION)]).await?;
-            promote::run(cluster, &options, progress).await?
+            promote::run(cluster, &options, progress).await
         }
-        result => result?,
+        result => result,
     };
+    let promoted = promoted.map_err(|error| match error {
+        PromoteError::Call(error) if error.is(EtcdError::NO_SPACE) => anyhow!(
+            "etcd is full. Raise its --quota-backend-bytes, or compact and defragment it. Then run `etcdctl alarm disarm`"
+        ),
+        PromoteError::Call(error) => anyhow!("a request to etcd failed: {error}"),
+        error => error.into(),
+    })?;
     let own_keys = [
         record::KEY,
         LocalReads::KEY,

@@ -15,7 +15,8 @@ use crate::{
     keys::split_certificates,
 };
 
-const SCRIPT: &str = "run-etcd";
+/// The file in a machine's directory that starts its member as plain etcd.
+pub const PLAIN_ETCD_SCRIPT: &str = "run-etcd";
 
 /// The CAs of the clients of plain etcd.
 const CLIENT_CAS: &str = "etcd-clients-ca.crt";
@@ -46,8 +47,8 @@ pub(super) async fn prepare(driver: &Driver, conf: &Conf) -> Result<Option<Strin
             binary.version,
             words.join(" \\\n    ")
         );
-        dir.write(SCRIPT, script)?;
-        let path = dir.path(SCRIPT).display().to_string();
+        dir.write(PLAIN_ETCD_SCRIPT, script)?;
+        let path = dir.path(PLAIN_ETCD_SCRIPT).display().to_string();
         Ok(Some(format!("sh {}", quote(&path))))
     })
 }

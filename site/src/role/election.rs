@@ -20,6 +20,7 @@ use meridian_home::{
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_standby::Standby;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tonic::Code;
 
 use self::machine::{Command, Lease, Machine, Ticket};
 use crate::{config::Timeouts, role::record::with_timeout};
@@ -30,6 +31,9 @@ const TICKETS: u32 = 1 << 31;
 
 /// Added to the ticket, so that the lease never expires.
 const TTL_BASE_S: i64 = 1_000_000_000;
+
+/// The TTL of an election lease that no hub replaces. It encodes no ticket.
+const CLOSED_TTL_S: i64 = TTL_BASE_S + TICKETS as i64;
 
 /// The TTL of a release token. A successor that starts later waits as it would after a crash.
 const TOKEN_TTL_S: i64 = 600;
@@ -246,6 +250,18 @@ impl Election {
                     Outcome::Rejected,
                 ));
             }
+            if state.granted_ttl == CLOSED_TTL_S {
+                let text = format!(
+                    "`meridian leave --all` has ended the installation, and closed this cluster to its hubs. Disable this service. \
+                     To adopt the cluster again, run `etcdctl lease revoke {:x}`",
+                    id.get()
+                );
+                return Err(CallError::new(
+                    Code::FailedPrecondition,
+                    text,
+                    Outcome::Rejected,
+                ));
+            }
             let ticket = state.granted_ttl.wrapping_sub(TTL_BASE_S) as u32 % TICKETS;
             let token = cluster.lease_time_to_live(LeaseId::for_hub_election(ticket), false);
             lease = Some(Lease {
@@ -263,6 +279,13 @@ impl Election {
             lease,
         })
     }
+}
+
+/// Keeps every hub of `region` from being elected in `cluster`, which must have no election lease.
+pub async fn close_election(cluster: &Cluster, region: &str) -> Result<(), CallError> {
+    let (header, _) = cluster.get(&[0]).await?;
+    let id = lease_id(region, header.cluster_id);
+    cluster.lease_grant(id, CLOSED_TTL_S).await.map(drop)
 }
 
 fn new_ticket() -> Ticket {

@@ -1,7 +1,7 @@
 //! `meridian leave --all`: ends the installation, and keeps the cluster of this machine's site as plain etcd (decision 0049).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -14,12 +14,13 @@ use meridian_admin::{
 };
 use meridian_home::cluster::Cluster;
 use meridian_installation::{
-    Departure, Directory, EndStep, HubRequest, Machine, PlainCluster, Record, Role,
-    delete_own_users, has_active_hub, make_plain, remove_members,
+    Departure, Directory, EndStep, HubRequest, Machine, PLAIN_ETCD_SCRIPT, PlainCluster, Record,
+    Role, check_room, delete_own_users, end_election, has_active_hub, make_plain, remove_members,
 };
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{HUB_TIMEOUT, POLL_INTERVAL, STOP_TIMEOUT};
@@ -49,10 +50,10 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(super) all: bool,
     /// Show the plan only; change nothing
-    #[arg(long, requires = "all", conflicts_with = "yes")]
-    dry_run: bool,
-    /// Do not ask for confirmation
-    #[arg(long, requires = "all")]
+    #[arg(long, conflicts_with = "yes")]
+    pub(super) dry_run: bool,
+    /// Do not ask for confirmation. Only --all asks
+    #[arg(long)]
     yes: bool,
 }
 
@@ -85,9 +86,11 @@ pub(super) async fn run(
     }
     let is_finished = dir.departure().is_some();
     let mut unconfirmed = Vec::new();
+    let connect = || meridian_node::site_cluster(spec, tasks)?.context("the site has no cluster");
     if !record.has_ended {
         let admin = AdminClient::of_dir(dir.path(""));
         let plan = Plan::new(dir, &admin, record, me.clone()).await?;
+        check_room(&connect()?.cluster).await?;
         show_note(&plan.describe());
         if options.dry_run {
             return Ok(Exit::Success);
@@ -102,16 +105,33 @@ pub(super) async fn run(
         return Ok(Exit::Success);
     }
     if !is_finished {
-        let site = meridian_node::site_cluster(spec, tasks)?.context("the site has no cluster")?;
+        let site = connect()?;
         let released = release_cluster(dir, &me, &site.cluster, unconfirmed).await;
         released.context("the installation has not ended yet. Repeat `meridian leave --all`")?;
         dir.set_departure(&Departure::Ended)?;
     }
     // In a container, this command ends with the node.
-    let outcome: Outcome = serde_json::from_str(&dir.read(OUTCOME)?)?;
-    outcome.show();
+    if dir.path(OUTCOME).exists() {
+        serde_json::from_str::<Outcome>(&dir.read(OUTCOME)?)?.show();
+    } else {
+        show_end_from_elsewhere(dir, &me);
+    }
     stop_nodes(dir, &me).await?;
     Ok(Exit::Success)
+}
+
+/// Only the machine on which the command has finished has the [`Outcome`].
+fn show_end_from_elsewhere(dir: &Directory, me: &Machine) {
+    let script = dir.path(PLAIN_ETCD_SCRIPT);
+    let next = if me.is_external {
+        "Point the clients at this site's etcd".to_owned()
+    } else {
+        format!("Start plain etcd here with `sh {}`", script.display())
+    };
+    report(
+        &format!("The installation has ended. {next}. To uninstall Meridian, see docs/leave.md."),
+        json!({ "region": me.region, "script": (!me.is_external).then_some(&script) }),
+    );
 }
 
 /// The installation before the command has changed anything.
@@ -133,8 +153,17 @@ impl Plan {
     ) -> Result<Self> {
         let home = wait_for_home(dir, &me).await?;
         let contacts = dir.call_hub(&me, &HubRequest::Lagging(0)).await?.lagging;
+        let mut silent = contacts.unwrap_or_default().unreachable;
+        // A machine that has just frozen still has its request for the record open.
+        let probes = record.hubs().into_iter().map(async |hub| {
+            let reply = dir.call_hub(hub, &HubRequest::LastRecovery).await;
+            reply.is_err().then(|| hub.id().to_string())
+        });
+        silent.extend(join_all(probes).await.into_iter().flatten());
+        silent.sort();
+        silent.dedup();
         let plan = Self {
-            silent: contacts.unwrap_or_default().unreachable,
+            silent,
             record,
             me,
             home,
@@ -151,6 +180,19 @@ impl Plan {
         self.record.started().filter(|one| !self.is_kept(one))
     }
 
+    /// Returns the other sites none of whose machines responds. An operator may have made one of them the home.
+    fn silent_sites(&self) -> BTreeSet<&str> {
+        let hubs = self.record.hubs();
+        let is_silent = |hub: &&&Machine| self.silent.contains(&hub.id().to_string());
+        let mut sites: BTreeSet<_> = hubs.iter().map(|hub| hub.region.as_str()).collect();
+        sites.retain(|site| {
+            hubs.iter()
+                .filter(|hub| hub.region == *site)
+                .all(|hub| is_silent(&hub))
+        });
+        sites
+    }
+
     fn describe(&self) -> String {
         let region = &self.me.region;
         let others: Vec<_> = self.others().map(|one| one.id().to_string()).collect();
@@ -165,7 +207,7 @@ impl Plan {
         steps.push("give the leases their original TTLs".to_owned());
         steps.push("delete Meridian's own keys, leases, users and roles".to_owned());
         let mut text = format!(
-            "This ends the installation, and keeps the etcd cluster in {region} with every acknowledged write. It will:\n- {}\n",
+            "This ends the installation, and keeps the etcd cluster in {region}. It will:\n- {}\n",
             steps.join("\n- ")
         );
         text += if self.me.is_external {
@@ -182,6 +224,11 @@ impl Plan {
             text += &format!(
                 "\nThese machines do not respond: {}. The command goes on without them. Disable their service before they return.",
                 self.silent.join(", ")
+            );
+        }
+        for site in self.silent_sites() {
+            text += &format!(
+                "\nIf you have failed over to {site} or recovered there, it has newer writes, which {region} lacks. Then start it, and do not go on."
             );
         }
         text
@@ -207,7 +254,7 @@ impl Plan {
         moved.map(drop).with_context(|| {
             format!(
                 "only {home} has every write. Run this command there to keep that cluster, or first make \
-                 `meridian move switchover --to {region}` succeed"
+                 `meridian move switchover --to {region}` succeed. `meridian status` says whether this site needs a rebuild"
             )
         })
     }
@@ -291,6 +338,9 @@ async fn release_cluster(
             remove_members(cluster, &absent).await?;
             wait_for_idle_election(cluster, &silent).await?;
         }
+        // Nothing else keeps a hub that has missed the end from an external cluster.
+        let closed_to = (me.is_external && !silent.is_empty()).then_some(me.region.as_str());
+        end_election(cluster, closed_to).await?;
         unconfirmed.retain(|id| !commands.contains_key(id) && !silent.contains(id));
         unconfirmed.extend(silent);
         let outcome = Outcome {
@@ -405,8 +455,15 @@ impl Outcome {
             extended_leases,
             kept_keys,
         } = &self.cluster;
+        let is_elsewhere = |id: &String| id.split('/').next() != Some(&self.region);
+        let may_lack_writes = self.unconfirmed.iter().any(is_elsewhere);
+        let writes = if may_lack_writes {
+            "all writes that it knows of"
+        } else {
+            "every acknowledged write"
+        };
         let mut text = format!(
-            "The installation has ended. The etcd cluster in {} has every acknowledged write, and expires its leases itself \
+            "The installation has ended. The etcd cluster in {} has {writes}, and expires its leases itself \
              ({restored_leases} got their TTL back).\n",
             self.region
         );
@@ -424,7 +481,7 @@ impl Outcome {
             }
             text += "That script names the etcd program. If it is from Meridian's package, change that before you uninstall the package.\n";
         }
-        text += "Every other copy of the data is now outdated. To uninstall Meridian, see docs/leave.md.";
+        text += "Disable the service on all machines, because one that has missed this goes on serving old data. See docs/leave.md.";
         report(&text, self);
         if !extended_leases.is_empty() {
             show_warning(&format!(
@@ -434,7 +491,8 @@ impl Outcome {
         }
         if !self.unconfirmed.is_empty() {
             show_warning(&format!(
-                "{} did not confirm the end. Disable the service there, and never run `meridian recover` there",
+                "{} did not confirm the end. Disable the service there, or other regions may elect a home and accept writes. If you have \
+                 failed over to one of them, keep its directory: it has newer writes",
                 self.unconfirmed.join(", ")
             ));
         }
