@@ -11,7 +11,7 @@ use meridian_tests::{
     users,
     wait::poll,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::fixture::{ACLS, MANAGEMENT, Single, add_login, add_token, nacos_only};
 
@@ -229,4 +229,67 @@ async fn right_to_write_nodes_reaches_no_instance() -> Result<()> {
         );
     }
     same("instances", client.ports("dev/web").await?, [1])
+}
+
+#[tokio::test]
+async fn right_to_write_queries_changes_no_service() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let client = single.nacos.log_in(MANAGEMENT).await?;
+    for (service, port) in [("prod/pay", 1), ("prod/spare", 2), ("dev/trap", 3)] {
+        client.register(service, port).await?;
+    }
+    // This is the token for the namespace `public` in `docs/nacos.md`, with rights to `dev` and to all queries.
+    let rules = r#"query_prefix "" { policy = "write" } service_prefix "" { policy = "write" }
+        service_prefix "ns--" { policy = "deny" } service_prefix "ns--dev--" { policy = "write" }"#;
+    let dev = add_token(single.consul, "dev", rules).await?.password;
+    let send = async |token: &str, method, id: &str, query: &Value| {
+        let path = format!("/v1/query{id}?token={token}");
+        let response = single
+            .consul
+            .request(method, &path, &query.to_string())
+            .await?;
+        anyhow::Ok((response.status.as_u16(), response.body))
+    };
+    let create = async |token: &str, query: &Value| {
+        let (status, body) = send(token, Method::POST, "", query).await?;
+        same("status", status, 200)?;
+        let created: Value = serde_json::from_slice(body.as_ref())?;
+        anyhow::Ok(format!("/{}", created["ID"].as_str().unwrap_or_default()))
+    };
+    let query = |name: &str, kind: &str, service: &str| json!({"Name": name, "Template": {"Type": kind}, "Service": {"Service": service}});
+
+    let spare = query("ns--prod-", "name_prefix_match", "ns--prod--spare");
+    let operators = create(MANAGEMENT, &spare).await?;
+    same("the operator's query", client.ports("prod/pay").await?, [2])?;
+    for (name, kind) in [
+        ("ns--prod--pay", ""),
+        ("NS--PROD--PAY", ""),
+        ("ns--prod--", "name_prefix_match"),
+        ("NS--prod--p", "name_prefix_match"),
+    ] {
+        let id = create(&dev, &query(name, kind, "ns--dev--trap")).await?;
+        same(name, client.ports("prod/pay").await?, [2])?;
+        same(
+            "status",
+            send(&dev, Method::DELETE, &id, &spare).await?.0,
+            200,
+        )?;
+    }
+    for method in [Method::PUT, Method::DELETE] {
+        same(
+            "status",
+            send(&dev, method, &operators, &spare).await?.0,
+            403,
+        )?;
+    }
+    send(MANAGEMENT, Method::DELETE, &operators, &spare).await?;
+    create(&dev, &query("", "name_prefix_match", "ns--dev--trap")).await?;
+    same(
+        "a query for all names",
+        client.ports("prod/pay").await?,
+        [1],
+    )?;
+
+    create(&dev, &query("ns--dev--web", "", "ns--dev--trap")).await?;
+    same("its own namespace", client.ports("dev/web").await?, [3])
 }

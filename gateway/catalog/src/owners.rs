@@ -22,6 +22,7 @@ use tokio::{
 };
 
 use crate::{
+    catalog::{CatalogIndex, RegionIndex},
     draft::Draft,
     error::Result,
     isolation::{Isolation, Unconfirmed},
@@ -69,6 +70,14 @@ pub fn node_of(id: &str) -> String {
 pub fn is_shared_node(name: &str) -> bool {
     let name = name.to_lowercase();
     name.starts_with(NODE_PREFIX) && (0..NODES).any(|number| name == node_name(number))
+}
+
+/// Whether an instance without an agent has ever been registered, in any region.
+pub fn has_shared_nodes(index: &CatalogIndex) -> bool {
+    let has_one = |region: &RegionIndex| {
+        (0..NODES).any(|number| region.node(&node_name(number)).node.is_some())
+    };
+    index.regions.values().any(has_one)
 }
 
 fn node_name(number: u64) -> String {

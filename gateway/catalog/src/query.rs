@@ -109,7 +109,18 @@ impl Queries {
 
     /// Finds the query that a datacenter sees under an id or a name.
     pub fn resolve(&self, region: &str, id_or_name: &str) -> Result<ResolvedQuery, ResolveError> {
-        resolve(self.visible_in(region), id_or_name)
+        resolve(self.visible_in(region), id_or_name, |_| true)
+    }
+
+    /// Finds the query that answers in place of the service `name`, for a protocol that has no queries of its own.
+    pub fn replacing(&self, region: &str, name: &str) -> Option<ResolvedQuery> {
+        // The author's rights were checked for one spelling of the name.
+        let may_replace = |query: &Definition| {
+            let has_name =
+                query.name == name || query.is_template() && name.starts_with(&query.name);
+            has_name && !query.is_consul_only
+        };
+        resolve(self.visible_in(region), name, may_replace).ok()
     }
 }
 
@@ -117,22 +128,27 @@ impl Queries {
 fn resolve<'a>(
     sets: impl Iterator<Item = &'a QuerySet> + Clone,
     id_or_name: &str,
+    accepts: impl Fn(&Definition) -> bool,
 ) -> Result<ResolvedQuery, ResolveError> {
     if id_or_name.is_empty() {
         return Err(ResolveError::EmptyName);
     }
     let lower = id_or_name.to_lowercase();
+    let is_accepted = |found: &&Arc<PreparedQuery>| accepts(&found.definition);
     let by_id = is_uuid(&lower)
         .then(|| sets.clone().find_map(|set| set.by_id.get(&lower)))
-        .flatten();
+        .flatten()
+        .filter(is_accepted);
     if by_id.is_some_and(|found| found.definition.is_template()) {
         return Err(ResolveError::TemplateById);
     }
-    let templates = sets.clone().filter_map(|set| set.longest_prefix(&lower));
+    let templates = sets
+        .clone()
+        .filter_map(|set| set.templates_for(&lower).find(is_accepted));
     let found = by_id
         .or_else(|| {
             sets.clone()
-                .find_map(|set| set.by_name.get(&lower)?.first())
+                .find_map(|set| set.by_name.get(&lower)?.first().filter(is_accepted))
         })
         .or_else(|| templates.min_by_key(|found| std::cmp::Reverse(found.definition.name.len())));
     let prepared = Arc::clone(found.ok_or(ResolveError::NotFound)?);
@@ -237,11 +253,12 @@ impl QuerySet {
         ids.into_iter().flatten().cloned().collect()
     }
 
-    fn longest_prefix(&self, lower: &str) -> Option<&Arc<PreparedQuery>> {
+    /// Returns the templates that match a lowercase name, the longest first.
+    fn templates_for<'a>(&'a self, lower: &str) -> impl Iterator<Item = &'a Arc<PreparedQuery>> {
         let lengths = self.template_lengths.range(..=lower.len()).rev();
         lengths
             .filter_map(|(length, _)| lower.get(..*length))
-            .find_map(|prefix| {
+            .filter_map(|prefix| {
                 let found = self.by_name.get(prefix)?.first()?;
                 found.definition.is_template().then_some(found)
             })
@@ -275,7 +292,7 @@ mod tests {
 
     impl QuerySet {
         fn resolve(&self, name: &str) -> Result<ResolvedQuery, ResolveError> {
-            resolve([self].into_iter(), name)
+            resolve([self].into_iter(), name, |_| true)
         }
     }
 

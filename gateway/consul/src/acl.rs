@@ -430,11 +430,11 @@ impl Authorizer {
             .max()
     }
 
-    /// Whether every possible key under a prefix may be written.
-    pub(crate) fn may_write_tree(&self, region: &str, prefix: &str) -> bool {
+    /// Whether every possible name under a prefix may be written.
+    pub(crate) fn may_write_tree(&self, region: &str, resource: Resource, prefix: &str) -> bool {
         let mut below = self
             .rules(region)
-            .flat_map(|rules| rules.keys_under(prefix));
+            .flat_map(|rules| rules.names_under(resource, prefix));
         let is_writable = |(name, is_prefix): (&str, bool)| {
             let find = if is_prefix {
                 Rules::find_prefix
@@ -443,9 +443,9 @@ impl Authorizer {
             };
             let rule = self
                 .rules(region)
-                .filter_map(|rules| find(rules, Resource::Key, name))
+                .filter_map(|rules| find(rules, resource, name))
                 .max();
-            self.decide(rule, Resource::Key, Access::Write)
+            self.decide(rule, resource, Access::Write)
         };
         self.is_unrestricted || (is_writable((prefix, true)) && below.all(is_writable))
     }

@@ -198,14 +198,10 @@ impl Selection {
     }
 
     fn query(&self, store: &Store) -> Option<ResolvedQuery> {
+        let name = &self.service.in_catalog;
         store
             .catalog
-            .read(|index| {
-                index
-                    .queries
-                    .resolve(&store.region, &self.service.in_catalog)
-            })
-            .ok()
+            .read(|index| index.queries.replacing(&store.region, name))
     }
 
     fn evaluate(
@@ -260,7 +256,7 @@ impl Selection {
             Some(Token::Known(rights)) => &Grant(Some(rights)),
             Some(Token::Unknown) => return Listing::default(),
         };
-        let wanted = &self.service.in_catalog;
+        let wanted = &query.service().service;
         let is_visible = |service @ Service { region, record, .. }: &Service| {
             // The catalog ignores case, and Nacos does not.
             let is_other_spelling =

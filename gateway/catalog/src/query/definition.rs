@@ -49,6 +49,10 @@ pub struct Definition {
     pub dns: DnsOptions,
     #[serde(skip_serializing_if = "is_default")]
     pub meridian: Extensions,
+    /// Whether its author could not write the services that have its name. In Consul a query changes no service, so such
+    /// a query must not answer for one in another protocol. The gateway sets this, and Consul's API does not show it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_consul_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -133,18 +133,16 @@ impl Rules {
         }
     }
 
-    /// Returns the names of the key rules under a prefix, and whether each is a prefix rule.
-    pub(super) fn keys_under<'a>(
+    /// Returns the names of the rules under a prefix, and whether each is a prefix rule.
+    pub(super) fn names_under<'a>(
         &'a self,
+        resource: Resource,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a str, bool)> {
         [(&self.exact, false), (&self.prefixes, true)]
             .into_iter()
             .flat_map(move |(rules, is_prefix)| {
-                let names = rules
-                    .get(&Resource::Key)
-                    .into_iter()
-                    .flat_map(BTreeMap::keys);
+                let names = rules.get(&resource).into_iter().flat_map(BTreeMap::keys);
                 names
                     .filter(move |name| name.starts_with(prefix))
                     .map(move |name| (name.as_str(), is_prefix))

@@ -15,6 +15,7 @@ use crate::{
     draft::Draft,
     error::{ApiError, Result, api_error, ensure},
     model::{CheckRecord, NodeRecord, Service, ServiceRecord, or_default},
+    query::Definition,
     records::{Records, kv_layout},
     registration::NodeRef,
     topics,
@@ -253,7 +254,9 @@ impl Permissions<'_> {
 
     /// Requires the right to write every key under a prefix, and the shared ones in all datacenters.
     pub(super) fn require_tree(&self, prefix: &str) -> Result<()> {
-        let is_allowed = self.authorizer.may_write_tree(&self.region, prefix);
+        let is_allowed = self
+            .authorizer
+            .may_write_tree(&self.region, Resource::Key, prefix);
         self.verdict(is_allowed, Resource::Key, prefix, Access::Write)?;
         let (globals, regions) = self.sharing();
         for global in globals.iter().map(String::as_str) {
@@ -263,13 +266,29 @@ impl Permissions<'_> {
                 prefix
             };
             if shared.starts_with(global) {
-                let other = regions
-                    .iter()
-                    .find(|region| !self.authorizer.may_write_tree(region, shared));
+                let other = regions.iter().find(|region| {
+                    !self
+                        .authorizer
+                        .may_write_tree(region, Resource::Key, shared)
+                });
                 self.shared_verdict(other, Resource::Key, shared, Access::Write)?;
             }
         }
         Ok(())
+    }
+
+    /// Whether the token may write every service that has the name of `query`, wherever that query is visible.
+    pub(super) fn may_replace_services(&self, query: &Definition, is_global: bool) -> bool {
+        let Self { authorizer, .. } = self;
+        let allows = |region: &String| {
+            if query.is_template() {
+                authorizer.may_write_tree(region, Resource::Service, &query.name)
+            } else {
+                authorizer.allows(region, Resource::Service, &query.name, Access::Write)
+            }
+        };
+        let regions = self.request.store.known_regions();
+        allows(&self.region) && (!is_global || regions.iter().all(allows))
     }
 
     /// Whether the token may see secrets.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use meridian_catalog::owners::has_shared_nodes;
 use meridian_engine::{Level, View};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -109,6 +110,21 @@ fn require_write(
     }
 }
 
+/// Nacos clients get the result of a query in place of a service. Once there are any, a change of such a query needs
+/// the right to that service too. Consul itself needs only the right to the query.
+fn require_services(request: &ApiRequest, old: &Definition, is_global: bool) -> Result<()> {
+    let is_harmless = old.is_consul_only
+        || acl_name(old).is_none()
+        || request.permissions().may_replace_services(old, is_global);
+    ensure!(
+        is_harmless || !request.store.catalog.read(has_shared_nodes),
+        FORBIDDEN,
+        "Permission denied: Nacos clients follow this query, so a change needs 'service:write' on {:?}",
+        old.name
+    );
+    Ok(())
+}
+
 /// As in Consul, anyone who knows a session's id may write an unnamed query. This keeps them from filling the home.
 fn require_room(request: &ApiRequest, scope: Option<&str>, definition: &Definition) -> Result<()> {
     let permissions = request.permissions();
@@ -144,7 +160,9 @@ fn show(request: &ApiRequest, query: &PreparedQuery) -> Result<Value> {
 }
 
 fn redacted(query: &PreparedQuery, is_manager: bool) -> Value {
-    let mut body = json!(query);
+    let mut shown = query.clone();
+    shown.definition.is_consul_only = false;
+    let mut body = json!(shown);
     if !is_manager && !query.definition.token.is_empty() {
         body["Token"] = json!("<hidden>");
     }
@@ -287,7 +305,12 @@ fn put(
         }
         draft.put(keys::query_name(scope, name), id.clone().into());
     }
-    draft.put_json(keys::query(scope, id), definition);
+    let permissions = request.permissions();
+    let stored = Definition {
+        is_consul_only: !permissions.may_replace_services(definition, scope.is_none()),
+        ..definition.clone()
+    };
+    draft.put_json(keys::query(scope, id), &stored);
     Ok(())
 }
 
@@ -311,6 +334,7 @@ fn remove<'a>(
     let (scope, definition) =
         found.ok_or_else(|| api_error!("Cannot {verb} non-existent prepared query: '{id}'"))?;
     require_write(&request.permissions(), &definition, scope.is_none())?;
+    require_services(request, &definition, scope.is_none())?;
     let key = keys::query_name(scope, &definition.name);
     if draft.get(&key).is_some_and(|stored| stored.value == id) {
         draft.delete(&key);
@@ -422,7 +446,10 @@ pub(super) async fn explain(request: &ApiRequest) -> Result<Response> {
     let mut body = json!(QueryMeta::new(&options, &view));
     body["Query"] = show(request, &query.prepared)?;
     body["Query"]["Service"] = json!(query.service());
-    body["Meridian"] = json!({"Regions": candidates.collect::<Vec<_>>()});
+    body["Meridian"] = json!({
+        "Regions": candidates.collect::<Vec<_>>(),
+        "ConsulOnly": query.prepared.definition.is_consul_only,
+    });
     Ok(options.add_headers(Response::json(&body), &view, 1))
 }
 
