@@ -194,7 +194,7 @@ async fn run(
         };
         let accept = || accept_tcp(&listener);
         connections::listen(accept, &tasks, |stream, _, _| {
-            serve_metrics(stream, router.clone())
+            serve_metrics(stream, router.clone(), Arc::clone(&state))
         })
         .await;
     };
@@ -213,8 +213,17 @@ async fn accept_tcp(listener: &TcpListener) -> io::Result<(TcpStream, Option<IpA
 }
 
 /// Answers one request on the metrics port.
-async fn serve_metrics(stream: TcpStream, router: Router) {
-    let service = service_fn(move |request: Request<Incoming>| router.clone().call(request));
+async fn serve_metrics(stream: TcpStream, router: Router, state: Arc<State>) {
+    let service = service_fn(|request: Request<Incoming>| async {
+        let (head, body) = request.into_parts();
+        match state.access.metrics_browsers.check(&head) {
+            Verdict::Allow(cors) => {
+                let response = router.clone().call(Request::from_parts(head, body)).await;
+                response.map(|response| cors.apply(response))
+            }
+            Verdict::Respond(response) => Ok(response.map(Body::from)),
+        }
+    });
     let serving = one_request().serve_connection(TokioIo::new(stream), service);
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
 }

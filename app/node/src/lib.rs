@@ -442,7 +442,7 @@ fn start_admin(
     metrics: Metrics,
     tasks: &TaskGroup,
 ) -> Result<AdminServer> {
-    let access = listener::admin_access(&spec.conf.admin)?;
+    let access = listener::admin_access(spec)?;
     let mut actions = Vec::from_iter(
         node.mirror
             .as_ref()

@@ -10,6 +10,8 @@ use meridian_conf::{Admin, AdminAddress};
 use meridian_frontend::port::{bind, browsers, tls};
 use meridian_runtime::tls::{Protocol, Reloading, TlsError};
 
+use crate::NodeSpec;
+
 pub(super) fn bind_admin(admin: &Admin) -> anyhow::Result<admin::Ports> {
     let address = &admin.listen;
     let listener = match address {
@@ -27,12 +29,18 @@ pub(super) fn bind_admin(admin: &Admin) -> anyhow::Result<admin::Ports> {
     })
 }
 
-pub(super) fn admin_access(admin: &Admin) -> Result<Access, TlsError> {
+pub(super) fn admin_access(spec: &NodeSpec) -> Result<Access, TlsError> {
+    let admin = &spec.conf.admin;
+    let mut metrics_browsers = browsers(&admin.browsers, None);
+    let routes = spec.layout.router().and_then(|router| router.routes());
+    let own_name = routes.map(|routes| routes.me.host.trim_end_matches('.').to_owned());
+    metrics_browsers.hosts.extend(own_name);
     Ok(Access {
         tls: tls(admin.tls.as_ref(), Protocol::Http1)?,
         tokens: admin.token_file.as_deref().map(tokens).transpose()?,
         operators: admin.operators.clone(),
         browsers: browsers(&admin.browsers, admin.tls.as_ref()),
+        metrics_browsers,
     })
 }
 

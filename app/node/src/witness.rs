@@ -46,7 +46,7 @@ impl Witness {
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let port = listener::bind_admin(&spec.conf.admin)?;
-        let access = listener::admin_access(&spec.conf.admin)?;
+        let access = listener::admin_access(spec)?;
         describe_metrics();
         metrics.start_upkeep(tasks);
         let state = Arc::new(State {

@@ -22,6 +22,8 @@ pub struct Access {
     pub operators: Vec<String>,
     /// The accepted origins and host names.
     pub browsers: BrowserPolicy,
+    /// The same for the metrics port, which has no TLS.
+    pub metrics_browsers: BrowserPolicy,
 }
 
 /// An authenticated operator.

@@ -117,6 +117,24 @@ fn metrics_port_has_only_the_probes_and_metrics_even_for_an_operator() {
 }
 
 #[test]
+fn metrics_port_refuses_web_pages_and_health_checks() {
+    let (admin, port) = start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new());
+    for (header, status) in [
+        ("host: 10.0.0.1:19380", 200),
+        ("host: evil.example:19380", 421),
+        ("origin: https://evil.example", 403),
+        ("x-meridian-health-check: 1", 403),
+    ] {
+        let response = send_to(port, &format!("GET /metrics HTTP/1.1\r\n{header}\r\n\r\n"));
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{header}: {response}"
+        );
+    }
+    admin.stop();
+}
+
+#[test]
 fn all_routes_respond() {
     let ready = Arc::new(AtomicBool::new(false));
     let admin = start(ready.clone());
