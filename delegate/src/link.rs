@@ -13,6 +13,7 @@ mod frame;
 mod identity;
 mod net;
 mod peers;
+mod pool;
 mod quota;
 pub mod route;
 mod signing;

@@ -483,7 +483,7 @@ impl Directory {
         // Until the reload, a removed hub could still open a link and sign a topology record.
         self.write_and_reload(LINK_MEMBERS, &members.collect::<String>())?;
         self.write_and_reload("clients-ca.crt", &record.client_ca_file()?)?;
-        let removed = record.removed.iter().map(|old| &old.key);
+        let removed = record.revoked().map(|old| &old.key);
         let revoked = removed.chain(missed.removals.iter().map(|removal| &removal.key));
         self.write(
             ETCD_CRL,

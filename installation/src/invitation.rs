@@ -7,11 +7,15 @@ use std::{
 
 use anyhow::{Result, bail, ensure};
 use aws_lc_rs::digest::{SHA256, digest};
-use meridian_conf::{HostPort, check_name};
+use meridian_conf::check_name;
+use meridian_runtime::address::Host;
 use serde::{Deserialize, Serialize};
 
 /// Every machine that joins with a token has a copy of its grant in the record.
 const GRANT_BYTES_MAX: usize = 320;
+
+/// The network `100::/64`, which nobody routes (RFC 6666).
+const DISCARD_PREFIX: u128 = 0x100 << 112;
 
 /// What a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +38,7 @@ impl fmt::Display for Role {
 /// Allows machines to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The SHA-256 hash of the token's secret.
+    /// The SHA-256 hash of the token's ticket, which is the hash of its secret.
     pub(crate) hash: Vec<u8>,
     /// The region of the machines.
     pub region: String,
@@ -60,17 +64,15 @@ pub struct Grant {
 }
 
 /// Whether a machine's certificate may have this IP address or DNS name.
-pub(crate) fn is_valid_host(host: &str) -> bool {
-    let address = if host.contains(':') {
-        format!("[{host}]:1")
-    } else {
-        format!("{host}:1")
+pub(crate) fn is_valid_host(text: &str) -> bool {
+    let is_reserved = |ip: IpAddr| {
+        let is_placeholder =
+            matches!(ip, IpAddr::V6(ip) if ip.to_bits() >> 64 << 64 == DISCARD_PREFIX);
+        is_placeholder || ip.to_canonical().is_unspecified()
     };
+    let is_usable = |host: Host| *host == *text && !host.ip().is_some_and(is_reserved);
     // Names under meridian.internal grant rights.
-    address.parse::<HostPort>().is_ok_and(|parsed| {
-        parsed.host() == host && parsed.ip().is_none_or(|ip| !ip.is_unspecified())
-    }) && host.len() <= 253
-        && !host.contains("meridian.internal")
+    text.parse().is_ok_and(is_usable) && !text.contains("meridian.internal")
 }
 
 /// Returns the same text for all spellings of a host that TLS clients take as equal.
@@ -96,9 +98,8 @@ pub(crate) fn is_private(host: &str) -> bool {
 }
 
 /// Returns the address that stands for a DNS name in the arbiter's peer URLs. A joining member would look the name up for
-/// 30 s, and it may resolve only in its region. No network routes this prefix (RFC 6666).
+/// 30 s, and it may resolve only in its region.
 pub(crate) fn placeholder(host: &str) -> Option<IpAddr> {
-    const DISCARD_PREFIX: u128 = 0x100 << 112;
     if host.parse::<IpAddr>().is_ok() || is_localhost(host) {
         return None;
     }

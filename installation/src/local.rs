@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::epoch_max;
+use meridian_runtime::address::Host;
 use meridian_site::Outlook;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -184,11 +185,15 @@ impl LocalRecord {
             .await
     }
 
-    /// Whether `source` is an address of `host`. On one computer, a request can come from any loopback address.
-    pub(crate) async fn is_address_of(&self, host: &str, source: Option<IpAddr>) -> bool {
+    /// Whether a request from `source` proves that its sender has `host`. On one computer, a request can come from any
+    /// loopback address.
+    pub(crate) async fn proves_address(&self, host: &Host, source: Option<IpAddr>) -> bool {
         let Some(source) = source.map(|ip| ip.to_canonical()) else {
             return false;
         };
+        if !self.get().source_can_prove(&self.me, host) {
+            return false;
+        }
         let addresses = self.network.resolve(host).await;
         let mut addresses = addresses.iter().map(IpAddr::to_canonical);
         addresses.any(|ip| ip == source || ip.is_loopback() && source.is_loopback())

@@ -24,8 +24,7 @@ impl Standing {
     /// `missed` has the removals that `record` lacks.
     pub(crate) fn of(key: &PublicKey, record: &Record, missed: &[Removal]) -> Self {
         let Some(machine) = record.machine(key) else {
-            let was_removed = record.removed.iter().any(|old| old.key == *key);
-            return if was_removed {
+            return if record.has_revoked(key) {
                 Self::Removed
             } else {
                 Self::Stranger

@@ -77,7 +77,7 @@ impl Token {
         aws_lc_rs::rand::fill(&mut secret).context("cannot create a secret")?;
         let expires = unix_ms().saturating_add(lifetime.as_millis().try_into()?);
         let invitation = Invitation {
-            hash: hash(&secret),
+            hash: token_hash(&secret),
             region: region.to_owned(),
             role,
             expires,
@@ -109,7 +109,7 @@ impl Token {
 
     /// Returns what `record` stores of this token, unless it has been used or revoked.
     pub fn invitation<'a>(&self, record: &'a Record) -> Option<&'a Invitation> {
-        let hash = hash(&self.secret);
+        let hash = token_hash(&self.secret);
         record.invitations.iter().find(|it| it.hash == hash)
     }
 }
@@ -154,8 +154,18 @@ impl FromStr for Token {
     }
 }
 
-pub(crate) fn hash(secret: &[u8]) -> Vec<u8> {
-    digest(&SHA256, secret).as_ref().to_vec()
+pub(crate) fn hash(bytes: &[u8]) -> Vec<u8> {
+    digest(&SHA256, bytes).as_ref().to_vec()
+}
+
+/// Returns what a caller shows before TLS begins. It proves a token, but neither follows from the record nor admits a machine.
+pub(crate) fn ticket(secret: &[u8]) -> Vec<u8> {
+    hash(secret)
+}
+
+/// Returns what the record stores of a token's secret.
+pub(crate) fn token_hash(secret: &[u8]) -> Vec<u8> {
+    hash(&ticket(secret))
 }
 
 /// A request to a hub. Each can be repeated. The module `permissions` says who may make it.
@@ -526,7 +536,15 @@ pub async fn call_any(
     request: &HubRequest,
     limit: Duration,
 ) -> Result<Reply, Refusal> {
-    Router::default()
+    let router = Router::default();
+    let inner = match request {
+        HubRequest::DryRun(inner) => inner,
+        request => request,
+    };
+    if let HubRequest::Join { secret, .. } = inner {
+        router.set_ticket(ticket(secret));
+    }
+    router
         .call_any(Caller { key, root }, hubs, request, limit)
         .await
 }

@@ -6,14 +6,14 @@ mod replacement;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_conf::check_name;
 use meridian_delegate::{NodeName, route::Service};
 use meridian_revlog::Epoch;
-use meridian_runtime::dns;
+use meridian_runtime::address::{Host, HostPort};
 use meridian_site::Recovery;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,21 @@ const CLIENT_CAS_MAX: usize = 200;
 /// The places that gateways with a reusable token leave free, so that a site's machine can always be replaced.
 const MACHINES_RESERVED: usize = 100;
 
+/// The gateways of one reusable token, so that its thief leaves room for those of another.
+const GATEWAYS_PER_TOKEN_MAX: usize = 400;
+
+/// The same for witnesses. The operator has to remove each one that a thief has added.
+const WITNESSES_PER_TOKEN_MAX: usize = 3;
+
+/// All witnesses that one reusable token ever admits. The arbiter refuses a former one only while the record has it.
+const WITNESS_JOINS_MAX: usize = 50;
+
+/// No machine takes more, with its names, its addresses, its key and its grant.
+pub(crate) const ENTRY_BYTES_MAX: usize = 1_536;
+
+/// No gateway or witness joins a list of machines with more bytes, so that sites and removals always have room.
+const LIST_BYTES_MAX: usize = 512 << 10;
+
 /// The longest lifetime of a token that is not reusable.
 pub(crate) const INVITATION_MS_MAX: i64 = 86_400_000;
 
@@ -59,10 +74,10 @@ pub struct Machine {
     /// What it runs.
     pub role: Role,
     /// The DNS name or IP address at which its region reaches it.
-    pub host: String,
+    pub host: Host,
     /// The `HOST:PORT` at which other regions reach it, unless they use `host`. A site's machines can share one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub site_address: Option<String>,
+    pub site_address: Option<HostPort>,
     /// The address on which it listens.
     pub listen: IpAddr,
     /// The first of its six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
@@ -78,6 +93,9 @@ pub struct Machine {
     /// From its token.
     #[serde(default, skip_serializing_if = "Grant::is_empty")]
     pub grant: Grant,
+    /// The [`Invitation::id`] of its token if that is reusable, and otherwise empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub token: String,
 }
 
 /// The part of a [`Machine`] that the machine does not choose.
@@ -100,6 +118,9 @@ pub struct MachineState {
     /// joins again if it returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transient: bool,
+    /// Whether such a gateway was dropped or displaced. It is among the removed machines only in case it was stolen.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dropped: bool,
     /// Whether `meridian remove` has taken back what a machine keeps when it only leaves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_locked_out: bool,
@@ -118,9 +139,9 @@ pub struct MachineState {
 /// Where a machine is. See the same fields of [`Machine`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
-    pub(crate) host: String,
+    pub(crate) host: Host,
     pub(crate) listen: IpAddr,
-    pub(crate) site_address: Option<String>,
+    pub(crate) site_address: Option<HostPort>,
     /// Replaces the hosts of its token. A hub signs its own certificate, so this gives it no new right.
     pub(crate) hosts: Vec<String>,
 }
@@ -161,22 +182,18 @@ impl Machine {
 
     /// Returns `HOST:PORT` for a port of this machine.
     pub fn address(&self, port: u16) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{port}", self.host)
-        } else {
-            format!("{}:{port}", self.host)
-        }
+        self.host.with_port(port).to_string()
     }
 
     /// Returns the `HOST:PORT` that a machine in `region` dials for this hub or witness.
     pub fn entry_from(&self, region: &str) -> String {
-        let shared = self.site_address.clone().filter(|_| self.region != region);
-        shared.unwrap_or_else(|| self.address(self.port))
+        let shared = self.site_address.as_ref().filter(|_| self.region != region);
+        shared.map_or_else(|| self.address(self.port), HostPort::to_string)
     }
 
     fn has_site_host(&self, host: &str) -> bool {
-        let shared = self.site_address.as_deref().and_then(dns::split);
-        shared.is_some_and(|(own, _)| canonical_host(own) == canonical_host(host))
+        let shared = self.site_address.as_ref();
+        shared.is_some_and(|own| canonical_host(own.host()) == canonical_host(host))
     }
 
     /// The name of its etcd members, without their generation.
@@ -184,24 +201,21 @@ impl Machine {
         format!("{}@{}", self.name, self.region)
     }
 
-    pub(crate) fn client_address(&self, kind: Kind) -> String {
-        match kind {
-            Kind::Site => self.address(self.port + 2),
-            Kind::Arbiter => self.address(self.port + Service::ArbiterClient.offset()),
-        }
+    pub(crate) fn client_address(&self, kind: Kind) -> HostPort {
+        let offset = match kind {
+            Kind::Site => 2,
+            Kind::Arbiter => Service::ArbiterClient.offset(),
+        };
+        self.host.with_port(self.port.saturating_add(offset))
     }
 
-    pub(crate) fn peer_address(&self, kind: Kind) -> String {
-        match kind {
-            Kind::Site => self.address(self.port + 3),
-            Kind::Arbiter => {
-                let port = self.port + Service::ArbiterPeer.offset();
-                match placeholder(&self.host) {
-                    Some(ip) => SocketAddr::new(ip, port).to_string(),
-                    None => self.address(port),
-                }
-            }
-        }
+    pub(crate) fn peer_address(&self, kind: Kind) -> HostPort {
+        let (placeholder, offset) = match kind {
+            Kind::Site => (None, 3),
+            Kind::Arbiter => (placeholder(&self.host), Service::ArbiterPeer.offset()),
+        };
+        let host = placeholder.map_or_else(|| self.host.clone(), Host::from);
+        host.with_port(self.port.saturating_add(offset))
     }
 
     /// Whether it runs a member of the arbiter, or of the site's cluster in `region`.
@@ -221,13 +235,15 @@ impl Machine {
         // Only its own region has to reach a gateway, and private addresses repeat between regions.
         let are_apart = self.region != other.region
             && (self.role, other.role) == (Role::Gateway, Role::Gateway);
-        !are_apart && self.host == other.host && self.port.abs_diff(other.port) <= 5
+        let has_same_host = canonical_host(&self.host) == canonical_host(&other.host);
+        !are_apart && has_same_host && self.port.abs_diff(other.port) <= 5
     }
 
     /// The names under which clients accept its certificate.
-    pub(crate) fn certified_hosts(&self) -> impl Iterator<Item = &String> {
-        let own = (!self.state.is_address_unproven).then_some(&self.host);
-        own.into_iter().chain(&self.grant.hosts)
+    pub(crate) fn certified_hosts(&self) -> impl Iterator<Item = &str> {
+        let own = (!self.state.is_address_unproven).then_some(&*self.host);
+        let granted = self.grant.hosts.iter().map(String::as_str);
+        own.into_iter().chain(granted)
     }
 
     fn is_certified_for(&self, host: &str) -> bool {
@@ -240,7 +256,7 @@ impl Machine {
     fn check_names_against(&self, other: &Self) -> Result<()> {
         for (witness, server) in [(self, other), (other, self)] {
             let host = &witness.host;
-            let is_allowed = is_localhost(host) || witness.grant.hosts.contains(&witness.host);
+            let is_allowed = is_localhost(host) || witness.grant.hosts.contains(&host.to_string());
             ensure!(
                 witness.role != Role::Witness
                     || server.role == Role::Witness
@@ -280,8 +296,12 @@ impl Machine {
         );
         ensure!(
             is_valid_host(&self.host),
-            "--address {:?} is not valid. Use this machine's IP address or lowercase DNS name, without a port",
+            "--address {} is reserved. Use this machine's IP address or DNS name",
             self.host
+        );
+        ensure!(
+            self.role == Role::Site || !self.is_external,
+            "--endpoints needs a token for a site"
         );
         if let Some(address) = &self.site_address {
             ensure!(
@@ -289,8 +309,8 @@ impl Machine {
                 "--site-address is for sites and witnesses. Other regions do not connect to a gateway, so omit it"
             );
             ensure!(
-                dns::split(address).is_some_and(|(host, port)| is_valid_host(host) && port > 0),
-                "--site-address {address:?} is not valid. Use an IP address or a lowercase DNS name, with an optional port"
+                is_valid_host(address.host()),
+                "--site-address {address} is reserved. Use the IP address or DNS name of the load balancer"
             );
         }
         Ok(())
@@ -360,6 +380,10 @@ pub struct Record {
     pub machines: Vec<Machine>,
     /// The machines that were removed last.
     pub removed: Vec<Machine>,
+    /// The regions with former gateways that [`Self::removed`] no longer has, and whether `meridian remove --stolen` has
+    /// since ended what those had.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub forgotten_gateways: BTreeMap<String, bool>,
     /// The tokens that are reusable or have not been used.
     pub invitations: Vec<Invitation>,
     /// The CAs of clients.
@@ -667,6 +691,7 @@ impl Record {
                 == Machine {
                     state: new.state,
                     grant: new.grant.clone(),
+                    token: new.token.clone(),
                     site_address: new.site_address.as_ref().and(old.site_address.clone()),
                     ..old.clone()
                 };
@@ -681,32 +706,30 @@ impl Record {
         let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one, or with Helm copy the region's Secret again")?;
         new.check()?;
         ensure!(
-            self.removed.iter().all(|old| old.key != new.key),
+            !self.has_revoked(&new.key),
             "this machine was removed. Join with an empty directory"
         );
         let Invitation {
             is_reusable, grant, ..
         } = self.invitations[token].clone();
+        let token_id = is_reusable.then(|| self.invitations[token].id());
         let is_transient = is_reusable && new.role == Role::Gateway;
         let is_returning = new.role == Role::Gateway && new.state.has_started;
         // Autoscalers reuse names and addresses. A gateway that returns replaces none, or two would take turns for ever.
         if is_transient && !is_returning {
-            self.machines.retain(|old| {
+            self.drop_gateways(|old| {
                 let has_same_rights =
                     old.region == new.region && old.grant.prefixes == grant.prefixes;
                 let collides = old.name == new.name || old.shares_ports_with(new);
-                !(old.state.is_transient && has_same_rights && collides)
+                has_same_rights && collides
             });
         }
-        let limit = MACHINES_MAX - if is_transient { MACHINES_RESERVED } else { 0 };
-        ensure!(
-            self.machines.len() < limit,
-            "the installation has {limit} machines. Remove one first"
-        );
         let mut new = Machine {
             grant,
+            token: token_id.unwrap_or_default(),
             ..new.clone()
         };
+        self.check_room(&new)?;
         if new.role == Role::Site && new.site_address.is_none() {
             let is_sibling = |old: &&Machine| old.role == Role::Site && old.region == new.region;
             let mut siblings = self.machines.iter().filter(is_sibling);
@@ -746,7 +769,7 @@ impl Record {
         }
         ensure!(
             !new.state.is_address_unproven || can_do_without,
-            "--address {0} belongs to another machine, or this request has not come from there. If it is right, join with a token \
+            "--address {0} belongs to another machine, or nothing proves that it is this one's. If it is right, join with a token \
              that was created with --host {0}",
             new.host
         );
@@ -781,7 +804,48 @@ impl Record {
         if !is_reusable {
             self.invitations.remove(token);
         }
+        // A gateway that returns under another name keeps its trace, because the operator may know only the former name.
+        self.removed
+            .retain(|old| old.key != new.key || old.id() != new.id());
         self.machines.push(Machine { state, ..new });
+        Ok(())
+    }
+
+    /// Fails if `new` would take more than its token's share of the record.
+    fn check_room(&self, new: &Machine) -> Result<()> {
+        let is_limited = new.role != Role::Site && !new.token.is_empty();
+        let limit = MACHINES_MAX - if is_limited { MACHINES_RESERVED } else { 0 };
+        ensure!(
+            self.machines.len() < limit,
+            "the installation has {limit} machines. Remove one first"
+        );
+        planted!(LetsATokenFillTheRecord, return Ok(()));
+        let may_be_full =
+            new.role != Role::Site && self.machines.len() * ENTRY_BYTES_MAX >= LIST_BYTES_MAX;
+        ensure!(
+            !may_be_full || serde_json::to_vec(&self.machines)?.len() < LIST_BYTES_MAX,
+            "the list of machines is full. Remove one first"
+        );
+        if !is_limited {
+            return Ok(());
+        }
+        let count = |all: &[Machine]| all.iter().filter(|one| one.token == new.token).count();
+        let listed = count(&self.machines);
+        let is_witness = new.role == Role::Witness;
+        let share = if is_witness {
+            WITNESSES_PER_TOKEN_MAX
+        } else {
+            GATEWAYS_PER_TOKEN_MAX
+        };
+        ensure!(
+            listed < share,
+            "the token has {share} machines. Remove one first, or run `meridian token` on a hub for another token"
+        );
+        ensure!(
+            !is_witness || listed + count(&self.removed) < WITNESS_JOINS_MAX,
+            "the token has admitted {WITNESS_JOINS_MAX} witnesses. Run `meridian token --revoke {}` on a hub, and create a new one",
+            new.token
+        );
         Ok(())
     }
 
@@ -792,6 +856,16 @@ impl Record {
                 && token.expires > now
                 && (&token.region, token.role) == (&new.region, new.role)
         })
+    }
+
+    /// Whether the address from which a request reaches `hub` can show that its sender has `host`.
+    pub(crate) fn source_can_prove(&self, hub: &Machine, host: &Host) -> bool {
+        let is_local = is_localhost(host) || host.ip().is_some_and(|ip| ip.is_loopback());
+        // Every request through a load balancer may seem to come from there.
+        let is_behind_balancer = hub.site_address.is_some();
+        // A proxy that the record lacks can have the names of other services too, whose clients trust the operator's CA.
+        let may_be_shared = host.ip().is_none() && !self.endorsement.is_empty();
+        is_local || !is_behind_balancer && !may_be_shared
     }
 
     /// Whether a machine that joins gets a certificate for the address that it has named. See [`Self::admit`].
@@ -827,10 +901,15 @@ impl Record {
         (is_proven || is_harmless) && !holders.any(has_better_claim)
     }
 
-    /// Drops transient gateways without revoking their keys.
-    pub(crate) fn drop_gateways(&mut self, keys: &[PublicKey]) {
-        self.machines
-            .retain(|one| !(one.state.is_transient && keys.contains(&one.key)));
+    /// Drops the selected transient gateways without revoking their keys.
+    pub(crate) fn drop_gateways(&mut self, selects: impl Fn(&Machine) -> bool) {
+        let is_dropped = |one: &mut Machine| one.state.is_transient && selects(one);
+        let dropped: Vec<_> = self.machines.extract_if(.., is_dropped).collect();
+        planted!(ForgetsADroppedGateway, return);
+        for mut old in dropped {
+            old.state.is_dropped = true;
+            self.add_removed(old);
+        }
     }
 
     /// Notes the first start of a machine.
@@ -904,7 +983,7 @@ pub(crate) mod tests {
             region: region.into(),
             name: name.into(),
             role,
-            host: format!("{name}.{region}"),
+            host: format!("{name}.{region}").parse().unwrap(),
             listen: [0; 4].into(),
             port: 7379,
             client_port: 2379,
@@ -912,6 +991,7 @@ pub(crate) mod tests {
             key: Key::generate().unwrap().public(),
             state: MachineState::default(),
             grant: Grant::default(),
+            token: String::new(),
         }
     }
 
@@ -985,11 +1065,11 @@ pub(crate) mod tests {
     #[test]
     fn certificate_has_only_a_proven_private_or_granted_address() {
         let site = Machine {
-            host: "10.0.0.1".into(),
+            host: "10.0.0.1".parse().unwrap(),
             ..machine("us", "a", Role::Site)
         };
         let gateway = Machine {
-            host: "10.0.0.3".into(),
+            host: "10.0.0.3".parse().unwrap(),
             ..machine("sa", "a", Role::Gateway)
         };
         // The address, whether the request has come from it, the token's host, the operator's CA, and the certificate.
@@ -1019,12 +1099,12 @@ pub(crate) mod tests {
                 .hosts
                 .extend(granted.map(str::to_owned));
             let mut new = machine("eu", "g", Role::Gateway);
-            new.host = host.into();
+            new.host = host.parse().unwrap();
             new.port = 9_000;
             new.state.is_address_unproven = !is_proven;
             let certified = record.admit(&new, &[3], "", 0, 0).ok().map(|()| {
                 let hosts = record.machine(&new.key).unwrap().certified_hosts();
-                hosts.cloned().collect::<BTreeSet<_>>()
+                hosts.map(str::to_owned).collect::<BTreeSet<_>>()
             });
             assert_eq!(
                 certified,
@@ -1035,8 +1115,30 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn source_proves_nothing_behind_a_balancer_and_no_name_under_the_operators_ca() -> Result<()> {
+        // The hub's site address, the operator's CA, and whether a public address and a name can be proven.
+        for (site_address, endorsement, expected) in [
+            (None, "", [true, true]),
+            (None, "CA", [true, false]),
+            (Some("192.0.2.1:7379"), "", [false, false]),
+            (Some("192.0.2.1:7379"), "CA", [false, false]),
+        ] {
+            let mut hub = machine("us", "a", Role::Site);
+            hub.site_address = site_address.map(str::parse).transpose()?;
+            let record = Record {
+                endorsement: endorsement.to_owned(),
+                ..Record::default()
+            };
+            let can_prove = |host: &str| record.source_can_prove(&hub, &host.parse().unwrap());
+            assert_eq!(["192.0.2.2", "login.example.org"].map(can_prove), expected);
+            assert!(can_prove("127.0.2.1"));
+        }
+        Ok(())
+    }
+
+    #[test]
     fn site_address_belongs_to_all_machines_of_one_site() -> Result<()> {
-        let shared = Some("192.0.2.1:7379".to_owned());
+        let shared = Some("192.0.2.1:7379".parse()?);
         let behind = |region, role| Machine {
             site_address: shared.clone(),
             ..machine(region, "a", role)
@@ -1054,7 +1156,7 @@ pub(crate) mod tests {
             assert_eq!(record.machines[1].site_address, shared);
         }
         let impostor = Machine {
-            host: "192.0.2.1".into(),
+            host: "192.0.2.1".parse().unwrap(),
             ..machine("eu", "a", Role::Gateway)
         };
         let others = [Role::Site, Role::Witness, Role::Gateway].map(|role| behind("eu", role));
@@ -1069,7 +1171,7 @@ pub(crate) mod tests {
     fn arbiter_looks_up_no_name() {
         let [us, eu] = ["us", "eu"].map(|region| {
             let address = machine(region, "a", Role::Site).peer_address(Kind::Arbiter);
-            address.parse::<SocketAddr>().unwrap()
+            address.ip().unwrap()
         });
         assert_ne!(us, eu);
     }
@@ -1082,11 +1184,11 @@ pub(crate) mod tests {
             ("us.example.org", "us.example.org"),
         ] {
             let site = Machine {
-                host: name.into(),
+                host: name.parse().unwrap(),
                 ..machine("us", "a", Role::Site)
             };
             let mut witness = Machine {
-                host: claimed.into(),
+                host: claimed.parse().unwrap(),
                 port: 9_000,
                 ..machine("ap", "w", Role::Witness)
             };
@@ -1123,17 +1225,23 @@ pub(crate) mod tests {
             "*.example.org",
             "0.0.0.0",
             "a\"b",
+            "2130706433",
+            "100::1",
+            "::ffff:0.0.0.0",
         ] {
-            admit(
-                &mut record,
-                &Machine {
-                    host: host.into(),
-                    ..new.clone()
-                },
-                token,
-                0,
-            )
-            .unwrap_err();
+            let mut join = || {
+                let host = host.parse()?;
+                admit(
+                    &mut record,
+                    &Machine {
+                        host,
+                        ..new.clone()
+                    },
+                    token,
+                    0,
+                )
+            };
+            join().unwrap_err();
         }
         admit(&mut record, &new, token, 0).unwrap();
         let joined = record.clone();

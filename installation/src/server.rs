@@ -26,7 +26,7 @@ use crate::{
     permissions::Standing,
     protocol::{
         EndStep, Envelope, HubRequest, LastRecovery, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Refusal,
-        Reply, challenge, hash, receive, send,
+        Reply, challenge, receive, send, token_hash,
     },
     record::{Address, Machine, Record, Role},
 };
@@ -71,11 +71,17 @@ pub(crate) fn accept_requests(
     let mut connections = dir.router()?.accept(Service::Installation);
     let tls = tls::server_config(&dir.path(CERTIFICATE), &dir.path(Directory::NODE_KEY), None)?;
     let tls = Arc::new(tls);
-    let limiter = Limiter::new(ClientLimits::default());
+    // Behind a load balancer, machines have the address of strangers.
+    let [members, strangers] = [(); 2].map(|()| Limiter::new(ClientLimits::default()));
     let requests = tasks.child("installation");
     tasks.spawn_until_stopped("installation requests", async move {
         while let Some(incoming) = connections.recv().await {
             let source = incoming.source();
+            let limiter = if incoming.is_stranger() {
+                &strangers
+            } else {
+                &members
+            };
             let account = limiter.account(source.unwrap_or(Ipv4Addr::UNSPECIFIED.into()));
             let server = server.clone();
             let local = local.clone();
@@ -242,9 +248,17 @@ impl Server {
                 is_stolen,
                 is_former,
             } => {
-                let removals = local.get().removals_of(id, *is_former, *is_stolen);
-                let removals = removals.map_err(Refusal::rejected)?;
-                reply.record = Some(self.machine.remove(caller, &removals, commit).await?);
+                let known = local.get();
+                let forgotten = known.region_of_forgotten(id).filter(|_| *is_stolen);
+                let record = match (known.removals_of(id, *is_former, *is_stolen), forgotten) {
+                    (Ok(removals), _) => self.machine.remove(caller, &removals, commit).await?,
+                    (Err(_), Some(region)) => {
+                        let remove = |record: &mut Record| record.remove_forgotten(region);
+                        local.change(&**hub, commit, remove).await?
+                    }
+                    (Err(error), None) => return Err(Refusal::rejected(error)),
+                };
+                reply.record = Some(record);
             }
             HubRequest::LockOut(id) => self.machine.lock_out(id).await?,
             _ => {
@@ -321,7 +335,7 @@ impl Server {
             } if machine.key == *key => (secret, machine, client_ca, format),
             _ => return Err(Refusal::Rejected("a machine joins with its own key".into())),
         };
-        let token = &hash(secret);
+        let token = &token_hash(secret);
         let admit = |record: &mut Record, is_address_unproven, old: Option<&Machine>| {
             ensure!(
                 *format >= record.format,
@@ -359,7 +373,7 @@ impl Server {
             (_, needed) => needed,
         };
         let is_unproven =
-            machine.role != Role::Site && !local.is_address_of(&machine.host, source).await;
+            machine.role != Role::Site && !local.proves_address(&machine.host, source).await;
         let record = local
             .change(&**hub, commit, |record| admit(record, is_unproven, old))
             .await?;

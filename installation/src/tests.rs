@@ -32,6 +32,7 @@ mod requests;
 mod state;
 mod theft;
 mod thief;
+mod tokens;
 mod world;
 
 use std::time::Duration;

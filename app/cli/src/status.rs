@@ -148,7 +148,8 @@ fn render(options: &Options, status: &NodeStatus, overview: &Result<Overview>) -
             .into_iter()
             .flat_map(|(record, _)| record.machines);
         let cells = machines.map(|one| {
-            [one.id().to_string(), one.role.to_string(), one.host].map(|cell| printable_line(&cell))
+            [one.id().to_string(), one.role.to_string(), one.host.into()]
+                .map(|cell| printable_line(&cell))
         });
         lines.extend(table(["MACHINE", "ROLE", "ADDRESS"], cells));
         rows.add_each("PROBLEM", &status.problems);

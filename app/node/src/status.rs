@@ -413,7 +413,7 @@ pub fn listed_machines(record: &Record) -> Vec<ListedMachine> {
         name: machine.id().to_string(),
         region: machine.region.clone(),
         role: machine.role.to_string(),
-        host: machine.host.clone(),
+        host: machine.host.to_string(),
         in_arbiter: machine.state.in_arbiter,
         has_started: machine.state.has_started,
         is_transient: machine.state.is_transient,

@@ -3,8 +3,12 @@
 use std::{
     fmt,
     net::{IpAddr, Ipv6Addr},
+    ops::Deref,
     str::FromStr,
 };
+
+use rustls::pki_types::DnsName;
+use serde::{Deserialize, Serialize};
 
 /// An invalid address. The message omits the address, so callers prepend it: `"etcd:2379" has no scheme`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -14,10 +18,85 @@ pub struct AddressError(&'static str);
 const BAD_HOST: AddressError = AddressError("has no valid host");
 const BAD_PORT: AddressError = AddressError("has no port from 1 to 65535");
 
+/// An IP address in its usual spelling, or a lowercase DNS name. URLs, certificates and TLS clients accept every one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Host(String);
+
+impl Host {
+    /// Returns the host if it is an IP address.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.0.parse().ok()
+    }
+
+    /// Returns this host with a port, which must not be 0.
+    pub fn with_port(&self, port: u16) -> HostPort {
+        HostPort {
+            host: self.clone(),
+            port,
+        }
+    }
+}
+
+impl FromStr for Host {
+    type Err = AddressError;
+
+    /// An IPv6 address has no brackets.
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            return Ok(ip.into());
+        }
+        let name = text.to_ascii_lowercase();
+        // A resolver takes a name that ends in a number for an IPv4 address. TLS refuses only the decimal ones.
+        let last = name.trim_end_matches('.').rsplit('.').next();
+        let hexadecimal = last.and_then(|label| label.strip_prefix("0x"));
+        let is_number = hexadecimal.is_some_and(|it| it.chars().all(|c| c.is_ascii_hexdigit()));
+        if is_number || DnsName::try_from(name.as_str()).is_err() {
+            return Err(BAD_HOST);
+        }
+        Ok(Self(name))
+    }
+}
+
+impl From<IpAddr> for Host {
+    fn from(ip: IpAddr) -> Self {
+        Self(ip.to_string())
+    }
+}
+
+impl TryFrom<String> for Host {
+    type Error = AddressError;
+
+    fn try_from(text: String) -> Result<Self, AddressError> {
+        text.parse()
+    }
+}
+
+impl From<Host> for String {
+    fn from(host: Host) -> Self {
+        host.0
+    }
+}
+
+impl Deref for Host {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self)
+    }
+}
+
 /// A host and a port, such as `hub-1.us.example.org:7379`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct HostPort {
-    host: String,
+    host: Host,
     port: u16,
 }
 
@@ -29,21 +108,40 @@ impl HostPort {
 
     /// Returns the host if it is an IP address.
     pub fn ip(&self) -> Option<IpAddr> {
-        self.host.parse().ok()
+        self.host.ip()
     }
 
     /// Returns the same host with another port.
     #[must_use]
     pub fn with_port(&self, port: u16) -> Self {
-        Self {
-            port,
-            ..self.clone()
-        }
+        self.host.with_port(port)
     }
 
     /// Returns the port, which is never 0.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Returns the URL for TLS at this address.
+    pub fn into_https(self) -> Endpoint {
+        Endpoint {
+            scheme: Scheme::Https,
+            address: self,
+        }
+    }
+}
+
+impl TryFrom<String> for HostPort {
+    type Error = AddressError;
+
+    fn try_from(text: String) -> Result<Self, AddressError> {
+        text.parse()
+    }
+}
+
+impl From<HostPort> for String {
+    fn from(address: HostPort) -> Self {
+        address.to_string()
     }
 }
 
@@ -57,13 +155,16 @@ impl FromStr for HostPort {
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (host, port) = rest.split_once(']').ok_or(BAD_HOST)?;
             let host: Ipv6Addr = host.parse().map_err(|_| BAD_HOST)?;
-            (host.to_string(), port.strip_prefix(':').ok_or(BAD_PORT)?)
+            (
+                IpAddr::V6(host).into(),
+                port.strip_prefix(':').ok_or(BAD_PORT)?,
+            )
         } else {
             let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
-            if !is_word(host, ".-_") {
+            if host.contains(':') {
                 return Err(BAD_HOST);
             }
-            (host.to_ascii_lowercase(), port)
+            (host.parse()?, port)
         };
         match port.parse() {
             Ok(0) | Err(_) => Err(BAD_PORT),
@@ -190,6 +291,11 @@ mod tests {
             "a/b:1",
             "::1:1",
             "[::g]:1",
+            "2130706433:1",
+            "127.1:1",
+            "0x7f000001:1",
+            "a..b:1",
+            "-a:1",
         ] {
             assert_eq!(text.parse::<HostPort>(), Err(BAD_HOST), "{text}");
         }

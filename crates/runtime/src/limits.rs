@@ -249,6 +249,14 @@ pub struct Limiter {
     last_connection: AtomicU32,
 }
 
+/// Returns what counts as one client: an IPv4 address, or the /64 network of an IPv6 address.
+pub fn client_network(peer: IpAddr) -> IpAddr {
+    match peer.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
+
 impl Limiter {
     /// Creates a limiter without clients.
     pub fn new(config: ClientLimits) -> Arc<Self> {
@@ -296,10 +304,7 @@ impl Limiter {
     }
 
     fn client(self: &Arc<Self>, peer: IpAddr) -> Arc<Client> {
-        let address = match peer.to_canonical() {
-            IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
-            v4 @ IpAddr::V4(_) => v4,
-        };
+        let address = client_network(peer);
         let mut clients = self.clients.lock();
         let entry = clients.entry(address).or_default();
         entry.upgrade().unwrap_or_else(|| {

@@ -285,7 +285,8 @@ impl Dialler {
             path,
             remote,
         } = connection;
-        let (alias, carrying) = (self.socket).add_tcp(stream, path, remote, self.tasks.token());
+        let (alias, carrying) =
+            (self.socket).add_tcp(stream, (path, remote), None, self.tasks.token());
         self.tasks.spawn("carrier", carrying);
         // QUIC would repeat its packets until the deadline.
         let failed = self.socket.carrier(alias).map(|it| it.failed.clone());

@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use meridian_runtime::{TaskGroup, tls::TlsError};
+use meridian_runtime::{TaskGroup, limits::client_network, tls::TlsError};
 use quinn::{Incoming, VarInt};
 use tokio::{
-    sync::{Mutex, Semaphore, mpsc},
+    sync::{Mutex, mpsc},
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -21,6 +21,7 @@ use super::{
     identity::NodeIdentity,
     net,
     peers::Peers,
+    pool::{Eviction, Pool},
     route::{Router, Service},
     socket::{Path, Socket},
     stream::CloseReason,
@@ -28,8 +29,8 @@ use super::{
 };
 use crate::{metrics, name::NodeName, task};
 
-/// Concurrent incoming handshakes. Each costs about 0.5 ms of CPU.
-const HANDSHAKES_MAX: usize = 256;
+/// Concurrent incoming handshakes over UDP, and again over TCP. Each costs about 0.5 ms of CPU.
+pub(super) const HANDSHAKES_MAX: usize = 256;
 
 /// Beyond this many handshakes, peers must first validate their address with a QUIC retry.
 const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
@@ -117,10 +118,11 @@ impl Endpoint {
         let tasks = self.dialler.tasks.clone();
         task::spawn(&self.dialler.tasks, "carriers", async move {
             while let Some(incoming) = connections.recv().await {
-                let (path, remote) = incoming.path();
+                let path = incoming.path();
+                let caller = Some(incoming.owner());
                 let socket = socket.clone();
                 let stop = tasks.token();
-                let carry = move |stream| socket.add_tcp(stream, path, remote, stop).1;
+                let carry = move |stream| socket.add_tcp(stream, path, caller, stop).1;
                 tasks.spawn("carrier", incoming.serve(carry));
             }
         });
@@ -199,26 +201,35 @@ async fn accept_links(
     accepted: mpsc::Sender<Link>,
     tasks: TaskGroup,
 ) {
-    let slots = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    // Only machines get as far as a handshake over TCP, so no stranger can delay those.
+    let [over_udp, over_tcp] = [(); 2].map(|()| Pool::new(HANDSHAKES_MAX, Eviction::Newest));
     while let Some(incoming) = listener.accept().await {
-        let running = HANDSHAKES_MAX - slots.available_permits();
-        if running >= UNVALIDATED_HANDSHAKES_MAX && !incoming.remote_address_validated() {
-            // On error the attempt is dropped, which rejects it.
-            let _ = incoming.retry();
-            continue;
-        }
-        let Ok(slot) = slots.clone().try_acquire_owned() else {
+        let carrier = socket.carrier(incoming.remote_address());
+        let remote = (carrier.as_ref()).map_or(incoming.remote_address(), |it| it.remote);
+        let is_busy = over_udp.len() >= UNVALIDATED_HANDSHAKES_MAX;
+        let slot = match carrier.and_then(|it| it.caller.clone()) {
+            Some(machine) => over_tcp.take(machine),
+            None if is_busy && !incoming.remote_address_validated() => {
+                // On error the attempt is dropped, which rejects it.
+                let _ = incoming.retry();
+                continue;
+            }
+            None => over_udp.take(client_network(remote.ip()).to_string()),
+        };
+        if slot.evicted.is_cancelled() {
             metrics::link_rejected("busy");
             incoming.refuse();
             continue;
-        };
+        }
         let peers = peers.clone();
         let accepted = accepted.clone();
         let socket = socket.clone();
         task::spawn(&tasks, "handshake", async move {
-            let remote = incoming.remote_address();
-            let remote = socket.carrier(remote).map_or(remote, |it| it.remote);
-            match handshake(incoming, &peers, &socket).await {
+            let running = handshake(incoming, &peers, &socket);
+            let Some(result) = slot.evicted.run_until_cancelled(running).await else {
+                return metrics::link_rejected("busy");
+            };
+            match result {
                 Ok(link) => drop(accepted.send(link).await),
                 // The peer has tried several paths, and another one was faster.
                 Err(LinkError::Handshake(CloseReason::Remote(reason))) => {

@@ -6,7 +6,6 @@
 
 mod dial;
 mod header;
-mod pool;
 mod port;
 mod proxy;
 mod router;

@@ -61,6 +61,8 @@ pub(super) struct Carrier {
     pub(super) path: Path,
     /// The address of the next machine on the path.
     pub(super) remote: SocketAddr,
+    /// The machine that has opened it, unless that is this one.
+    pub(super) caller: Option<String>,
     /// Cancelled when the carrier should be replaced.
     pub(super) failed: CancellationToken,
     /// The alias from which incoming packets seem to come.
@@ -127,7 +129,7 @@ impl Socket {
 
     /// Returns a new alias whose packets go from `flow` to `remote`.
     pub(super) fn add_udp(&self, flow: Arc<dyn AsyncUdpSocket>, remote: SocketAddr) -> SocketAddr {
-        let (alias, carrier) = self.add(Path::Udp, remote, Output::Udp(flow));
+        let (alias, carrier) = self.add((Path::Udp, remote), None, Output::Udp(flow));
         let mut inputs = self.inputs.lock();
         inputs.flows.push(Arc::downgrade(&carrier));
         inputs.reader.wake_by_ref();
@@ -138,14 +140,14 @@ impl Socket {
     pub(super) fn add_tcp(
         &self,
         stream: Stream,
-        path: Path,
-        remote: SocketAddr,
+        path: (Path, SocketAddr),
+        caller: Option<String>,
         stop: CancellationToken,
     ) -> (SocketAddr, impl Future<Output = ()> + use<>) {
         let (queue, outgoing) = mpsc::channel(QUEUED_MAX);
         let stop = stop.child_token();
         let _close = stop.clone().drop_guard();
-        let (alias, carrier) = self.add(path, remote, Output::Tcp { queue, _close });
+        let (alias, carrier) = self.add(path, caller, Output::Tcp { queue, _close });
         let (reader, writer) = tokio::io::split(stream);
         let reading = read_packets(reader, carrier.alias.clone(), self.inbox.clone());
         let failed = carrier.failed.clone().drop_guard();
@@ -165,11 +167,17 @@ impl Socket {
         (alias, carrying)
     }
 
-    fn add(&self, path: Path, remote: SocketAddr, output: Output) -> (SocketAddr, Arc<Carrier>) {
+    fn add(
+        &self,
+        (path, remote): (Path, SocketAddr),
+        caller: Option<String>,
+        output: Output,
+    ) -> (SocketAddr, Arc<Carrier>) {
         let alias = self.new_alias();
         let carrier = Arc::new(Carrier {
             path,
             remote,
+            caller,
             failed: CancellationToken::new(),
             alias: Arc::new(alias.into()),
             output,

@@ -330,6 +330,47 @@ async fn unresponsive_address_does_not_hide_the_next_one() {
 }
 
 #[tokio::test]
+async fn one_address_cannot_hold_all_handshakes() {
+    use tokio::{net::UdpSocket, sync::mpsc, task::JoinSet};
+    /// The bits of a packet's first byte that mark a Retry (RFC 9000, section 17.2.5).
+    const RETRY: u8 = 0xB0;
+    let pair = LinkPair::new().await;
+    let (started, mut handshakes) = mpsc::channel(1);
+    let mut stranger = JoinSet::new();
+    for _ in 0..endpoint::HANDSHAKES_MAX {
+        // This relay has another address, proves it, and then drops the hub's packets.
+        let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let back = UdpSocket::bind("127.0.0.2:0").await.unwrap();
+        back.connect(&pair.hub.address).await.unwrap();
+        let relay = front.local_addr().unwrap();
+        let started = started.clone();
+        stranger.spawn(async move {
+            let packet = &mut [0; 2048];
+            let (_, client) = front.peek_from(packet).await.unwrap();
+            loop {
+                let reply = &mut [0; 2048];
+                tokio::select! {
+                    Ok(length) = front.recv(packet) => drop(back.send(&packet[..length]).await),
+                    Ok(length) = back.recv(reply) => match reply[0] & RETRY {
+                        RETRY => drop(front.send_to(&reply[..length], client).await),
+                        _ => return started.send(()).await.unwrap(),
+                    },
+                }
+            }
+        });
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        let dialler = &pair.node.endpoint.dialler;
+        let dial = dialler.over_any_flow(vec![relay], route::Service::Hub, deadline);
+        tokio::select! {
+            result = dial => panic!("{result:?}"),
+            _ = handshakes.recv() => {}
+        }
+    }
+    let endpoint = &pair.node.endpoint;
+    endpoint.connect_hub(&pair.hub.address).await.unwrap();
+}
+
+#[tokio::test]
 async fn dial_times_out() {
     let pair = LinkPair::new().await;
     let unresponsive = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

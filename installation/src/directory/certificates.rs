@@ -118,7 +118,7 @@ impl Directory {
         machine: &Machine,
         now_ms: i64,
     ) -> Result<String> {
-        let mut names: Vec<_> = machine.certified_hosts().map(String::as_str).collect();
+        let mut names: Vec<_> = machine.certified_hosts().collect();
         let placeholder = placeholder(&machine.host).map(|ip| ip.to_string());
         names.extend(
             placeholder

@@ -156,7 +156,7 @@ impl Directory {
             Role::Gateway => Layout::Gateway(self.links(record, me)?),
             Role::Site => {
                 let member = SiteMember {
-                    client: me.client_address(Kind::Site).parse()?,
+                    client: me.client_address(Kind::Site),
                     dir: self.path("etcd"),
                 };
                 Layout::Site(Box::new(SiteLayout {
@@ -181,8 +181,8 @@ impl Directory {
             ..MemberOptions::default()
         };
         Ok(Members {
-            site: self.member(Kind::Site, record, me, options.clone())?,
-            arbiter: self.member(Kind::Arbiter, record, me, of_arbiter)?,
+            site: self.member(Kind::Site, record, me, options.clone()),
+            arbiter: self.member(Kind::Arbiter, record, me, of_arbiter),
         })
     }
 
@@ -210,8 +210,8 @@ impl Directory {
         if !record.has_arbiter {
             return Ok(None);
         }
-        let url = |one: &Machine| format!("https://{}", one.client_address(Kind::Arbiter)).parse();
-        let endpoints: Vec<_> = record.arbiter().map(url).collect::<Result<_, _>>()?;
+        let url = |one: &Machine| one.client_address(Kind::Arbiter).into_https();
+        let endpoints: Vec<_> = record.arbiter().map(url).collect();
         ensure!(!endpoints.is_empty(), "the arbiter has no member");
         let Access {
             ca,
@@ -235,16 +235,16 @@ impl Directory {
         record: &Record,
         me: &Machine,
         options: MemberOptions,
-    ) -> Result<Option<MemberConfig>> {
+    ) -> Option<MemberConfig> {
         let is_member = |one: &&Machine| one.is_member(kind, &me.region);
         if !is_member(&me) {
-            return Ok(None);
+            return None;
         }
         let members: Vec<_> = record.started().filter(is_member).collect();
         let others = members
             .iter()
             .filter(|other| other.key != me.key)
-            .map(|other| other.client_address(kind).parse());
+            .map(|other| other.client_address(kind));
         // A successor with the same name must not be removed in place of its predecessor.
         let removed = record
             .removed
@@ -258,7 +258,7 @@ impl Directory {
             router,
             ..
         } = self.access();
-        Ok(Some(MemberConfig {
+        Some(MemberConfig {
             launch: Launch {
                 kind,
                 name: me.member_name(),
@@ -269,14 +269,14 @@ impl Directory {
                 ca,
                 identity,
                 crl: Some(self.path(ETCD_CRL)),
-                client: me.client_address(kind).parse()?,
-                peer: me.peer_address(kind).parse()?,
+                client: me.client_address(kind),
+                peer: me.peer_address(kind),
             },
-            others: others.collect::<Result<_, _>>()?,
+            others: others.collect(),
             removed: removed.collect(),
             restart_version: record.restart_version(kind),
             login: options.login,
             router,
-        }))
+        })
     }
 }

@@ -8,11 +8,12 @@ use meridian_delegate::route::{Peer, PeerKind, Router, Routes, Signer};
 use meridian_runtime::dns;
 use tokio::time::timeout;
 
-use super::Directory;
+use super::{Directory, TOKEN};
 use crate::{
     disk::blocking,
     invitation::placeholder,
     keys::{Key, PublicKey},
+    protocol::ticket,
     record::{Machine, Record, Role, removal::Removal},
 };
 
@@ -65,7 +66,15 @@ impl Directory {
             listen: me.listen,
             others: listed.chain(removed.map(former_peer)).collect(),
             signer: Arc::new(self.key(Self::NODE_KEY)?),
+            tokens: (record.invitations.iter().map(|it| it.hash.clone())).collect(),
         });
+        // A gateway that was dropped is a stranger until it has joined again.
+        if me.state.is_transient
+            && let Ok(secret) =
+                serde_json::from_str::<Vec<u8>>(&self.read(TOKEN).unwrap_or_default())
+        {
+            self.router.set_ticket(ticket(&secret));
+        }
         Ok(())
     }
 
@@ -105,10 +114,10 @@ fn peer(machine: &Machine) -> Peer {
             Role::Witness => PeerKind::Witness,
             Role::Gateway => PeerKind::Gateway,
         },
-        host: machine.host.clone(),
+        host: machine.host.to_string(),
         placeholder: placeholder(&machine.host),
         port: machine.port,
-        site_address: machine.site_address.clone(),
+        site_address: machine.site_address.clone().map(String::from),
         key: machine.key.0.clone(),
         is_active: machine.state.has_started,
     }

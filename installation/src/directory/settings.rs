@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs::{File, TryLockError},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::PathBuf,
     time::Duration,
 };
@@ -386,7 +386,7 @@ impl Directory {
             if let Some(key) = protocol.advertise_key
                 && let Some(("" | "0.0.0.0" | "[::]", port)) =
                     address.and_then(|it| it.rsplit_once(':'))
-                && let Ok(ip) = me.host.parse::<IpAddr>().or_else(|_| default_address())
+                && let Ok(ip) = me.host.ip().map_or_else(default_address, Ok)
                 && let Ok(number) = port.parse()
             {
                 set(

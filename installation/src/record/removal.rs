@@ -12,6 +12,9 @@ use crate::keys::{Key, PublicKey};
 /// With about 400 bytes for each machine, this limit keeps the record below etcd's request limit.
 pub(super) const REMOVED_MAX: usize = 1_000;
 
+/// The former gateways that no operator has removed. Autoscalers, and the thieves of their tokens, make any number.
+const FORMER_GATEWAYS_MAX: usize = 128;
+
 /// A machine that has missed more removals of hubs than this accepts no later record.
 const REMOVAL_IDS_MAX: usize = 200;
 const REVOKED_TOKENS_MAX: usize = 200;
@@ -105,8 +108,18 @@ impl Machine {
 }
 
 impl Record {
+    /// Returns the former machines whose keys can never join again.
+    pub(crate) fn revoked(&self) -> impl Iterator<Item = &Machine> {
+        let former = self.removed.iter();
+        former.filter(|old| !old.state.is_dropped || old.state.is_locked_out)
+    }
+
+    pub(crate) fn has_revoked(&self, key: &PublicKey) -> bool {
+        self.revoked().any(|old| old.key == *key)
+    }
+
     pub(crate) fn removals(&self) -> impl Iterator<Item = Removal> {
-        self.removed.iter().map(|old| Removal {
+        self.revoked().map(|old| Removal {
             key: old.key.clone(),
             is_stolen: old.state.is_stolen,
         })
@@ -223,20 +236,49 @@ impl Record {
         if old.role == Role::Site {
             self.invitations.retain(|token| token.is_reusable);
         }
-        if self.removed.len() >= REMOVED_MAX {
-            // Whoever has a reusable token must not be able to push a more dangerous key out of etcd's revocation list.
-            let harm = |one: &Machine| match one.role {
-                Role::Gateway => (0, false),
-                Role::Witness => (1, one.state.is_locked_out),
-                Role::Site => (2, one.state.is_locked_out),
-            };
-            let least = (0..self.removed.len()).min_by_key(|at| harm(&self.removed[*at]));
-            self.removed.remove(least.unwrap_or(0));
+        if let Some(index) = self.surplus_entry() {
+            let forgotten = self.removed.remove(index);
+            if forgotten.role == Role::Gateway && !forgotten.state.is_stolen {
+                self.forgotten_gateways.insert(forgotten.region, false);
+            }
         }
         self.removed.push(Machine {
             grant: Grant::default(),
             ..old
         });
+    }
+
+    /// Returns the index of the removed machine that has to make room for another one, if any has to.
+    fn surplus_entry(&self) -> Option<usize> {
+        // Whoever has a reusable token must not be able to push a more dangerous key out of etcd's revocation list.
+        let harm = |one: &Machine| match one.role {
+            Role::Gateway => (0, one.state.is_locked_out),
+            Role::Witness => (1, one.state.is_locked_out),
+            Role::Site => (2, one.state.is_locked_out),
+        };
+        let gateways = self.removed.iter().filter(|one| harm(one) == (0, false));
+        let is_full = gateways.count() >= FORMER_GATEWAYS_MAX || self.removed.len() >= REMOVED_MAX;
+        let least = (0..self.removed.len()).min_by_key(|at| harm(&self.removed[*at]));
+        least.filter(|_| is_full)
+    }
+
+    /// Returns the region in the name `id`, if a gateway there may have had that name although the record has no trace of it.
+    pub(crate) fn region_of_forgotten<'a>(&self, id: &'a str) -> Option<&'a str> {
+        let (region, _) = id.split_once('/')?;
+        self.forgotten_gateways
+            .contains_key(region)
+            .then_some(region)
+    }
+
+    /// Ends all that the forgotten gateways of `region` had, as if they were stolen. Without a token, their keys are worthless.
+    /// It can be repeated. The record's version must be new.
+    pub(crate) fn remove_forgotten(&mut self, region: &str) -> Result<()> {
+        if self.forgotten_gateways.insert(region.to_owned(), true) == Some(true) {
+            return Ok(());
+        }
+        self.revoke_tokens_known_to(Role::Gateway, region);
+        self.discard_next_root();
+        self.rotate_root()
     }
 
     /// Like [`Self::leave`], and takes back what a machine keeps when it only leaves. The record's version must be new.
@@ -274,9 +316,7 @@ impl Record {
             .iter()
             .any(|old| old.state.is_stolen && old.role != Role::Witness);
         if needs_root || has_hub {
-            // It has the key of the next root, or a certificate under that.
-            self.authorities.next = None;
-            self.authorities.next_endorsement.clear();
+            self.discard_next_root();
         }
         if needs_root {
             self.rotate_root()
@@ -285,6 +325,12 @@ impl Record {
         } else {
             Ok(())
         }
+    }
+
+    /// A removed machine has the key of the next root, or a certificate under that.
+    fn discard_next_root(&mut self) {
+        self.authorities.next = None;
+        self.authorities.next_endorsement.clear();
     }
 
     /// Ends what belongs to one removed machine.
@@ -305,14 +351,17 @@ impl Record {
             }
         }
         if old.state.is_stolen {
-            // A hub may have created any token. Another machine may have kept the one with which it has joined.
-            let known = self.invitations.iter().filter(|token| {
-                old.role == Role::Site
-                    || token.is_reusable && token.role == old.role && token.region == old.region
-            });
-            let ids: Vec<_> = known.map(|token| token.id()).collect();
-            self.revoke_tokens(&ids);
+            self.revoke_tokens_known_to(old.role, &old.region);
         }
+    }
+
+    /// A hub may have created any token. Another machine may have kept the one with which it has joined.
+    fn revoke_tokens_known_to(&mut self, role: Role, region: &str) {
+        let known = self.invitations.iter().filter(|token| {
+            role == Role::Site || token.is_reusable && token.role == role && token.region == region
+        });
+        let ids: Vec<_> = known.map(|token| token.id()).collect();
+        self.revoke_tokens(&ids);
     }
 
     /// Calls for new passwords, marks the record as knowing of a hub's removal, and suspends the hubs that are not `running`.

@@ -6,13 +6,13 @@ use tokio::time::sleep;
 use super::{Shape, secs, simulate, state::State, world::World};
 use crate::{
     Grant, HubRequest, Invitation, Role, duties::upkeep::plan::GONE_AFTER, keys::check_prefixes,
-    protocol::hash,
+    protocol::token_hash,
 };
 
 /// Creates a reusable token, and returns its id.
 async fn invite(world: &World, secret: u8, prefix: &str) -> Result<String> {
     let invitation = Invitation {
-        hash: hash(&[secret]),
+        hash: token_hash(&[secret]),
         region: "us".into(),
         role: Role::Gateway,
         expires: Invitation::NEVER,

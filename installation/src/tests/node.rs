@@ -198,7 +198,7 @@ impl Network for Env {
         let host = state
             .hosts
             .iter()
-            .position(|host| host.machine.host == name);
+            .position(|host| *host.machine.host == *name);
         host.map(ip_address).into_iter().collect()
     }
 

@@ -54,6 +54,8 @@ pub(crate) enum Bug {
     CertifiesAnyAddress,
     GatewayChangesSettings,
     ReplacesARunningMachine,
+    LetsATokenFillTheRecord,
+    ForgetsADroppedGateway,
 }
 
 impl Bug {
@@ -244,6 +246,16 @@ fn thief_finds_what_a_gateway_must_not_get() {
         Role::Gateway,
         1,
         "has the thief's settings",
+    );
+}
+
+#[test]
+fn thief_finds_what_a_reusable_token_must_not_do() {
+    assert_thief_finds(
+        Bug::LetsATokenFillTheRecord,
+        Role::Witness,
+        1,
+        "fills the record",
     );
 }
 

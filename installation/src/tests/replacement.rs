@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
 use super::{SHAPES, Shape, check_all, sample, secs, simulate, state::State, world::World};
-use crate::{Grant, HubRequest, Invitation, Key, Role, etcd::Kind, protocol::hash};
+use crate::{Grant, HubRequest, Invitation, Key, Role, etcd::Kind, protocol::token_hash};
 
 impl World {
     /// Creates a reusable token for the region and the role of `host`, and returns its secret.
@@ -12,7 +12,7 @@ impl World {
         let machine = self.lock().hosts[host].machine.clone();
         let secret = machine.id().to_string().into_bytes();
         let invitation = Invitation {
-            hash: hash(&secret),
+            hash: token_hash(&secret),
             region: machine.region,
             role: machine.role,
             expires: Invitation::NEVER,

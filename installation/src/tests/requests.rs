@@ -8,7 +8,7 @@ use crate::{
     Clients, Edit, EndStep, Grant, HubRequest, Invitation, Machine, Record, Refusal, Role,
     SettingsRequest,
     permissions::Standing,
-    protocol::{SyncRequest, hash},
+    protocol::{SyncRequest, token_hash},
     record::Address,
     settings::progress::MachineReport,
 };
@@ -23,7 +23,7 @@ pub(super) const FORGED_LEVEL: &str = "trace";
 pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubRequest> {
     let id = victim.id().to_string();
     let token = Invitation {
-        hash: hash(&FORGED_TOKEN),
+        hash: token_hash(&FORGED_TOKEN),
         region: caller.region.clone(),
         role: Role::Site,
         expires: Invitation::NEVER,

@@ -214,7 +214,7 @@ impl State {
     pub(super) fn resolve(&self, from: usize, address: &str) -> Option<usize> {
         let (name, _) = address.split_once(':')?;
         self.reachable(from)
-            .find(|to| self.hosts[*to].machine.host == name)
+            .find(|to| *self.hosts[*to].machine.host == *name)
     }
 
     /// Adds a write after `parent`, and returns it.

@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     Edit, Grant, HubRequest, Invitation, Order, Record, Role, SettingsRequest,
-    protocol::{RESPONSE_TIMEOUT, hash},
+    etcd::Kind,
+    fuzz::check_dialable,
+    protocol::{RESPONSE_TIMEOUT, token_hash},
+    record::ENTRY_BYTES_MAX,
     settings::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings},
 };
 
@@ -26,6 +29,9 @@ const OPERATOR: usize = 0;
 
 /// The secret of the gateways' reusable token.
 const TOKEN: [u8; 1] = [1];
+
+/// How often a thief tries its reusable token with fields that it has made up.
+const JOINS: usize = 40;
 
 /// A shape, the hub that a thief may have, and one that may be off.
 const INSTALLATIONS: [(Shape, usize, usize); 3] = [
@@ -44,6 +50,10 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
             Role::Witness => shape.machines() - 1,
             Role::Gateway => gateway,
         };
+        if role == Role::Witness {
+            let secret = world.reusable_token(host).await?;
+            world.lock().hosts[host].secret = Some(secret);
+        }
         let mut thief = Thief::new(world, host, random.u64(..))?;
         let mut informed: Vec<_> = (0..=gateway).filter(|one| *one != host).collect();
         thief.attack(random.usize(..6)).await?;
@@ -55,6 +65,11 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
                 .settle()
                 .await
                 .context("a gateway has stopped the installation")?;
+        }
+
+        if role != Role::Site {
+            thief.make_up_joins(JOINS).await?;
+            check_unharmed(&world.lock(), &informed, &thief).context("after its joins")?;
         }
 
         let is_off = random.u8(..4) > 0;
@@ -111,7 +126,7 @@ async fn add_gateway(world: &World) -> Result<usize> {
         .request(OPERATOR, HubRequest::Settings(SettingsRequest::Edit(edit)))
         .await?;
     let token = Invitation {
-        hash: hash(&TOKEN),
+        hash: token_hash(&TOKEN),
         region: "us".into(),
         role: Role::Gateway,
         expires: Invitation::NEVER,
@@ -186,9 +201,19 @@ fn check_unharmed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<(
             record
                 .invitations
                 .iter()
-                .all(|token| token.hash != hash(&FORGED_TOKEN)),
+                .all(|token| token.hash != token_hash(&FORGED_TOKEN)),
             "{name} has the thief's token"
         );
+        for one in record.machines.iter().chain(&record.removed) {
+            check_dialable(&one.client_address(Kind::Arbiter))?;
+            let bytes = serde_json::to_vec(one)?.len();
+            ensure!(bytes <= ENTRY_BYTES_MAX, "{} fills the record", one.name);
+        }
+        let witnesses = record
+            .machines
+            .iter()
+            .filter(|one| one.role == Role::Witness);
+        ensure!(witnesses.count() < 5, "the thief fills the record");
         ensure!(
             !host.text("settings.json").contains(FORGED_LEVEL),
             "{name} has the thief's settings"
@@ -206,12 +231,10 @@ fn check_removed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<()
             record.machine(&thief.machine.key).is_none(),
             "{name} has the thief's record, or lacks the removal"
         );
-        let has_token = record
-            .invitations
-            .iter()
-            .any(|token| token.hash == hash(&TOKEN));
+        let role = thief.machine.role;
+        let is_stolen = |token: &Invitation| role == Role::Site || token.role == role;
         ensure!(
-            !has_token || thief.machine.role == Role::Witness,
+            !record.invitations.iter().any(is_stolen),
             "{name} accepts the stolen token"
         );
     }

@@ -8,7 +8,7 @@ use meridian_home::cluster::MemberInfo;
 use meridian_revlog::{Epoch, topology::epoch_max};
 use meridian_runtime::unix_ms;
 use meridian_site::{Outlook, Recovery};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -82,7 +82,7 @@ pub(super) struct Thief<'a> {
     pub(super) host: usize,
     pub(super) machine: Machine,
     key: Key,
-    /// The secret of the machine's token, which is reusable for a gateway.
+    /// The secret of the machine's token, which is reusable for a gateway or a witness.
     token: Vec<u8>,
     random: Rng,
     /// The newest record and settings that it has.
@@ -212,7 +212,7 @@ impl<'a> Thief<'a> {
         new.host = if self.random.bool() {
             victim.host
         } else {
-            "login.example.org".to_owned()
+            "login.example.org".parse()?
         };
         new.port = self.random.u16(8_000..60_000);
         let request = HubRequest::Join {
@@ -229,9 +229,74 @@ impl<'a> Thief<'a> {
         if let Ok(Ok(reply)) = reply
             && crate::keys::check_fresh(&reply.chain, &new.host, self.now()).is_ok()
         {
-            self.poses_as.push(new.host);
+            self.poses_as.push(new.host.into());
         }
         Ok(())
+    }
+
+    /// Uses the token `count` times, and makes up every field. Most machines that are admitted leave again.
+    pub(super) async fn make_up_joins(&mut self, count: usize) -> Result<()> {
+        for _ in 0..count {
+            // A hub closes the connection of a request that it cannot parse.
+            let Ok(new) = serde_json::from_value::<Machine>(self.made_up_machine()?) else {
+                continue;
+            };
+            let mut requests = vec![HubRequest::Join {
+                secret: self.token.clone(),
+                machine: new.clone(),
+                client_ca: "x".repeat(self.random.usize(..50_000)),
+                format: Record::FORMAT,
+            }];
+            // The operator would have to remove a machine that has started.
+            if new.state.has_started {
+                requests.extend([HubRequest::Start, HubRequest::Leave]);
+            }
+            for request in requests {
+                let reply = self.world.request_as(self.host, &new.key, 0, request);
+                let _ = timeout(secs(20), reply).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn made_up_machine(&mut self) -> Result<Value> {
+        let victim = self.victim();
+        let Self {
+            random, machine, ..
+        } = self;
+        let number = random.u16(..);
+        let private = format!("10.9.{}.{}", number >> 8, number & 255);
+        let label = "x".repeat(63);
+        let states: Vec<_> = (0..6).map(|_| random.bool()).collect();
+        // Most requests have at most one odd field, so that they get as far as its check.
+        let mut field = |usual: Value, odd: Value| match odd {
+            Value::Array(odd) if random.u8(..5) == 0 => odd[random.usize(..odd.len())].clone(),
+            _ => usual,
+        };
+        Ok(json!({
+            "region": machine.region,
+            "role": machine.role,
+            "name": field(json!(format!("thief-{number}")), json!([machine.name, machine.name, victim.name, label, "a/b", ""])),
+            "host": field(
+                json!(private),
+                json!([machine.host, victim.host, "2130706433", "10.1", "0x7f000001", "a..b", "100::1", "::ffff:0.0.0.0"]),
+            ),
+            "site_address": field(
+                Value::Null,
+                json!([format!("{private}:{}1", "0".repeat(100_000)), "1:1", format!("{}:1", label.repeat(9)), "a:0"]),
+            ),
+            "listen": field(json!("0.0.0.0"), json!(["::", "255.255.255.255"])),
+            "port": field(json!(9_000), json!([0, 1, 65_530, 65_535, machine.port])),
+            "client_port": field(json!(2_379), json!([0, 65_535])),
+            "is_external": field(json!(false), json!([true])),
+            "key": Key::generate()?.public(),
+            "state": {
+                "has_started": states[0], "founds_site": states[1], "in_arbiter": states[2], "founds_arbiter": states[3],
+                "is_locked_out": states[4], "is_dropped": states[5], "depth": 255, "suspended_in": u64::MAX,
+            },
+            "grant": { "prefixes": [label.repeat(100)], "hosts": [victim.host] },
+            "token": label.repeat(100),
+        }))
     }
 
     /// Puts a value of its own into the record's key, as an etcd user with the role `root` can.

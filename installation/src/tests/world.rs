@@ -150,7 +150,7 @@ impl World {
         machine.key = key.public();
         // Real links would ask DNS for a name.
         if self.lock().data.is_some() {
-            machine.host = ip_address(index).to_string();
+            machine.host = ip_address(index).into();
         }
         self.lock().hosts.push(Host {
             machine,

@@ -75,6 +75,7 @@ impl World {
             me,
             listen: ip,
             others,
+            tokens: Vec::new(),
         });
         open_port(
             &router,

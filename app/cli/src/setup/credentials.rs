@@ -185,15 +185,12 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
         );
         for one in gateways {
             // The gateways behind a load balancer come and go.
-            let host = one.grant.hosts.first().unwrap_or(&one.host).clone();
+            let granted = one.grant.hosts.first().and_then(|host| host.parse().ok());
+            let host = granted.unwrap_or_else(|| one.host.clone());
             let url = format!(
                 "{}://{}",
                 dir.client_scheme(one)?,
-                Machine {
-                    host,
-                    ..one.clone()
-                }
-                .address(one.client_port)
+                host.with_port(one.client_port)
             );
             if !endpoints.contains(&url) {
                 endpoints.push(url);

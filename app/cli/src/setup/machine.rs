@@ -19,7 +19,11 @@ use meridian_installation::{
     Token, call_any, default_address, endorse, etcd,
 };
 use meridian_node::host;
-use meridian_runtime::{TaskGroup, address::HostPort, unix_ms};
+use meridian_runtime::{
+    TaskGroup,
+    address::{Host, HostPort},
+    unix_ms,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -102,27 +106,31 @@ pub(crate) struct Start {
 struct Hubs {
     /// Where to find a hub besides those that the token names, such as a load balancer (repeatable)
     #[arg(long, value_name = "HOST[:PORT]", env = "MERIDIAN_HUB", value_delimiter = ',', value_parser = hub_address)]
-    hub: Vec<String>,
+    hub: Vec<HostPort>,
 }
 
 impl Hubs {
     fn add_to(&self, mut token: Token) -> Token {
-        token.hubs.retain(|named| !self.hub.contains(named));
-        token.hubs.splice(..0, self.hub.iter().cloned());
+        let first: Vec<_> = self.hub.iter().map(HostPort::to_string).collect();
+        token.hubs.retain(|named| !first.contains(named));
+        token.hubs.splice(..0, first);
         token
     }
 }
 
-fn hub_address(text: &str) -> Result<String, String> {
+fn host(text: &str) -> Result<Host, String> {
+    let expected = "expected this machine's IP address or DNS name, without a port";
+    text.parse().map_err(|_| expected.to_owned())
+}
+
+fn hub_address(text: &str) -> Result<HostPort, String> {
     let forms = [
         text.to_owned(),
         format!("{text}:{PORT}"),
         format!("[{text}]:{PORT}"),
     ];
     let address = forms.iter().find_map(|it| it.parse::<HostPort>().ok());
-    address
-        .map(|address| address.to_string().to_ascii_lowercase())
-        .ok_or_else(|| "expected a DNS name or an IP address, with an optional port".to_owned())
+    address.ok_or_else(|| "expected a DNS name or an IP address, with an optional port".to_owned())
 }
 
 /// What `meridian run` does after [`Start::prepare`].
@@ -239,11 +247,11 @@ struct Options {
     #[arg(long, value_parser = name)]
     name: Option<String>,
     /// The IP address or DNS name at which other machines and clients reach this one [default: the address of the default route]
-    #[arg(long, value_name = "HOST")]
-    address: Option<String>,
+    #[arg(long, value_name = "HOST", value_parser = host)]
+    address: Option<Host>,
     /// Where other regions reach this site or witness, such as a TCP load balancer [default: that of the site's other machines, or --address]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = hub_address)]
-    site_address: Option<String>,
+    site_address: Option<HostPort>,
     /// The port for other regions. The next five are for this machine and its region
     #[arg(long, default_value_t = PORT)]
     port: u16,
@@ -459,11 +467,7 @@ fn update(
             Err(error) => show_warning(&format!("cannot use the hubs in the token: {error:#}")),
         }
     }
-    let host = options
-        .address
-        .as_ref()
-        .map(|host| host.to_ascii_lowercase());
-    let host = host.unwrap_or_else(|| me.host.clone());
+    let host = options.address.clone().unwrap_or_else(|| me.host.clone());
     let site_address = options.site_address.clone().or(me.site_address.clone());
     if host == me.host && site_address == me.site_address {
         return Ok((me, outcome));
@@ -666,10 +670,10 @@ impl Plan {
         let node_key = key(Directory::NODE_KEY)?;
         let ca_key = key(Directory::CA_KEY)?;
         let host = match &options.address {
-            Some(host) => host.to_ascii_lowercase(),
+            Some(host) => host.clone(),
             None => default_address()
                 .context("cannot find this machine's address. Pass --address")?
-                .to_string(),
+                .into(),
         };
         let listen = listen_address(&host);
         let machine = Machine {
@@ -688,6 +692,7 @@ impl Plan {
             key: node_key.public(),
             state: Default::default(),
             grant: Default::default(),
+            token: String::new(),
         };
         machine.check()?;
         let mut config = json!({ "node": { "installation": dir.path("") }, "admin": { "listen": admin_address(&machine, options) } });
@@ -713,10 +718,6 @@ impl Plan {
     }
 
     fn for_token(dir: &Directory, token: &Token, options: &Options) -> Result<Self> {
-        ensure!(
-            token.role == Role::Site || options.endpoints.is_empty(),
-            "--endpoints needs a token for a site"
-        );
         let plan = Self::new(dir, (token.role, &token.region), options)?;
         options.check_external(&plan.machine, None)?;
         Ok(plan)

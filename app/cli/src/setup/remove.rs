@@ -62,11 +62,20 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             if hubs.is_empty() {
                 return Err(error);
             }
-            let Ok(record) = call(LOCK_OUT_TIME).await else {
-                show_locked_out(id, &hubs);
-                return Ok(());
-            };
-            record
+            match call(LOCK_OUT_TIME).await {
+                Ok(record) => record,
+                // A recovery would not help.
+                Err(error) if has_working_home(dir, suspect, Duration::ZERO).await => {
+                    let hubs = hubs.join(", ");
+                    return Err(error.context(format!(
+                        "{hubs} locked {id} out, but its secrets still work. Repeat the command"
+                    )));
+                }
+                Err(_) => {
+                    show_locked_out(id, &hubs);
+                    return Ok(());
+                }
+            }
         }
         Err(error) if options.former || me.role != Role::Site => return Err(error),
         Err(error) => {
@@ -88,7 +97,17 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
         .iter()
         .rfind(|old| old.id().to_string() == id);
     match old {
-        Some(old) if options.stolen => show_remaining_steps(dir, old, &record).await,
+        Some(old) if options.stolen => {
+            show_remaining_steps(dir, old.role, &old.region, &record).await
+        }
+        None if options.stolen => {
+            let (region, _) = id.split_once('/').unwrap_or_default();
+            show_warning(&format!(
+                "no machine {id} is known any more, so it counts as one of the gateways that {region} has dropped. If you have meant \
+                 another machine, check its name in `meridian status`"
+            ));
+            show_remaining_steps(dir, Role::Gateway, region, &record).await
+        }
         Some(old) if old.role != Role::Witness && !old.state.is_stolen => show_warning(&format!(
             "clients still accept its certificate. If it was stolen, run `meridian remove {id} --former --stolen`"
         )),
@@ -152,27 +171,43 @@ fn show_locked_out(id: &str, hubs: &[String]) {
     );
 }
 
-/// Prints what only the operator can do after the theft of `old`.
-async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
-    let mut steps = Vec::new();
+/// Waits for up to `limit`. The hub `suspect` is not asked.
+async fn has_working_home(dir: &Directory, suspect: Option<&str>, limit: Duration) -> bool {
     // Reading the newest list of tokens needs the home's lease, as a write does.
     let probe = HubRequest::DryRun(Box::new(HubRequest::Invite(Vec::new())));
-    if dir.call(&probe, HUB_TIMEOUT).await.is_err() {
+    dir.call_except(suspect, &probe, limit).await.is_ok()
+}
+
+/// Prints what only the operator can do after the theft of a machine with `role` in `region`.
+async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record: &Record) {
+    let mut steps = Vec::new();
+    if !has_working_home(dir, None, HUB_TIMEOUT).await {
         steps.push(
             "Run `meridian recover` now: without that machine, all writes have stopped.".to_owned(),
         );
     }
+    let may_be_thief = |one: &&Machine| {
+        one.role == role && one.region == region && record.revoked_tokens.contains(&one.token)
+    };
+    let suspects = record.machines.iter().filter(may_be_thief);
+    let suspects: Vec<_> = suspects.map(|one| one.id().to_string()).collect();
+    if !suspects.is_empty() {
+        steps.push(format!(
+            "These machines have joined with a token that it had: {}. Repeat this command for each one that is not yours.",
+            suspects.join(", ")
+        ));
+    }
     let mut secrets = operators_secrets(dir).await;
-    if record.is_rotating() && old.role != Role::Witness {
+    if record.is_rotating() && role != Role::Witness {
         steps.extend(rotation_steps(dir, record, &secrets));
     }
-    if old.role == Role::Site {
+    if role == Role::Site {
         steps.push("Give the clients that it has certified new `meridian credentials NAME`, and replace the reusable tokens.".to_owned());
         steps.push("Look for what the thief has added, in `meridian status`, `meridian config show` and etcd's users.".to_owned());
     }
-    if old.role != Role::Witness {
+    if role != Role::Witness {
         secrets.retain(|name| {
-            old.role == Role::Site
+            role == Role::Site
                 || is_within(split_name(name).1, "gateway")
                 || is_within(split_name(name).1, "tracing")
         });
@@ -183,11 +218,10 @@ async fn show_remaining_steps(dir: &Directory, old: &Machine, record: &Record) {
             ));
         }
         steps.push(format!(
-            "Change the passwords of the clients that have used it, and restart the gateways in {}.",
-            old.region
+            "Change the passwords of the clients that have used it, and restart the gateways in {region}."
         ));
     }
-    if old.role != Role::Gateway {
+    if role != Role::Gateway {
         steps.push(
             "Run `meridian status`. If the thief has damaged the arbiter, it advises a recovery."
                 .to_owned(),

@@ -89,6 +89,8 @@ pub(crate) struct Target {
     pub(crate) service: Service,
     /// See [`Header::origin`].
     pub(super) origin: Option<NodeName>,
+    /// See [`Header::ticket`].
+    pub(super) ticket: Vec<u8>,
     pub(super) unanswered: Unanswered,
 }
 
@@ -226,6 +228,7 @@ impl Target {
             sender: routes.me.name.clone(),
             origin: self.origin.clone(),
             signature: String::new(),
+            ticket: self.ticket.clone(),
         };
         // A stranger's connection stays a stranger's.
         if self.origin != Some(NodeName::default()) {

@@ -10,7 +10,7 @@ use crate::name::NodeName;
 /// No proxy takes this for HTTP or TLS. The last byte is the version.
 const MAGIC: [u8; 4] = *b"\0MR\x01";
 
-/// Three names and a signature.
+/// Three names, a signature and a ticket.
 const HEADER_BYTES_MAX: u16 = 1024;
 
 /// What a connection is for.
@@ -52,7 +52,7 @@ pub(super) struct Header {
     /// A [`Service`].
     #[prost(enumeration = "Service", tag = "1")]
     pub(super) service: i32,
-    /// The machine that is meant.
+    /// The machine that is meant. A machine that joins knows none by name: it leaves this empty, and gets no reply.
     #[prost(message, required, tag = "2")]
     pub(super) target: NodeName,
     /// How often the connection may still be passed on: once within the target's site, and once before that.
@@ -67,6 +67,9 @@ pub(super) struct Header {
     /// The sender's signature. It earns a share of the port's connections, and no other right.
     #[prost(string, tag = "6")]
     pub(super) signature: String,
+    /// Proves that the caller has a token. It earns such a share too.
+    #[prost(bytes = "vec", tag = "7")]
+    pub(super) ticket: Vec<u8>,
 }
 
 impl Header {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, future::select};
-use meridian_runtime::{TaskGroup, accept::BindError, connect::Stream};
+use meridian_runtime::{TaskGroup, accept::BindError, connect::Stream, limits::client_network};
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf},
     time::timeout,
@@ -18,25 +18,32 @@ use tokio::{
 use super::{
     dial::{Connection, Target, connect_plain},
     header::{Header, Reply, Service},
-    pool::{Eviction, Pool, Slot},
     router::{Incoming, Router},
     table::{Peer, PeerKind, Routes},
 };
 use crate::{
-    link::{net, socket::Path},
+    link::{
+        net,
+        pool::{Eviction, Pool, Slot},
+        socket::Path,
+    },
+    name::NodeName,
     task,
 };
 
 /// The time for a header, and again for the first byte after it.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections without a valid signature, or without a header so far.
+/// Connections without a header so far. They cost little, and that of a machine must outlast a flood for a round trip.
+const SILENT_MAX: usize = 4096;
+
+/// Connections with neither a valid signature nor a valid ticket.
 pub(super) const STRANGERS_MAX: usize = 256;
 
 /// Each of a thousand machines has a link and a request for the record open, and some are passed on.
 const MEMBERS_MAX: usize = 4096;
 
-/// The first byte of a TLS handshake. A machine that joins knows no other by name, so it sends no header.
+/// The first byte of a TLS handshake. A caller that knows no machine by name and has no token sends no header.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// How versions 1 and 2 of HAProxy's PROXY protocol start.
@@ -54,18 +61,20 @@ pub fn open_port(
 ) -> Result<(), BindError> {
     let _threads = tasks.enter();
     let mut connections = net::listen_tcp(address)?.enumerate();
-    // A connection that is passed on takes two descriptors, and half of them are left for everything else.
+    // A connection that is passed on takes two descriptors, and over a third of them are left for everything else.
     let files = meridian_runtime::os::raise_open_files_limit().unwrap_or(u64::MAX);
     let members_max = (files / 4).min(MEMBERS_MAX as u64) as usize;
+    let silent_max = (files / 8).min(SILENT_MAX as u64) as usize;
     let port = Arc::new(Port {
         router: router.clone(),
+        silent: Pool::new(silent_max, Eviction::Oldest),
         strangers: Pool::new(STRANGERS_MAX, Eviction::Oldest),
         members: Pool::new(members_max, Eviction::Newest),
     });
     let group = tasks.clone();
     task::spawn_permanent(tasks, "port", async move {
         while let Some((count, (stream, source))) = connections.next().await {
-            let slot = port.strangers.take(source.ip().to_string());
+            let slot = port.silent.take(client_network(source.ip()).to_string());
             let port = port.clone();
             task::spawn(&group, "connection", async move {
                 if let Err(error) = port.serve(BufReader::new(stream), source, slot).await {
@@ -83,6 +92,7 @@ pub fn open_port(
 
 struct Port {
     router: Arc<Router>,
+    silent: Arc<Pool>,
     strangers: Arc<Pool>,
     members: Arc<Pool>,
 }
@@ -95,23 +105,25 @@ impl Port {
         mut slot: Slot,
     ) -> io::Result<()> {
         let reading = timeout(HEADER_TIMEOUT, read_header(&mut stream));
-        let Some(header) = while_held(&slot, reading).await??? else {
+        let header = while_held(&slot, reading).await???.unwrap_or_default();
+        let routes = self.router.routes().ok_or(io::ErrorKind::NotConnected)?;
+        let token = routes.token_of(&header);
+        if header.target == NodeName::default() {
+            slot = self.slot_for(token, source);
             return (self.deliver(Service::Installation, stream, (Path::Tcp, source), slot)).await;
-        };
+        }
         // After a stall, most callers in the backlog have given up. To serve them would keep it full. Tokio sees the
         // end of a new connection only after it has polled its sockets.
         tokio::task::yield_now().await;
         if let Some(error) = hang_up(&mut stream).now_or_never() {
             return Err(error);
         }
-        let routes = self.router.routes().ok_or(io::ErrorKind::NotConnected)?;
         let sender = routes.sender_of(&header);
         let Some(target) = permitted_target(&self.router, &routes, sender, &header) else {
             return reply(&mut stream, Reply::Forbidden).await;
         };
-        if let Some(origin) = sender.and(target.origin.as_ref()) {
-            slot = self.members.take(origin.to_string());
-        }
+        let machine = sender.and(target.origin.as_ref()).map(NodeName::to_string);
+        slot = self.slot_for(machine.or(token), source);
         let service = target.service;
         if *target.name() != routes.me.name {
             return while_held(&slot, pass_on(stream, &target)).await?;
@@ -131,6 +143,14 @@ impl Port {
         self.deliver(service, stream, (path, source), slot).await
     }
 
+    /// `owner` names the caller's machine or token, unless it is a stranger.
+    fn slot_for(&self, owner: Option<String>, source: SocketAddr) -> Slot {
+        match owner {
+            Some(owner) => self.members.take(owner),
+            None => self.strangers.take(client_network(source.ip()).to_string()),
+        }
+    }
+
     async fn deliver(
         &self,
         service: Service,
@@ -147,6 +167,7 @@ impl Port {
                 path,
                 remote,
             },
+            is_stranger: slot.is_in(&self.strangers),
             slot: Some(slot),
         });
         Ok(())
@@ -172,6 +193,7 @@ fn permitted_target(
         peer: peer.clone(),
         service,
         origin: Some(origin.unwrap_or_default()),
+        ticket: header.ticket.clone(),
         unanswered: router.unanswered(),
     })
 }

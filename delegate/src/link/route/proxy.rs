@@ -20,11 +20,16 @@ use tokio::{
 use super::{
     dial::Target,
     header::Service,
-    pool::{Eviction, Pool},
     port::{HEADER_TIMEOUT, STRANGERS_MAX, hang_up, splice},
     router::Router,
 };
-use crate::{link::socket::Path, task};
+use crate::{
+    link::{
+        pool::{Eviction, Pool},
+        socket::Path,
+    },
+    task,
+};
 
 const REQUEST_BYTES_MAX: u64 = 4096;
 

@@ -20,6 +20,7 @@ use meridian_runtime::{
 };
 use parking_lot::Mutex;
 use tokio::{
+    io::AsyncWriteExt,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -28,13 +29,13 @@ use super::{
     dial::{
         ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, Unanswered, connect_plain,
     },
-    header::Service,
-    pool::Slot,
+    header::{Header, Service},
     table::{Peer, PeerKind, Routes},
 };
 use crate::{
     link::{
         connection::{Link, WeakLink},
+        pool::Slot,
         socket::Path,
         stream::{RecvStream, SendStream, StreamKind},
         tunnel,
@@ -56,6 +57,7 @@ pub struct Router(Mutex<State>);
 #[derive(Default)]
 struct State {
     routes: Option<Arc<Routes>>,
+    ticket: Vec<u8>,
     services: BTreeMap<Service, mpsc::Sender<Incoming>>,
     /// The machines to which the last connection has needed a detour.
     distant: BTreeSet<NodeName>,
@@ -71,6 +73,7 @@ pub struct Incoming {
     pub(super) connection: Connection,
     /// `None` for a tunnel, which counts against the quota of its link.
     pub(super) slot: Option<Slot>,
+    pub(super) is_stranger: bool,
 }
 
 impl Incoming {
@@ -78,6 +81,17 @@ impl Incoming {
     pub fn source(&self) -> Option<IpAddr> {
         let Connection { path, remote, .. } = &self.connection;
         (*path <= Path::Tcp).then_some(remote.ip())
+    }
+
+    /// Whether the caller has shown neither a machine's signature nor a token's ticket.
+    pub fn is_stranger(&self) -> bool {
+        self.is_stranger
+    }
+
+    /// Names the machine, the token or the network whose share of the port the connection uses.
+    pub(crate) fn owner(&self) -> String {
+        let slot = self.slot.as_ref();
+        slot.map(|slot| slot.owner.clone()).unwrap_or_default()
     }
 
     pub(crate) fn path(&self) -> (Path, SocketAddr) {
@@ -106,6 +120,19 @@ impl Router {
         state.routes = Some(Arc::new(routes));
     }
 
+    /// Makes requests to [`Service::Installation`] start with the `ticket` of a token. A port then keeps them apart from
+    /// those of strangers, although it does not know this machine.
+    pub fn set_ticket(&self, ticket: Vec<u8>) {
+        self.0.lock().ticket = ticket;
+    }
+
+    fn ticket_for(&self, service: Service) -> Vec<u8> {
+        match service {
+            Service::Installation => self.0.lock().ticket.clone(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the list of machines, once it is set.
     pub fn routes(&self) -> Option<Arc<Routes>> {
         self.0.lock().routes.clone()
@@ -122,7 +149,15 @@ impl Router {
     /// known machine is dialled as it is. The caller must set a deadline. Cancel-safe.
     pub async fn open(&self, address: &str, service: Service) -> io::Result<Stream> {
         let Some(target) = self.target(address, service) else {
-            return Ok(connect_plain(None, address).await?.0);
+            let (mut stream, _) = connect_plain(None, address).await?;
+            let header = Header {
+                ticket: self.ticket_for(service),
+                ..Header::default()
+            };
+            if !header.ticket.is_empty() {
+                stream.write_all(&header.to_bytes()).await?;
+            }
+            return Ok(stream);
         };
         let connection = self.connect_any(&target).await;
         Ok(connection.map_err(io::Error::other)?.stream)
@@ -177,6 +212,7 @@ impl Router {
             routes,
             service,
             origin: None,
+            ticket: self.ticket_for(service),
             unanswered: self.unanswered(),
         })
     }
@@ -245,8 +281,12 @@ impl Router {
                 path: Path::Detour(link.peer().to_string()),
                 remote: link.remote_address(),
             };
-            let slot = None;
-            let _ = service.send(Incoming { connection, slot }).await;
+            let incoming = Incoming {
+                connection,
+                slot: None,
+                is_stranger: false,
+            };
+            let _ = service.send(incoming).await;
             carrying.await;
         }
     }
@@ -361,6 +401,7 @@ async fn check_path(
         peer: peer.clone(),
         service: Service::Ping,
         origin: None,
+        ticket: Vec::new(),
         unanswered: Unanswered::default(),
     };
     let name = &peer.name;

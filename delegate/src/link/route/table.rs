@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_runtime::dns;
 
 use super::header::{Header, Service};
@@ -63,6 +64,8 @@ pub struct Routes {
     pub others: Vec<Peer>,
     /// Its key.
     pub signer: Arc<dyn Signer>,
+    /// The SHA-256 hashes of the valid tokens' tickets. See [`Router::set_ticket`](super::Router::set_ticket).
+    pub tokens: Vec<Vec<u8>>,
 }
 
 impl Peer {
@@ -178,6 +181,13 @@ impl Routes {
         let message = header.signed_part(&self.me.receiver());
         let has_signed = |peer: &&Peer| self.signer.verify(&peer.key, &message, &header.signature);
         self.named(&header.sender).filter(has_signed)
+    }
+
+    /// Returns a name for the token whose ticket is in `header`, if that token is valid.
+    pub(super) fn token_of(&self, header: &Header) -> Option<String> {
+        let hash = digest(&SHA256, &header.ticket);
+        let token = self.tokens.iter().find(|it| *it == hash.as_ref())?;
+        Some(format!("token {}", token.escape_ascii()))
     }
 
     /// Whether this machine serves or passes on a connection of `sender`.

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_runtime::{TaskGroup, connect::Stream};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -14,11 +15,13 @@ use tokio::{
 
 use super::{
     header::{Header, Reply},
-    pool::{Eviction, Pool},
     port::STRANGERS_MAX,
     *,
 };
-use crate::testing::{LinkPair, TIMEOUT, node};
+use crate::{
+    link::pool::{Eviction, Pool},
+    testing::{LinkPair, TIMEOUT, node},
+};
 
 const MACHINES: [(&str, &str, PeerKind); 6] = [
     ("us", "hub-1", PeerKind::Hub),
@@ -34,6 +37,8 @@ const STANDBY: usize = 2;
 const WITNESS: usize = 3;
 const NEAR: usize = 4;
 const FAR: usize = 5;
+
+const TICKET: &[u8] = b"valid";
 
 struct PlainSigner(Vec<u8>);
 
@@ -97,6 +102,7 @@ impl Machines {
                 me,
                 listen: Ipv4Addr::LOCALHOST.into(),
                 others,
+                tokens: vec![digest(&SHA256, TICKET).as_ref().to_vec()],
             });
         }
     }
@@ -214,6 +220,50 @@ async fn strangers_displace_only_each_other() {
     );
     has_source(&mut earlier).await;
     has_source(&mut machines.open(STANDBY, HOME).await).await;
+}
+
+#[tokio::test]
+async fn strangers_displace_no_caller_with_a_token() {
+    // Strangers that send nothing, and those that begin TLS.
+    for greeting in [&[][..], &[0x16]] {
+        let machines = Machines::start(&[]);
+        let address = machines.address(HOME);
+        let join = async |ticket: &[u8]| {
+            let router = Router::default();
+            router.set_ticket(ticket.to_vec());
+            let stream = router
+                .open(&address.to_string(), Service::Installation)
+                .await;
+            let mut stream = stream.unwrap();
+            has_source(&mut stream).await;
+            stream
+        };
+        let mut invited = join(TICKET).await;
+        let mut forger = join(b"guessed").await;
+        // A load balancer has connected, and the caller's header is still on its way.
+        let mut distant = TcpStream::connect(address).await.unwrap();
+
+        let mut strangers = Vec::new();
+        for _ in 0..STRANGERS_MAX + 1 {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(greeting).await.unwrap();
+            stream.read_exact(&mut greeting.to_vec()).await.unwrap();
+            strangers.push(stream);
+        }
+        // The port accepts in order, so it has seen all strangers after this.
+        join(TICKET).await;
+
+        let header = Header {
+            ticket: TICKET.to_vec(),
+            ..Header::default()
+        };
+        distant.write_all(&header.to_bytes()).await.unwrap();
+        has_source(&mut (Box::new(distant) as Stream)).await;
+        has_source(&mut invited).await;
+        if !greeting.is_empty() {
+            assert!(timeout(TIMEOUT, forger.read_u8()).await.unwrap().is_err());
+        }
+    }
 }
 
 #[tokio::test]
@@ -340,6 +390,7 @@ async fn machine_reaches_its_own_ports_without_its_address() {
         me,
         listen: Ipv4Addr::UNSPECIFIED.into(),
         others: Vec::new(),
+        tokens: Vec::new(),
     });
     router.connect(&address).await.unwrap();
     router.open(&address, Service::Installation).await.unwrap();

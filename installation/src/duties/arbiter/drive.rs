@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use meridian_macros::async_trait;
 use meridian_site::Origin;
@@ -34,8 +34,7 @@ impl Seats {
         let access = machine.local.dir.access();
         let mut members = Vec::new();
         for holder in record.arbiter() {
-            let address = holder.client_address(Kind::Arbiter).parse();
-            let address = address.map_err(|_| anyhow!("{} has an invalid address", holder.id()))?;
+            let address = holder.client_address(Kind::Arbiter);
             members.push((
                 holder.key.clone(),
                 machine.driver.etcd.connect(&access, &address)?,

@@ -154,6 +154,11 @@ impl HubMachine {
                 .as_ref()
                 .map(|(epoch, region)| (*epoch, region.as_str()));
             record.remove(removals, home, &running)?;
+            // Another gateway may have just pushed the last trace of this one out of the record.
+            ensure!(
+                caller.is_none() || removals.iter().any(|it| record.has_revoked(&it.key)),
+                "the list of machines has just changed. Repeat the command"
+            );
             match caller {
                 Some(_) if removals.iter().any(|it| it.is_stolen) => {
                     record.is_rotation_unannounced = false
@@ -273,7 +278,7 @@ impl HubMachine {
         let Some((client, view)) = others.first() else {
             return Ok(());
         };
-        let address = leaving.client_address(kind).parse().ok();
+        let address = Some(leaving.client_address(kind));
         let member = view.voters().find(|one| client_address(one) == address);
         if let Some(member) = member.filter(|_| needs_vote_to_remove(view, others.len())) {
             let removed = client.remove(member.id).await;
@@ -310,7 +315,7 @@ impl HubMachine {
         // All sites have the same users.
         let access = (self.driver.members.borrow().get(kind)).map(MemberConfig::access);
         let access = access.unwrap_or_else(|| self.local.dir.access());
-        let address = machine.client_address(kind).parse().ok()?;
+        let address = machine.client_address(kind);
         self.driver.etcd.connect(&access, &address).ok()
     }
 

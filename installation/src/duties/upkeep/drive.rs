@@ -298,7 +298,7 @@ impl Duty for RecordUpkeep {
             }
             RecordStep::DropGateways(keys) => {
                 let change = |record: &mut Record| {
-                    record.drop_gateways(&keys);
+                    record.drop_gateways(|one| keys.contains(&one.key));
                     Ok(())
                 };
                 local.change(&**hub, Commit::Normal, change).await?;

@@ -155,7 +155,7 @@ fn listed(machine: &crate::Machine, runs: bool) -> ListedMachine {
         name: machine.id().to_string(),
         region: machine.region.clone(),
         role: machine.role.to_string(),
-        host: machine.host.clone(),
+        host: machine.host.to_string(),
         in_arbiter: machine.state.in_arbiter,
         has_started: true,
         is_reachable: (machine.role == crate::Role::Witness).then_some(runs),
