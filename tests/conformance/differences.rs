@@ -49,12 +49,6 @@ const KNOWN: &[Difference] = &[
         reason: "a transaction also checks the lease first since 3.7",
     },
     Difference {
-        targets: &["region-", "dev-"],
-        cases: &["lease::longest_ttl_is_nine_billion_seconds"],
-        error: "ttl: got 1500000000",
-        reason: "sites limit a TTL to 47 years (decision 0019)",
-    },
-    Difference {
         targets: &["dev-"],
         cases: &["wire::value_near_the_limit_is_stored"],
         error: "request is too large",
