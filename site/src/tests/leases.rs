@@ -164,6 +164,24 @@ fn adopted_cluster_has_the_original_ttls_until_the_home_first_moves() {
 }
 
 #[test]
+fn very_long_ttl_is_not_mistaken_for_an_extended_one() {
+    for is_managed in [false, true] {
+        scenario(SMALL, async move |world| {
+            *world.configure.lock() = Some(Box::new(move |config| config.is_managed = is_managed));
+            drop(world.hub(US).crash());
+            world.settle().await?;
+            let client = world.client(world.gateway(SA));
+            let ttl = extension::extend(10);
+            client.put_with_lease("kept", ttl).await.unwrap();
+            sleep(TTL * 3).await;
+            let (_, key) = client.engine().cluster().get(b"kept").await.unwrap();
+            assert!(key.is_some(), "is_managed: {is_managed}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
 fn new_home_applies_an_override_and_then_removes_it() {
     scenario(SMALL, async |world| {
         let client = world.client(world.gateway(SA));

@@ -16,6 +16,12 @@ pub fn extend(ttl: i64) -> i64 {
     }
 }
 
+/// Returns the TTL to grant where leases are not extended. One that would be mistaken for an extended TTL, and end
+/// 47 years early, is limited to 47 years.
+pub fn unextended(ttl: i64) -> i64 {
+    original(ttl).map_or(ttl, |_| EXTENSION_S)
+}
+
 /// The inverse of [`extend`]. Returns `None` if `granted` is not an extended TTL.
 pub fn original(granted: i64) -> Option<i64> {
     Some(granted.saturating_sub(EXTENSION_S)).filter(|ttl| (1..=EXTENDED_MAX_S).contains(ttl))

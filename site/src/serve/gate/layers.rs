@@ -221,10 +221,8 @@ pub(super) struct LeaseTtls;
 impl Layer for LeaseTtls {
     fn before(&self, exchange: &mut Exchange<'_>, sent: &mut Call) -> Result<(), CallError> {
         let Exchange { gate, permit, .. } = &*exchange;
-        if is_on_trial(gate.is_managed, permit.cluster.epoch) {
-            return Ok(());
-        }
-        gate.leases.extend_grant(sent)
+        let is_on_trial = is_on_trial(gate.is_managed, permit.cluster.epoch);
+        gate.leases.rewrite_grant(sent, is_on_trial)
     }
 
     fn after<'a>(&self, exchange: &'a mut Exchange<'_>, response: &'a mut Response) -> Wait<'a> {

@@ -258,8 +258,12 @@ impl Leases {
         trackers.retain(|tracker| tracker.upgrade().map(note).is_some());
     }
 
-    /// Extends the TTL in a grant.
-    pub(super) fn extend_grant(&self, call: &mut Call) -> Result<(), CallError> {
+    /// Puts the TTL that etcd must hold into a grant.
+    pub(super) fn rewrite_grant(
+        &self,
+        call: &mut Call,
+        is_on_trial: bool,
+    ) -> Result<(), CallError> {
         // etcd rejects a request that is malformed or above its limit.
         if call.method == Method::LeaseGrant
             && let Ok(LeaseGrantRequest { id, ttl }) = Message::decode(&call.message[..])
@@ -269,7 +273,11 @@ impl Leases {
             if self.table.lock().is_revoking(LeaseId::new(id)) {
                 return Err(EtcdError::LEASE_EXISTS.into());
             }
-            let ttl = extension::extend(ttl.max(TTL_MIN_S));
+            let ttl = if is_on_trial {
+                extension::unextended(ttl)
+            } else {
+                extension::extend(ttl.max(TTL_MIN_S))
+            };
             call.message = LeaseGrantRequest { ttl, id }.encode_to_vec().into();
         }
         Ok(())
