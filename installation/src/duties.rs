@@ -221,6 +221,7 @@ impl Driver {
         };
         // The arbiter depends on the port, so neither clients nor a disk may delay it.
         let port_tasks = thread("port")?;
+        port_tasks.watch_threads("connections from other machines");
         let router = local.dir.router()?;
         route::open_port(router, listen, &port_tasks)
             .context("cannot open the TCP port for other machines")?;
@@ -340,6 +341,11 @@ impl Driver {
     /// Waits until a member's task has failed.
     pub async fn failed(&self) -> Failure {
         self.member_tasks.failed().await
+    }
+
+    /// Returns the driver's threads that are blocked. The thread of the members does not count: it may wait for their disk.
+    pub fn stall(&self) -> Option<meridian_runtime::Stall> {
+        self.member_tasks.stall()
     }
 
     /// Stops the members. Those of a removed machine leave their clusters first.

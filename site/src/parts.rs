@@ -40,11 +40,14 @@ pub struct Threads {
 impl Threads {
     /// Starts threads for replication and for the authority. Clients keep those of `tasks`.
     pub fn start(tasks: &TaskGroup) -> std::io::Result<Self> {
-        Ok(Self {
+        let threads = Self {
             clients: tasks.clone(),
             replication: tasks.child_with_threads("replication", 2)?,
             authority: tasks.child_with_threads("authority", 1)?,
-        })
+        };
+        threads.replication.watch_threads("replication");
+        threads.authority.watch_threads("elections and failover");
+        Ok(threads)
     }
 
     /// Runs everything on the threads of `tasks`, for example on virtual time.

@@ -11,6 +11,7 @@ mod history;
 mod levels;
 mod limits;
 mod member;
+mod observers;
 mod ports;
 mod quotas;
 mod region;

@@ -80,7 +80,8 @@ impl GatewayPlan {
         }
     }
 
-    fn config(&self, client: SocketAddr, admin: SocketAddr) -> String {
+    /// Returns the configuration file of a gateway with these ports.
+    pub fn config(&self, client: SocketAddr, admin: SocketAddr) -> String {
         format!(
             "[node]\nname = \"{}\"\nregion = \"{}\"\n\n[home]\nendpoints = {:?}\n{}\n\n\
              [gateway.etcd]\nlisten = \"{client}\"\n{}\n\n\

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use futures_util::future::LocalBoxFuture;
 use meridian_admin::{client::NodeDir, printable::printable_lines};
 use meridian_node::NodeSpec;
-use meridian_runtime::{TaskGroup, os};
+use meridian_runtime::{TaskGroup, log_queue, os};
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -88,18 +88,27 @@ pub(crate) fn show(text: &str) {
 pub(crate) fn show_note(text: &str) {
     let text = &printable_lines(text);
     if is_json() {
-        drop(writeln!(std::io::stderr(), "{text}"))
+        write_to_stderr(text)
     } else {
         show_formatted(text)
     }
 }
 
 pub(crate) fn show_warning(text: &str) {
-    let _ = writeln!(std::io::stderr(), "warning: {}", printable_lines(text));
+    write_to_stderr(&format!("warning: {}", printable_lines(text)));
 }
 
 pub(crate) fn show_error(text: &str) {
-    let _ = writeln!(std::io::stderr(), "error: {}", printable_lines(text));
+    write_to_stderr(&format!("error: {}", printable_lines(text)));
+}
+
+/// In a node, the text follows the queued lines of the log, and a blocked stderr cannot keep the process from ending.
+fn write_to_stderr(text: &str) {
+    let line = format!("{text}\n");
+    let _ = match log_queue::started() {
+        Some(mut queue) => queue.write_all(line.as_bytes()),
+        None => std::io::stderr().write_all(line.as_bytes()),
+    };
 }
 
 /// Lines of a name and a value, with the values aligned.

@@ -1,4 +1,6 @@
 //! Sets up logging. `MERIDIAN_LOG` overrides the configured level, and panics are logged as errors.
+//!
+//! The lines pass through [`log_queue`], so that a reader of stderr that hangs cannot stop the node.
 
 use std::{
     env,
@@ -7,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_conf::LogFormat;
+use meridian_runtime::log_queue;
 use tracing_subscriber::{
     EnvFilter, Layer, Registry,
     filter::{LevelFilter, filter_fn},
@@ -17,7 +20,8 @@ use tracing_subscriber::{
 };
 
 pub(crate) fn install(format: LogFormat, level: &str) -> Result<()> {
-    install_to(format, level, io::stderr)
+    let queue = log_queue::start().context("cannot start the thread that writes the log")?;
+    install_to(format, level, move || queue.clone())
 }
 
 pub(crate) fn install_to<W>(format: LogFormat, level: &str, writer: W) -> Result<()>
@@ -52,6 +56,7 @@ where
         let location = panic.location().map(ToString::to_string);
         let message = panic.payload_as_str().unwrap_or("no message");
         tracing::error!(location, "panic: {message}");
+        log_queue::flush();
     }));
     Ok(())
 }

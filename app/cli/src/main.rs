@@ -146,6 +146,7 @@ fn main() -> ExitCode {
         show_error(&format!("{error:#}"));
         Exit::Failure
     });
+    meridian_runtime::log_queue::flush();
     ExitCode::from(exit as u8)
 }
 

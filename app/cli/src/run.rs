@@ -12,7 +12,7 @@ use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord, Open
 use meridian_node::{
     ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
 };
-use meridian_runtime::{TaskGroup, telemetry::Metrics};
+use meridian_runtime::{TaskGroup, log_queue, telemetry::Metrics};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep},
@@ -99,6 +99,8 @@ pub(crate) async fn run_machine(
     size: SiteSize<'_>,
     tasks: &TaskGroup,
 ) -> Result<End> {
+    // The errors of a configuration come before the log is set up, and must not delay the return to other settings.
+    log_queue::start().context("cannot start the thread that writes the log")?;
     reload_on_hangup(file, tasks)?;
     let dir = Directory::new(path)?;
     let _lock = lock(&dir).await?;
@@ -151,6 +153,7 @@ impl End {
         // If an upgrade has replaced the file, only the link leads to this release.
         let program = env::current_exe().ok().filter(|path| path.exists());
         let mut arguments = env::args_os();
+        log_queue::flush();
         let error = Command::new(program.map_or_else(meridian_runtime::os::own_program, Ok)?)
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
@@ -265,7 +268,7 @@ async fn run(
             _ = signals.next() => Exit::Success,
         },
     };
-    systemd::report_stopping();
+    systemd::report_stopping().await;
     tokio::select! {
         is_clean = stopping => Ok(End::Exit(if is_clean { exit } else { Exit::Failure })),
         signal = signals.next() => {
@@ -287,7 +290,7 @@ async fn run_after_end(spec: &NodeSpec, local: Arc<LocalRecord>) -> Result<End> 
         failure = driver.failed() => Err(anyhow!("shutting down after a failure: {failure}")),
         never = systemd::report_readiness(not_ready) => match never {},
     };
-    systemd::report_stopping();
+    systemd::report_stopping().await;
     driver.stop().await;
     result.map(|()| End::Exit(Exit::Success))
 }

@@ -1,4 +1,6 @@
 //! Writes the audit records of the process to a file, and rotates it.
+//!
+//! A file that fails or blocks loses records. It never keeps the node from starting, serving or stopping.
 
 use std::{
     fs::{self, File},
@@ -14,11 +16,16 @@ use meridian_runtime::{TaskGroup, audit, tick, unix_ms};
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use serde_json::json;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
 /// A crash loses the records of this long.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node that is stopping waits for a write.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 const OLD_FILES: u32 = 7;
 
 #[derive(Serialize)]
@@ -67,16 +74,10 @@ pub(crate) fn check_contents(Audit { file, .. }: &Audit) -> Result<()> {
 }
 
 /// Starts the audit log if it is configured. `tasks` must stop after the frontends.
-pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
+pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) {
     let Some(settings) = conf.audit.clone() else {
-        return Ok(());
+        return;
     };
-    open(&settings.file).with_context(|| {
-        format!(
-            "cannot open {} (audit.file). Create its directory and let this user write there",
-            settings.file.display()
-        )
-    })?;
     audit::enable();
     // An alert on the counter's increase needs a sample from before the first loss.
     audit::note_dropped(0);
@@ -86,6 +87,8 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
         // The dropped records that the file does not mention yet, and when the log may warn of them.
         let mut unreported = 0;
         let mut next_warning = Instant::now();
+        // The first batch creates the file even without records, so that a wrong path is reported at once.
+        let mut is_first = true;
         let mut is_last = false;
         while !is_last {
             is_last = stop
@@ -95,14 +98,21 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
             let (entries, dropped) = audit::take();
             unreported += dropped;
             let is_due = unreported > 0 && (is_last || next_warning <= Instant::now());
-            if entries.is_empty() && !is_due {
+            if entries.is_empty() && !is_due && !is_first {
                 continue;
             }
+            is_first = false;
             let count = entries.len() as u64;
             let settings = settings.clone();
             let node = node.clone();
-            let written =
-                spawn_blocking(move || append(&settings, &node, &entries, unreported)).await;
+            let writing = spawn_blocking(move || append(&settings, &node, &entries, unreported));
+            let written = tokio::select! {
+                written = writing => written,
+                () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => {
+                    tracing::warn!("audit.file does not respond; its last records are lost");
+                    return;
+                }
+            };
             let error = written
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
                 .err();
@@ -111,7 +121,7 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
                 let error = error.as_ref().map(tracing::field::display);
                 tracing::warn!(
                     error,
-                    "audit records were dropped; check audit.file and its disk"
+                    "cannot write all audit records; check audit.file and its disk"
                 );
             }
             match error {
@@ -123,7 +133,6 @@ pub(crate) fn start(conf: &Conf, tasks: &TaskGroup) -> Result<()> {
             }
         }
     });
-    Ok(())
 }
 
 /// The file is opened for each batch, so that other programs can rename or delete it.

@@ -17,18 +17,22 @@ use meridian_conf::Conf;
 use meridian_delegate::SPOOL_DIR;
 use meridian_installation::{Directory, etcd::Kind};
 use meridian_runtime::{
+    log_queue,
     tls::{pem, publish_expiry},
     unix_ms,
 };
 use rustix::fs::{Access, access, statvfs};
 
-use crate::NodeSpec;
+use crate::{NodeSpec, audit};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 86_400;
 const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
 const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
+
+/// A reader of the log that is only busy takes less time for a line.
+const LOG_BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 /// Nodes send their findings to each other.
 const CLIENTS_MAX: usize = 20;
@@ -50,7 +54,8 @@ pub(crate) async fn monitor(spec: Arc<NodeSpec>, store: impl Fn(HostReport)) {
     loop {
         let spec = spec.clone();
         let check = move || (inspect(&spec), expiring_clients(&spec));
-        if let Ok((report, clients)) = tokio::task::spawn_blocking(check).await {
+        if let Ok((mut report, clients)) = tokio::task::spawn_blocking(check).await {
+            report.findings.extend(check_log());
             store(report);
             for name in published.keys().chain(clients.keys()) {
                 publish_expiry(
@@ -62,6 +67,17 @@ pub(crate) async fn monitor(spec: Arc<NodeSpec>, store: impl Fn(HostReport)) {
         }
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
+}
+
+/// The log cannot report its own failure, so the status has to.
+fn check_log() -> Option<Finding> {
+    if log_queue::started()?.blocked_for() < LOG_BLOCKED_AFTER {
+        return None;
+    }
+    Some(Check::Health.warning(
+        "the node cannot write its log, and drops lines when its buffer is full",
+        "Check what reads the node's stderr, such as journald or the container runtime.",
+    ))
 }
 
 /// Checks the files and directories that `spec` names. Blocks the thread.
@@ -80,6 +96,12 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
             let fix = "Make sure that the path exists and that the node's user has access.";
             Some(Check::Configuration.error(format!("cannot use {key}: {error}"), fix))
         }));
+    }
+    if let Some(Err(error)) = spec.conf.audit.as_ref().map(audit::check_writable) {
+        report.findings.push(Check::Disk.warning(
+            format!("audit records are dropped: {error:#}"),
+            "Correct the path or its permissions. The node needs no restart.",
+        ));
     }
     report.findings.extend(expiring_clients(spec).into_iter().map(|(name, ms)| {
         let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()));

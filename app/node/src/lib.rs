@@ -248,7 +248,8 @@ impl Node {
     ) -> Result<Self> {
         metrics::describe_metrics();
         traces::start(spec, root)?;
-        audit::start(&spec.conf, root)?;
+        audit::start(&spec.conf, root);
+        root.watch_threads("clients");
         let engine_tasks = root.child("gateway");
         let mirror_tasks = root.child("mirror");
         let client_urls = ports.client_urls();
@@ -320,6 +321,7 @@ impl Node {
             mirror: mirror.map(|plan| plan.start(&mirror_tasks)),
             archiver: archive::start(spec, &upstream, &engine, driver.clone(), &mirror_tasks)?,
             catalog,
+            tasks: root.clone(),
             driver,
             engine,
             limiter,

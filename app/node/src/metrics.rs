@@ -29,6 +29,7 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
             &[
                 node::METRICS,
                 tls::METRICS,
+                meridian_runtime::log_queue::METRICS,
                 meridian_runtime::audit::METRICS,
             ],
         ),

@@ -23,7 +23,7 @@ use meridian_engine::Engine;
 use meridian_frontend::Frontend;
 use meridian_home::cluster::FRONTEND_USER;
 use meridian_installation::{Driver, Health, Record, RolloutProgress};
-use meridian_runtime::{limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
+use meridian_runtime::{Stall, TaskGroup, limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
 use meridian_site::{RecordStatus, SiteStatus, Takeover};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::timeout};
@@ -65,9 +65,15 @@ pub(crate) struct Components {
     /// The fields of the status that are constant, or that background tasks refresh.
     pub(crate) stored: Mutex<NodeStatus>,
     pub(crate) past: Mutex<(Journal, History)>,
+    /// The root of the node's tasks.
+    pub(crate) tasks: TaskGroup,
 }
 
 impl Components {
+    fn stall(&self) -> Option<Stall> {
+        self.tasks.stall().or_else(|| self.driver.as_ref()?.stall())
+    }
+
     /// Returns why the next machine must not be stopped yet.
     pub(crate) fn not_ready(&self) -> Option<String> {
         if self.is_stopping.load(Ordering::Relaxed) {
@@ -144,6 +150,9 @@ impl Components {
     pub(crate) fn not_serving(&self) -> Option<String> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Some("stopping".to_owned());
+        }
+        if let Some(stall) = self.stall() {
+            return Some(stall.to_string());
         }
         if self.upstream.status().is_some_and(|link| link.is_duplicate) {
             return Some("the hub refuses this node, because another running node has the same name. Stop the clone".to_owned());
@@ -307,7 +316,7 @@ impl Components {
         actions: Vec<(&'static str, Action)>,
         keys: KeysAction,
     ) -> Routes {
-        let [ready, serving, available, scraped, own, observer] =
+        let [live, ready, serving, available, scraped, own, observer] =
             std::array::from_fn(|_| self.clone());
         let publisher = Publisher::default();
         let runtime = Handle::current();
@@ -344,6 +353,7 @@ impl Components {
         };
         Routes {
             key_names: key_names().collect(),
+            stall: Box::new(move || live.stall()),
             not_ready: Box::new(move || ready.not_ready()),
             not_serving: Box::new(move || serving.not_serving()),
             not_available: Box::new(move || available.not_available()),

@@ -1,16 +1,22 @@
 //! Reports a node's state to systemd.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, io, time::Duration};
 
 use meridian_runtime::tick;
 use sd_notify::{NotifyState, notify};
-use tokio::time::Instant;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
 
 /// After this time startup counts as complete even if the node is not ready. Otherwise systemd would kill
 /// a node that starts while the home is down, which is when a failover needs it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a node that is stopping waits for systemd to accept its message.
+const STOPPING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Keeps a message below systemd's limit of 4 KiB.
 const STATUS_CHARS_MAX: usize = 500;
@@ -26,7 +32,7 @@ pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infalli
     loop {
         let message = readiness_message(not_ready().as_deref(), start.elapsed());
         if message != sent {
-            match notify(&[NotifyState::Custom(&message)]) {
+            match send(message.clone()).await {
                 Ok(()) => sent = message,
                 Err(_) if has_warned => {}
                 Err(error) => {
@@ -40,9 +46,15 @@ pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infalli
 }
 
 /// Reports that the node is stopping.
-pub fn report_stopping() {
+pub async fn report_stopping() {
     // systemd also detects the exit without this message.
-    let _ = notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+    let message = "STOPPING=1\nSTATUS=stopping".to_owned();
+    let _ = timeout(STOPPING_TIMEOUT, send(message)).await;
+}
+
+/// The socket blocks while systemd does not read it, so the message is sent from another thread.
+async fn send(message: String) -> io::Result<()> {
+    spawn_blocking(move || notify(&[NotifyState::Custom(&message)])).await?
 }
 
 fn readiness_message(not_ready: Option<&str>, uptime: Duration) -> String {

@@ -49,6 +49,7 @@ impl Witness {
         let access = listener::admin_access(spec)?;
         describe_metrics();
         metrics.start_upkeep(tasks);
+        tasks.watch_threads("the witness");
         let state = Arc::new(State {
             name: node_name(&spec.conf),
             driver: driver.clone(),
@@ -60,7 +61,7 @@ impl Witness {
                 ..NodeStatus::default()
             }),
         });
-        let admin = server::serve(port, access, state.routes(metrics))
+        let admin = server::serve(port, access, state.routes(metrics, tasks.clone()))
             .context("cannot start the admin port")?;
         state.stored.lock().admin = admin.address();
         let checked = state.clone();
@@ -133,10 +134,12 @@ impl State {
         })
     }
 
-    fn routes(self: &Arc<Self>, metrics: Metrics) -> Routes {
+    fn routes(self: &Arc<Self>, metrics: Metrics, tasks: TaskGroup) -> Routes {
+        let driver = self.driver.clone();
         let [probed, available, scraped, own, observer] = std::array::from_fn(|_| self.clone());
         Routes {
             key_names: Vec::new(),
+            stall: Box::new(move || tasks.stall().or_else(|| driver.stall())),
             not_ready: Box::new(move || probed.not_ready()),
             not_serving: Box::new(|| Some("a witness serves no clients".to_owned())),
             not_available: Box::new(move || available.not_ready()),

@@ -15,6 +15,7 @@ mod escape;
 mod file;
 pub mod http_client;
 pub mod limits;
+pub mod log_queue;
 pub mod os;
 pub mod reload;
 #[cfg(all(feature = "simulation", debug_assertions))]
@@ -32,6 +33,6 @@ pub use blocking::spawn_blocking;
 pub use clock::{unix_ms, unix_secs, unix_time};
 pub use escape::{escape, escape_lines, unescape};
 pub use file::replace_file;
-pub use tasks::{Failure, FailureKind, StopReport, TaskGroup};
+pub use tasks::{Failure, FailureKind, Stall, StopReport, TaskGroup};
 pub use ticks::{next_tick, tick, ticker};
 pub use watermark::{WaitTimeout, Watermark};

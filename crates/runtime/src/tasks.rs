@@ -1,7 +1,8 @@
 //! Structured concurrency: every task belongs to a [`TaskGroup`] and ends with it.
 //!
 //! Groups form a tree. A panic in any task, or the early end of a permanent task, is a [`Failure`] of the
-//! whole tree. The binary then stops the groups in order.
+//! whole tree. The binary then stops the groups in order. Threads that no longer run their tasks are a [`Stall`],
+//! which the liveness probe reports.
 
 use std::{
     borrow::Cow,
@@ -9,7 +10,7 @@ use std::{
     fmt,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -20,12 +21,18 @@ use tokio::{
     runtime::{Builder, EnterGuard, Handle, Runtime},
     sync::watch,
     task::AbortHandle,
+    time::Instant,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 /// Maximum time to wait for aborted tasks. Only a task that blocks its thread takes longer.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Threads that are only overloaded still run each task much sooner.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// All tasks have this one type, because Tokio's code for a task is compiled again for each type.
 type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -55,6 +62,16 @@ pub enum FailureKind {
     /// A permanent task ended before its group was cancelled.
     #[error("ended unexpectedly")]
     Ended,
+}
+
+/// Threads that have not run a task for a long time, because they are blocked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the threads for {work} have not run for {} s. Restart the node", .duration.as_secs())]
+pub struct Stall {
+    /// What the threads are for.
+    pub work: &'static str,
+    /// The time since they last ran.
+    pub duration: Duration,
 }
 
 /// The result of [`TaskGroup::stop`].
@@ -104,6 +121,13 @@ struct Tree {
     next_id: AtomicU64,
     tasks: Mutex<BTreeMap<u64, Task>>,
     failure: watch::Sender<Option<Failure>>,
+    /// Each belongs to its task, so a group that has stopped is not taken for stalled.
+    heartbeats: Mutex<Vec<Weak<Heartbeat>>>,
+}
+
+struct Heartbeat {
+    work: &'static str,
+    last: Mutex<Instant>,
 }
 
 #[derive(Clone)]
@@ -228,6 +252,33 @@ impl TaskGroup {
     /// Returns the first failure in the tree, if any.
     pub fn failure(&self) -> Option<Failure> {
         self.group.tree.failure.borrow().clone()
+    }
+
+    /// Makes [`TaskGroup::stall`] report when this group's threads stop running tasks. `work` says what they are for.
+    pub fn watch_threads(&self, work: &'static str) {
+        let last = Mutex::new(Instant::now());
+        let heartbeat = Arc::new(Heartbeat { work, last });
+        let heartbeats = &self.group.tree.heartbeats;
+        heartbeats.lock().push(Arc::downgrade(&heartbeat));
+        self.spawn_until_stopped("heartbeat", async move {
+            loop {
+                *heartbeat.last.lock() = Instant::now();
+                crate::tick(HEARTBEAT_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Returns the first watched threads in the tree that have not run a task for ten seconds.
+    pub fn stall(&self) -> Option<Stall> {
+        let heartbeats = self.group.tree.heartbeats.lock();
+        heartbeats
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|heartbeat| Stall {
+                work: heartbeat.work,
+                duration: heartbeat.last.lock().elapsed(),
+            })
+            .find(|stall| stall.duration >= STALLED_AFTER)
     }
 
     /// Cancels the group and its descendants, waits up to `timeout` for their tasks, and aborts the rest.
@@ -423,6 +474,30 @@ mod tests {
         );
         assert_eq!(report.stuck, Vec::<String>::new());
         assert_eq!((root.task_count(), root.failure()), (0, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_threads_that_run_no_tasks_are_stalled() {
+        let root = TaskGroup::root("node");
+        root.watch_threads("clients");
+        let stopped = root.child("stopped");
+        stopped.watch_threads("nothing");
+        stopped.stop(TIMEOUT).await;
+        tokio::time::sleep(STALLED_AFTER * 2).await;
+        assert_eq!(root.stall(), None);
+
+        let blocked = root.child_with_threads("blocked", 1).unwrap();
+        let (has_started, started) = std::sync::mpsc::channel();
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        blocked.spawn("block", async move {
+            has_started.send(()).unwrap();
+            let _ = released.recv();
+        });
+        started.recv().unwrap();
+        blocked.watch_threads("the authority");
+        assert_eq!(root.stall(), None);
+        tokio::time::sleep(STALLED_AFTER).await;
+        assert_eq!(root.stall().unwrap().work, "the authority");
     }
 
     #[tokio::test(start_paused = true)]

@@ -51,6 +51,7 @@ impl Metrics {
 
     /// Keeps the recorder's memory small and monitors certificate expiry, until the group stops.
     pub fn start_upkeep(&self, tasks: &TaskGroup) {
+        crate::log_queue::publish_counter();
         let handle = self.handle.clone();
         tasks.spawn_until_stopped("metrics upkeep", async move {
             let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);

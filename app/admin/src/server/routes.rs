@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream};
 use http::{Method, StatusCode, Uri, header::CONTENT_TYPE};
 use meridian_history::protocol;
+use meridian_runtime::Stall;
 use meridian_standby::status::{MirrorStatus, State as MirrorState};
 use serde::Serialize;
 use tokio::{
@@ -39,6 +40,8 @@ const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// What a node provides to its admin port. The functions run on the admin thread and must not block.
 pub struct Routes {
+    /// Returns the threads that are blocked, so that the node should be restarted. All probes then fail.
+    pub stall: Box<dyn Fn() -> Option<Stall> + Send + Sync>,
     /// Returns why the next machine must not be stopped yet.
     pub not_ready: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns why the node should get no traffic.
@@ -96,18 +99,21 @@ impl Routes {
     /// Returns the routers of the admin port and of the metrics port.
     pub(super) fn into_routers(mut self) -> (Router, Router) {
         let public = Router::new()
-            .route("/healthz", get("ok\n"))
+            .route(
+                "/healthz",
+                get(async |node: Node| node.probe(|| None, "ok")),
+            )
             .route(
                 "/readyz",
-                get(async |node: Node| probe((node.not_ready)(), "ready")),
+                get(async |node: Node| node.probe(&node.not_ready, "ready")),
             )
             .route(
                 "/serving",
-                get(async |node: Node| probe((node.not_serving)(), "serving")),
+                get(async |node: Node| node.probe(&node.not_serving, "serving")),
             )
             .route(
                 "/available",
-                get(async |node: Node| probe((node.not_available)(), "available")),
+                get(async |node: Node| node.probe(&node.not_available, "available")),
             )
             .route("/metrics", get(metrics));
         let mut router = page::router()
@@ -145,12 +151,14 @@ impl Routes {
         let node = Arc::new(self);
         (router.with_state(node.clone()), public.with_state(node))
     }
-}
 
-fn probe(failure: Option<String>, success: &str) -> Response {
-    match failure {
-        None => text(StatusCode::OK, success),
-        Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
+    /// A stall comes first, because `failure` may need a lock that a blocked thread holds.
+    fn probe(&self, failure: impl Fn() -> Option<String>, success: &str) -> Response {
+        let stall = (self.stall)().map(|stall| stall.to_string());
+        match stall.or_else(failure) {
+            None => text(StatusCode::OK, success),
+            Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
+        }
     }
 }
 

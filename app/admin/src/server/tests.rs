@@ -6,7 +6,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use meridian_runtime::accept;
+use meridian_runtime::{Stall, accept};
 
 use super::{routes::ROUTES, *};
 use crate::NodeStatus;
@@ -17,7 +17,7 @@ fn start_with(
     status: NodeStatus,
     actions: Vec<(&'static str, Action)>,
 ) -> AdminServer {
-    start_with_metrics_port(ready, status, actions).0
+    start_with_metrics_port(ready, status, actions, None).0
 }
 
 /// Also returns the address of the metrics port.
@@ -25,6 +25,7 @@ fn start_with_metrics_port(
     ready: Arc<AtomicBool>,
     status: NodeStatus,
     mut actions: Vec<(&'static str, Action)>,
+    stall: Option<Stall>,
 ) -> (AdminServer, SocketAddr) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -36,6 +37,7 @@ fn start_with_metrics_port(
     actions.push(("/action", Arc::new(|_| Err("the action ran".into()))));
     let routes = Routes {
         key_names: Vec::new(),
+        stall: Box::new(move || stall),
         not_ready: Box::new(move || {
             (!ready.load(Ordering::Relaxed)).then(|| "replica is loading".into())
         }),
@@ -95,7 +97,8 @@ fn check(admin: &AdminServer, request: &str, status: u16, end: &str) {
 
 #[test]
 fn metrics_port_has_only_the_probes_and_metrics_even_for_an_operator() {
-    let (admin, port) = start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new());
+    let (admin, port) =
+        start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new(), None);
     for (request, status) in [
         ("GET /healthz", 200),
         ("GET /readyz", 503),
@@ -118,7 +121,8 @@ fn metrics_port_has_only_the_probes_and_metrics_even_for_an_operator() {
 
 #[test]
 fn metrics_port_refuses_web_pages_and_health_checks() {
-    let (admin, port) = start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new());
+    let (admin, port) =
+        start_with_metrics_port(Arc::default(), NodeStatus::default(), Vec::new(), None);
     for (header, status) in [
         ("host: 10.0.0.1:19380", 200),
         ("host: evil.example:19380", 421),
@@ -145,6 +149,21 @@ fn all_routes_respond() {
     check(&admin, "GET /metrics", 200, "reads_total 1\n");
     check(&admin, "GET /status.json", 200, "}");
     check(&admin, "HEAD /healthz", 200, "\r\n\r\n");
+    admin.stop();
+}
+
+#[test]
+fn all_probes_fail_while_threads_are_blocked() {
+    let stall = Stall {
+        work: "replication",
+        duration: Duration::from_secs(12),
+    };
+    let ready = Arc::new(AtomicBool::new(true));
+    let (admin, _) = start_with_metrics_port(ready, NodeStatus::default(), Vec::new(), Some(stall));
+    let reason = "the threads for replication have not run for 12 s. Restart the node\n";
+    for path in ["/healthz", "/readyz", "/serving", "/available"] {
+        check(&admin, &format!("GET {path}"), 503, reason);
+    }
     admin.stop();
 }
 
