@@ -41,8 +41,15 @@ adopt() {
     documented "Adopt an existing cluster"
     start_client us
     prints value client us etcdctl --user root:secret get old
-    helm --kube-context us uninstall meridian >/dev/null
-    forget_installation
+    client us etcdctl --user root:secret put new value >/dev/null
+    k us delete pod client --grace-period 1 >/dev/null
+
+    step "the commands of leave.md give the cluster back, and leave nothing of the release"
+    page=$repo/docs/leave.md documented Uninstall
+    prints value direct --user root:secret get new
+    same "$(direct --user root:secret get --prefix meridian/)" ""
+    same "$(direct --user root:secret user list)" root
+    omits meridian k us get statefulsets,persistentvolumeclaims,secrets --output name
     k us delete deployment etcd --namespace etcd >/dev/null
 }
 
