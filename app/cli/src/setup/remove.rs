@@ -10,6 +10,7 @@ use meridian_installation::{
     Directory, HubRequest, Machine, Record, Role, SettingsRequest, split_name,
 };
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use super::{
     HUB_TIMEOUT,
@@ -20,6 +21,7 @@ use crate::command::{report, show_note, show_warning};
 
 /// Time for the home to work again, once the hubs refuse a thief that has disturbed it.
 const LOCK_OUT_TIME: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 #[group(skip)]
@@ -62,7 +64,15 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             if hubs.is_empty() {
                 return Err(error);
             }
-            match call(LOCK_OUT_TIME).await {
+            // The hubs need a moment to close their links to the thief. Until then, a stolen home still answers
+            // through them, so an early refusal does not show that a home works without it.
+            let deadline = Instant::now() + LOCK_OUT_TIME;
+            let mut result = call(LOCK_OUT_TIME).await;
+            while result.is_err() && Instant::now() < deadline {
+                sleep(RETRY_DELAY).await;
+                result = call(deadline - Instant::now()).await;
+            }
+            match result {
                 Ok(record) => record,
                 // A recovery would not help.
                 Err(error) if has_working_home(dir, suspect, Duration::ZERO).await => {
