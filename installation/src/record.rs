@@ -870,12 +870,11 @@ impl Record {
 
     /// Whether a machine that joins gets a certificate for the address that it has named. See [`Self::admit`].
     fn may_certify_address(&self, new: &Machine) -> bool {
-        let is_granted = new
-            .grant
-            .hosts
-            .iter()
-            .any(|host| canonical_host(host) == canonical_host(&new.host));
-        if is_granted || new.role == Role::Site {
+        let has_host = |grant: &Grant| {
+            let mut hosts = grant.hosts.iter();
+            hosts.any(|host| canonical_host(host) == canonical_host(&new.host))
+        };
+        if has_host(&new.grant) || new.role == Role::Site {
             return true;
         }
         planted!(CertifiesAnyAddress, return true);
@@ -898,7 +897,13 @@ impl Record {
         // Behind NAT, no request comes from a private address. Only under the operator's CA could a certificate for one
         // deceive the clients of other services.
         let is_harmless = is_private(&new.host) && self.endorsement.is_empty();
-        (is_proven || is_harmless) && !holders.any(has_better_claim)
+        // The host of another token, such as a balancer's address, is taken even before a machine has joined with it.
+        let is_promised = self.invitations.iter().any(|token| {
+            let has_same_rights = (&token.region, token.role, &token.grant.prefixes)
+                == (&new.region, new.role, &new.grant.prefixes);
+            has_host(&token.grant) && !has_same_rights && !is_localhost(&new.host)
+        });
+        (is_proven || is_harmless) && !is_promised && !holders.any(has_better_claim)
     }
 
     /// Drops the selected transient gateways without revoking their keys.

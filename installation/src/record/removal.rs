@@ -162,7 +162,17 @@ impl Record {
         Ok(named.into_iter().map(removal).collect())
     }
 
+    /// Returns the former machines named `id` that are not marked as stolen, and that had more than the removal of
+    /// a stolen machine with `role` ends. The thief of such a machine may have joined again under its name.
+    pub fn unrevoked_namesakes(&self, id: &str, role: Role) -> impl Iterator<Item = &Machine> {
+        self.removed.iter().filter(move |old| {
+            let had_more = old.role == Role::Site || old.role != role && role != Role::Site;
+            old.id().to_string() == id && !old.state.is_stolen && had_more
+        })
+    }
+
     /// Takes the machine that has `key` out of the list, if it is there. `home` is the home's region.
+    /// The record's version must be new.
     pub(crate) fn leave(&mut self, key: &PublicKey, home: Option<&str>) -> Result<()> {
         let Some(index) = self.machines.iter().position(|one| one.key == *key) else {
             return Ok(());
@@ -182,6 +192,11 @@ impl Record {
             if self.first == old.region {
                 self.first.clone_from(&sites[0]);
             }
+        }
+        // etcd checks the revocation list only for new connections. Without a restart, the thief of a witness's token
+        // could leave, and keep its access to the arbiter while the status lists nothing to remove.
+        if old.role == Role::Witness {
+            self.arbiter_restart = self.version;
         }
         // An arbiter ends with its last member. One that is not in use may never have been founded.
         let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
@@ -290,6 +305,13 @@ impl Record {
         home: Option<(Epoch, &str)>,
         running: &[PublicKey],
     ) -> Result<()> {
+        // The name of a former machine is no proof: a gateway that has since been forgotten may have taken it.
+        let is_suspect = |old: &&Machine| {
+            let mut stolen = removals.iter().filter(|removal| removal.is_stolen);
+            stolen.any(|removal| removal.key == old.key)
+        };
+        let suspect = self.removed.iter().find(is_suspect);
+        let suspect_region = suspect.map(|old| old.region.clone());
         for removal in removals {
             self.leave(&removal.key, home.map(|(_, region)| region))?;
         }
@@ -319,11 +341,15 @@ impl Record {
             self.discard_next_root();
         }
         if needs_root {
-            self.rotate_root()
+            self.rotate_root()?;
         } else if has_hub {
-            self.replace_etcd_root()
-        } else {
-            Ok(())
+            self.replace_etcd_root()?;
+        }
+        match suspect_region {
+            Some(region) if self.forgotten_gateways.contains_key(&region) => {
+                self.remove_forgotten(&region)
+            }
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -352,6 +378,11 @@ impl Record {
         }
         if old.state.is_stolen {
             self.revoke_tokens_known_to(old.role, &old.region);
+            // These tokens and the rotation of the root are also all that a forgotten gateway had.
+            for (region, is_ended) in &mut self.forgotten_gateways {
+                *is_ended |=
+                    old.role == Role::Site || old.role == Role::Gateway && old.region == *region;
+            }
         }
     }
 
@@ -399,7 +430,13 @@ impl Record {
         let revoked = self
             .invitations
             .extract_if(.., |token| ids.contains(&token.id()));
-        self.revoked_tokens.extend(revoked.map(|token| token.id()));
+        let revoked: Vec<_> = revoked.map(|token| token.id()).collect();
+        // A witness that another has replaced still has its connections to the arbiter.
+        let has_used = |old: &Machine| old.role == Role::Witness && revoked.contains(&old.token);
+        if self.removed.iter().any(has_used) {
+            self.arbiter_restart = self.version;
+        }
+        self.revoked_tokens.extend(revoked);
         let excess = self.revoked_tokens.len().saturating_sub(REVOKED_TOKENS_MAX);
         self.revoked_tokens.drain(..excess);
     }

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     Edit, HubRequest, Key, Machine, Order, Record, Refusal, Reply, Role,
     etcd::Kind,
+    fuzz::check_dialable,
     record::{
         Rotations,
         removal::{FUTURE_MS_MAX, Removal},
@@ -253,7 +254,10 @@ impl<'a> Thief<'a> {
             }
             for request in requests {
                 let reply = self.world.request_as(self.host, &new.key, 0, request);
-                let _ = timeout(secs(20), reply).await;
+                // A later join may replace the entry, so a check of the final record could miss it.
+                if let Ok(Ok(_)) = timeout(secs(20), reply).await {
+                    check_dialable(&new.client_address(Kind::Arbiter))?;
+                }
             }
         }
         Ok(())

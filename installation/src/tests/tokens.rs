@@ -1,6 +1,7 @@
 //! What the holder of a reusable token can do to the record. These tests need no simulation.
 
 use anyhow::{Context, Result, ensure};
+use meridian_revlog::Epoch;
 
 use super::planted::{Bug, assert_found};
 use crate::{Grant, Invitation, Key, Machine, Record, Role, record::tests::machine};
@@ -135,4 +136,93 @@ fn stolen_gateway_cannot_hide_under_another_name() -> Result<()> {
     record.remove(&removals, None, &[])?;
     ensure!(record.machine(&stolen.key).is_none() && record.has_revoked(&stolen.key));
     Ok(())
+}
+
+/// Does what `meridian remove --stolen` does with the record.
+fn remove_stolen(record: &mut Record, id: &str, is_former: bool) -> Result<()> {
+    *record = record.next_version(0);
+    let removals = record.removals_of(id, is_former, true)?;
+    record.remove(&removals, Some((Epoch::FIRST, "us")), &[])
+}
+
+fn join_and_leave(record: &mut Record, new: &Machine, hash: u8) -> Result<()> {
+    admit(record, new, hash)?;
+    *record = record.next_version(0);
+    record.leave(&new.key, Some("us"))
+}
+
+#[test]
+fn stolen_gateway_cannot_hide_behind_a_former_machine_with_its_name() -> Result<()> {
+    for (earlier_role, was_stolen) in [
+        (Role::Gateway, true),
+        (Role::Witness, true),
+        (Role::Witness, false),
+        (Role::Site, true),
+    ] {
+        let mut record = installation("sa", earlier_role)?;
+        join_and_leave(&mut record, &machine("sa", "pod", earlier_role), 1)?;
+        if was_stolen {
+            remove_stolen(&mut record, "sa/pod", false)?;
+        }
+        record.invite(&[token(4, "sa", Role::Gateway)], 0)?;
+        join_and_leave(&mut record, &machine("sa", "pod", Role::Gateway), 4)?;
+        for number in 0..150 {
+            let decoy = machine("sa", &format!("decoy-{number}"), Role::Gateway);
+            join_and_leave(&mut record, &decoy, 4)?;
+        }
+
+        remove_stolen(&mut record, "sa/pod", false)?;
+        let joined = admit(&mut record, &machine("sa", "other", Role::Gateway), 4);
+        ensure!(joined.is_err(), "a former {earlier_role} has hidden it");
+        let root = record.authorities.next.clone();
+        remove_stolen(&mut record, "sa/pod", false)?;
+        ensure!(
+            root.is_some() && record.authorities.next == root,
+            "a repetition has replaced the new root"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn stolen_hub_cannot_hide_behind_a_later_machine_with_its_name() -> Result<()> {
+    for later_role in [Role::Gateway, Role::Witness, Role::Site] {
+        let mut record = installation("eu", later_role)?;
+        join_and_leave(&mut record, &machine("eu", "a", Role::Site), 3)?;
+        admit(&mut record, &machine("eu", "a", later_role), 1)?;
+        let namesakes = |record: &Record| record.unrevoked_namesakes("eu/a", later_role).count();
+        remove_stolen(&mut record, "eu/a", false)?;
+        ensure!(namesakes(&record) == 1, "a {later_role} has hidden it");
+        remove_stolen(&mut record, "eu/a", true)?;
+        ensure!(namesakes(&record) == 0 && record.invitations.is_empty());
+    }
+    Ok(())
+}
+
+#[test]
+fn former_witness_loses_its_connections_to_the_arbiter() -> Result<()> {
+    let mut record = installation("ap", Role::Witness)?;
+    join_and_leave(&mut record, &machine("ap", "a", Role::Witness), 1)?;
+    ensure!(record.arbiter_restart == record.version, "when it leaves");
+    for (hash, restarts) in [(2, false), (1, true)] {
+        record = record.next_version(0);
+        record.revoke_tokens(&[token(hash, "ap", Role::Witness).id()]);
+        ensure!((record.arbiter_restart == record.version) == restarts);
+    }
+    Ok(())
+}
+
+#[test]
+fn host_of_another_token_is_taken_before_a_machine_has_joined_with_it() -> Result<()> {
+    let mut record = installation("sa", Role::Gateway)?;
+    let mut other = token(4, "eu", Role::Gateway);
+    other.grant.hosts.push("10.0.0.9".to_owned());
+    record.invite(&[other], 0)?;
+    let at_balancer = |region| -> Result<Machine> {
+        let mut new = machine(region, "pod", Role::Gateway);
+        new.host = "10.0.0.9".parse()?;
+        Ok(new)
+    };
+    ensure!(admit(&mut record, &at_balancer("sa")?, 1).is_err());
+    admit(&mut record, &at_balancer("eu")?, 4)
 }

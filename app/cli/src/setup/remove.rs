@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use futures_util::future::join_all;
 use meridian_conf::is_within;
@@ -30,7 +30,7 @@ pub(crate) struct Options {
     #[arg(value_name = "REGION/NAME")]
     id: String,
     /// Also end everything that it has issued or known: tokens, client certificates, the root and the archive's key.
-    /// It needs no home
+    /// A machine that is still listed is locked out even if no home works
     #[arg(long, visible_alias = "revoke-clients")]
     stolen: bool,
     /// Act only on the earlier machines with this name, and keep the one that has replaced them
@@ -62,6 +62,12 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
         Err(error) if may_force => {
             let hubs = lock_out(dir, id, &before).await;
             if hubs.is_empty() {
+                let is_former = |old: &Machine| old.id().to_string() == id;
+                if before.removed.iter().any(is_former) && !before.machines.iter().any(is_former) {
+                    return Err(error.context(format!(
+                        "{id} has no access now, but its tokens can be revoked only while a home works. Repeat the command then"
+                    )));
+                }
                 return Err(error);
             }
             // The hubs need a moment to close their links to the thief. Until then, a stolen home still answers
@@ -102,13 +108,27 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             "the machine had the key of the new root, so the rotation is cancelled. Run `meridian credentials --rotate-root` again",
         );
     }
-    let old = record
-        .removed
-        .iter()
-        .rfind(|old| old.id().to_string() == id);
+    let mut named = (record.removed.iter()).filter(|old| old.id().to_string() == id);
+    // With --former, all of them are removed, and the advice for a hub covers the others.
+    let hub = named.clone().find(|old| old.role == Role::Site);
+    let old = match hub {
+        Some(hub) if options.former => Some(hub),
+        Some(_) | None => named.next_back(),
+    };
     match old {
         Some(old) if options.stolen => {
-            show_remaining_steps(dir, old.role, &old.region, &record).await
+            let has_ended_forgotten =
+                |record: &Record| record.forgotten_gateways.get(&old.region) == Some(&true);
+            let is_witness = old.role == Role::Witness;
+            if is_witness && has_ended_forgotten(&record) && !has_ended_forgotten(&before) {
+                show_warning(&format!(
+                    "one of the gateways that {} has dropped may have had this name too, so these also count as stolen",
+                    old.region
+                ));
+                show_remaining_steps(dir, Role::Gateway, &old.region, &record).await;
+            }
+            show_remaining_steps(dir, old.role, &old.region, &record).await;
+            check_namesakes(id, old.role, &record)?;
         }
         None if options.stolen => {
             let (region, _) = id.split_once('/').unwrap_or_default();
@@ -130,6 +150,33 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
         );
     } else {
         show_removed(id, Some(record));
+    }
+    Ok(())
+}
+
+/// Reports the earlier machines named `id` that keep some access after the removal of a stolen machine with `role`.
+///
+/// Only the operator can tell which one was stolen: a hub's thief can hide behind a gateway with the hub's name, and a
+/// gateway's thief can take the name of a former hub in order to have the certificates of its clients revoked.
+fn check_namesakes(id: &str, role: Role, record: &Record) -> Result<()> {
+    let roles: Vec<_> = record
+        .unrevoked_namesakes(id, role)
+        .map(|old| old.role)
+        .collect();
+    let advice = format!(
+        "If that one was stolen, its tokens and certificates work until you run `meridian remove {id} --former --stolen`"
+    );
+    // Replacing a machine keeps its role, so only another role is suspicious.
+    let other = roles.iter().find(|earlier| **earlier != role);
+    if let Some(earlier) = other {
+        bail!(
+            "the {role} {id} is removed, but a machine with the role {earlier} had this name before. {advice}"
+        );
+    }
+    if !roles.is_empty() {
+        show_warning(&format!(
+            "an earlier machine had the name {id} too. {advice}"
+        ));
     }
     Ok(())
 }
