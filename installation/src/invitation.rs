@@ -108,6 +108,12 @@ pub(crate) fn placeholder(host: &str) -> Option<IpAddr> {
 }
 
 impl Grant {
+    /// Whether `host` is one of the hosts, in any spelling.
+    pub(crate) fn has_host(&self, host: &str) -> bool {
+        let host = canonical_host(host);
+        self.hosts.iter().any(|own| canonical_host(own) == host)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }

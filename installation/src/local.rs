@@ -3,9 +3,15 @@
 //! A hub changes the record with a compare-and-swap in the home's etcd. The value is signed, because clients of
 //! an external cluster may be able to write it. The highest version wins, so restoring etcd does not undo a change.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::join_all;
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::epoch_max;
@@ -197,6 +203,23 @@ impl LocalRecord {
         let addresses = self.network.resolve(host).await;
         let mut addresses = addresses.iter().map(IpAddr::to_canonical);
         addresses.any(|ip| ip == source || ip.is_loopback() && source.is_loopback())
+    }
+
+    /// Whether `host` is an IP address of a site's load balancer that the record has only by name.
+    pub(crate) async fn is_balancer(&self, host: &Host) -> bool {
+        let Some(ip) = host.ip().filter(|ip| !ip.is_loopback()) else {
+            return false;
+        };
+        let record = self.get();
+        let hubs = record.hubs();
+        let addresses = hubs.iter().filter_map(|hub| hub.site_address.as_ref());
+        let names: BTreeSet<_> = addresses
+            .filter(|address| address.ip().is_none())
+            .map(|address| address.host())
+            .collect();
+        let found = join_all(names.into_iter().map(|name| self.network.resolve(name))).await;
+        let mut found = found.iter().flatten();
+        found.any(|balancer| balancer.to_canonical() == ip.to_canonical())
     }
 
     /// Returns `None` if the hub does not respond. Of a hub whose record this node refuses, only the epoch counts.

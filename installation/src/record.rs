@@ -870,11 +870,7 @@ impl Record {
 
     /// Whether a machine that joins gets a certificate for the address that it has named. See [`Self::admit`].
     fn may_certify_address(&self, new: &Machine) -> bool {
-        let has_host = |grant: &Grant| {
-            let mut hosts = grant.hosts.iter();
-            hosts.any(|host| canonical_host(host) == canonical_host(&new.host))
-        };
-        if has_host(&new.grant) || new.role == Role::Site {
+        if new.grant.has_host(&new.host) || new.role == Role::Site {
             return true;
         }
         planted!(CertifiesAnyAddress, return true);
@@ -901,7 +897,7 @@ impl Record {
         let is_promised = self.invitations.iter().any(|token| {
             let has_same_rights = (&token.region, token.role, &token.grant.prefixes)
                 == (&new.region, new.role, &new.grant.prefixes);
-            has_host(&token.grant) && !has_same_rights && !is_localhost(&new.host)
+            token.grant.has_host(&new.host) && !has_same_rights && !is_localhost(&new.host)
         });
         (is_proven || is_harmless) && !is_promised && !holders.any(has_better_claim)
     }

@@ -365,7 +365,8 @@ impl Server {
             Some(old) => self.machine.check_replacement(old, &known).await?,
             None => Commit::Normal,
         };
-        admit(&mut known.clone(), false, old).map_err(Refusal::rejected)?;
+        let mut planned = known.clone();
+        admit(&mut planned, false, old).map_err(Refusal::rejected)?;
         let commit = match (commit, needed) {
             // Even the read of the record may be waiting for that standby.
             (Commit::DryRun, Commit::WithoutStandby) => return Ok(Reply::default()),
@@ -374,6 +375,17 @@ impl Server {
         };
         let is_unproven =
             machine.role != Role::Site && !local.proves_address(&machine.host, source).await;
+        // A private address needs no proof, but clients may reach a site at that of its balancer.
+        let host = &machine.host;
+        let is_granted = planned
+            .machine(key)
+            .is_some_and(|new| new.grant.has_host(host));
+        if is_unproven && !is_granted && local.is_balancer(host).await {
+            return Err(Refusal::Rejected(format!(
+                "--address {host} belongs to a site's load balancer. If it is this machine's too, join with a token \
+                 that was created with --host {host}"
+            )));
+        }
         let record = local
             .change(&**hub, commit, |record| admit(record, is_unproven, old))
             .await?;

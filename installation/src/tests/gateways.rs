@@ -3,10 +3,16 @@
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
-use super::{Shape, secs, simulate, state::State, world::World};
+use super::{
+    Shape,
+    node::{BALANCER_IP, BALANCER_NAME},
+    secs, simulate,
+    state::State,
+    world::World,
+};
 use crate::{
-    Grant, HubRequest, Invitation, Role, duties::upkeep::plan::GONE_AFTER, keys::check_prefixes,
-    protocol::token_hash,
+    Grant, HubRequest, Invitation, Record, Role, duties::upkeep::plan::GONE_AFTER,
+    keys::check_prefixes, protocol::token_hash, record::tests::machine,
 };
 
 /// Creates a reusable token, and returns its id.
@@ -139,6 +145,31 @@ fn gateway_joins_after_a_crash_at_any_step_and_a_long_pause() -> Result<()> {
         world.start(&gateways);
         world.settle().await?;
         ensure!(listed_gateways(&world.lock())? == gateways);
+        Ok(())
+    })
+}
+
+#[test]
+fn gateway_gets_no_certificate_for_the_private_address_of_a_balancer() -> Result<()> {
+    simulate(Shape(&[], false), 1, async |world| {
+        let hub = world.add("us", Role::Site).await?;
+        world.lock().hosts[hub].machine.site_address =
+            Some(format!("{BALANCER_NAME}:7379").parse()?);
+        world.settle().await?;
+        invite(world, 1, "tenant/").await?;
+        for (ip, is_admitted) in [(BALANCER_IP, false), ([10, 1, 0, 10], true)] {
+            let mut new = machine("us", "tenant", Role::Gateway);
+            new.host = std::net::IpAddr::from(ip).into();
+            let key = new.key.clone();
+            let request = HubRequest::Join {
+                secret: vec![1],
+                machine: new,
+                client_ca: String::new(),
+                format: Record::FORMAT,
+            };
+            let refusal = world.request_as(hub, &key, hub, request).await.err();
+            ensure!(refusal.is_none() == is_admitted, "{ip:?}: {refusal:?}");
+        }
         Ok(())
     })
 }

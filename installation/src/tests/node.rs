@@ -194,6 +194,9 @@ impl Network for Env {
     }
 
     async fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        if name == BALANCER_NAME {
+            return vec![BALANCER_IP.into()];
+        }
         let state = self.state.lock();
         let host = state
             .hosts
@@ -207,6 +210,10 @@ impl Network for Env {
         false
     }
 }
+
+/// A load balancer that only DNS knows.
+pub(super) const BALANCER_NAME: &str = "balancer.example.org";
+pub(super) const BALANCER_IP: [u8; 4] = [10, 1, 0, 9];
 
 pub(super) fn ip_address(host: usize) -> IpAddr {
     [192, 0, 2, u8::try_from(host).unwrap()].into()

@@ -136,7 +136,12 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
                 "no machine {id} is known any more, so it counts as one of the gateways that {region} has dropped. If you have meant \
                  another machine, check its name in `meridian status`"
             ));
-            show_remaining_steps(dir, Role::Gateway, region, &record).await
+            show_remaining_steps(dir, Role::Gateway, region, &record).await;
+            report(
+                &format!("Revoked the tokens of the gateways that {region} has dropped."),
+                json!({ "removed_dropped_gateways_of": region }),
+            );
+            return Ok(());
         }
         Some(old) if old.role != Role::Witness && !old.state.is_stolen => show_warning(&format!(
             "clients still accept its certificate. If it was stolen, run `meridian remove {id} --former --stolen`"

@@ -169,12 +169,21 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
             .any(|token| token.id() == id),
         "no valid token has this id. `meridian token --list` shows them"
     );
-    dir.call(&HubRequest::RevokeToken(id.to_owned()), HUB_TIMEOUT)
-        .await?;
-    report(
-        &format!("Revoked {id}. The machines that have joined with it stay until you remove them."),
-        json!({ "revoked": id }),
-    );
+    let request = HubRequest::RevokeToken(id.to_owned());
+    let reply = dir.call(&request, HUB_TIMEOUT).await?;
+    let machines: Vec<_> = (reply.record.iter())
+        .flat_map(|record| &record.machines)
+        .filter(|machine| machine.token == id)
+        .map(|machine| machine.id().to_string())
+        .collect();
+    let mut text = format!("Revoked {id}.");
+    if !machines.is_empty() {
+        text += &format!(
+            " The machines that have joined with it stay until you remove them: {}.",
+            machines.join(", ")
+        );
+    }
+    report(&text, json!({ "revoked": id, "machines": machines }));
     Ok(())
 }
 
