@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Arg, Args};
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, ready};
-use meridian_installation::{Directory, Driver, Editor, Layout, LocalRecord, OpenError};
+use meridian_installation::{Departure, Directory, Driver, Editor, Layout, LocalRecord, OpenError};
 use meridian_node::{
     ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
 };
@@ -27,6 +27,9 @@ use crate::{
 
 /// How long a node waits for a command that has locked its directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the first process of a container outlives its node after `meridian leave --all`.
+const COMMAND_END_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 #[group(skip)]
@@ -103,13 +106,19 @@ pub(crate) async fn run_machine(
     log_queue::start().context("cannot start the thread that writes the log")?;
     reload_on_hangup(file, tasks)?;
     let dir = Directory::new(path)?;
-    let _lock = lock(&dir).await?;
-    let editor = Editor::new(dir, ConfiguredNode::stopped(file));
+    let lock = lock(&dir).await?;
+    let editor = Editor::new(dir.clone(), ConfiguredNode::stopped(file));
     editor.prepare_start().await?;
     let result = start_installed(file, path, size).await;
     let failure = match &result {
         Ok(End::Exit(Exit::InvalidConfig)) => {
             "the configuration is invalid. See the node's log".to_owned()
+        }
+        // The end of this process would kill `meridian leave --all`, which runs in its container and waits for the lock.
+        Ok(_) if std::process::id() == 1 && dir.departure() == Some(Departure::Ended) => {
+            drop(lock);
+            sleep(COMMAND_END_TIME).await;
+            return result;
         }
         Ok(_) => return result,
         Err(error) => format!("{error:#}"),

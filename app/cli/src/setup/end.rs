@@ -110,7 +110,7 @@ pub(super) async fn run(
         released.context("the installation has not ended yet. Repeat `meridian leave --all`")?;
         dir.set_departure(&Departure::Ended)?;
     }
-    // In a container, this command ends with the node.
+    // In a container, this command may end with the node, so the result comes first.
     if dir.path(OUTCOME).exists() {
         serde_json::from_str::<Outcome>(&dir.read(OUTCOME)?)?.show();
     } else {
