@@ -93,7 +93,7 @@ impl Hub {
         log_server.relay.set_gated(is_gated);
         let local = LocalNode::start(endpoint, log_server, host, tasks);
         let workers = tasks.child_beside("spool", &host.workers);
-        let spool = Spool::start(cluster.clone(), SPOOL_DIR.into(), &workers);
+        let spool = Spool::start(cluster.clone(), SPOOL_DIR.into(), &local.server, &workers);
         let server = Arc::new(HubServer::new(
             local.clone(),
             state,

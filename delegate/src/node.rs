@@ -32,7 +32,7 @@ use crate::{
     serve::{LogAccess, LogServer},
     status::{LinkRole, LinkStatus, NodeDocument, fetch_documents, fetch_status},
     task,
-    timeouts::STATUS_ALL_TIMEOUT,
+    timeouts::{STATUS_ALL_TIMEOUT, STATUS_TIMEOUT},
 };
 
 pub use self::rtt::{RttMonitor, RttTarget};
@@ -222,7 +222,8 @@ impl Node {
         let hub = self.state.hub_link().ok_or(
             "this node is not connected to a hub. Query another node, or run `meridian doctor` here.",
         )?;
-        let all = StreamError::within(STATUS_ALL_TIMEOUT, fetch_documents(&hub)).await;
+        let limit = STATUS_ALL_TIMEOUT + hub.rtt() * 2;
+        let all = StreamError::within(limit, fetch_documents(&hub)).await;
         all.map_err(|error| {
             format!(
                 "hub {} did not respond: {error}. Run `meridian status` there.",
@@ -238,7 +239,8 @@ impl Node {
             .await
             .ok()?
             .ok()?;
-        let document = fetch_status(link.clone()).await;
+        // A document fills more than the first congestion window of a new link.
+        let document = fetch_status(link.clone(), STATUS_TIMEOUT + link.rtt() * 2).await;
         link.close("status received");
         Some(document)
     }

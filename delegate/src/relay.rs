@@ -532,6 +532,34 @@ impl Relay {
     }
 }
 
+/// Additional room in a relay's window, for as long as this exists.
+pub(crate) struct WindowReserve {
+    relay: Arc<Relay>,
+    bytes: usize,
+}
+
+impl WindowReserve {
+    pub(crate) fn new(relay: Arc<Relay>) -> Self {
+        Self { relay, bytes: 0 }
+    }
+
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.resize(self.bytes + bytes);
+    }
+
+    fn resize(&mut self, bytes: usize) {
+        let window = &mut self.relay.state.lock().window;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        window.set_limit_bytes(window.limit_bytes() - before + bytes);
+    }
+}
+
+impl Drop for WindowReserve {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
 impl State {
     fn history(&self) -> u64 {
         self.visible.as_ref().map_or(0, |(history, _)| *history)

@@ -5,10 +5,11 @@
 mod history;
 pub(crate) mod log;
 mod redact;
+pub(crate) mod saved_log;
 pub(crate) mod snapshot;
 
 use std::{
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, Weak, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -21,6 +22,7 @@ use tokio::{
     time::timeout,
 };
 
+use self::saved_log::SavedLog;
 use crate::{
     machine::Term,
     name::NodeName,
@@ -86,6 +88,8 @@ pub(crate) struct LogServer {
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
+    /// At a hub, the log since the start of a download of its database.
+    pub(crate) saved_log: Arc<Mutex<Weak<SavedLog>>>,
     /// A revision that `home` has reported as compacted, after its subscriber was accepted.
     compacted: Mutex<Option<(Generation, Revision)>>,
     snapshots: Semaphore,
@@ -106,6 +110,7 @@ impl LogServer {
             subscribers: AtomicU64::new(0),
             bypassing: Mutex::default(),
             home,
+            saved_log: Arc::default(),
             compacted: Mutex::default(),
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
             own_hub: None,

@@ -1,5 +1,7 @@
 //! The link section of `meridian status`. Field names are part of the JSON output.
 
+use std::time::Duration;
+
 use meridian_revlog::Epoch;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -7,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     link::{Link, SendStream, StreamError, StreamKind},
     name::NodeName,
-    timeouts::STATUS_TIMEOUT,
 };
 
 /// A process's role in distributing the log.
@@ -194,12 +195,12 @@ pub(crate) async fn send_documents(
     Ok(())
 }
 
-pub(crate) async fn fetch_status(link: Link) -> NodeDocument {
+pub(crate) async fn fetch_status(link: Link, limit: Duration) -> NodeDocument {
     let fetching = async {
         let frame = link.query(StreamKind::Status).await?.frame().await?;
         Ok(String::from_utf8_lossy(&frame.ok_or(StreamError::Ended)?).into_owned())
     };
-    let document = StreamError::within(STATUS_TIMEOUT, fetching).await;
+    let document = StreamError::within(limit, fetching).await;
     NodeDocument {
         node: link.peer().clone(),
         is_hub: link.peer_is_hub(),

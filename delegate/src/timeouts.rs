@@ -62,8 +62,8 @@ pub(crate) const SITE_REPLY_TIMEOUT: Duration = sum(&[SITE_WORK_TIMEOUT, TRANSIT
 /// A hub's wait for the status of one node.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
-/// A node's wait for the status of all nodes. The hub first finishes any earlier collection. This allows for only
-/// one round trip, because a person is waiting.
+/// A node's wait for the status of all nodes. The hub first finishes any earlier collection. The node adds its own
+/// round trips, and no margin, because a person is waiting.
 pub(crate) const STATUS_ALL_TIMEOUT: Duration =
     sum(&[STATUS_TIMEOUT, STATUS_TIMEOUT, Duration::from_millis(300)]);
 

@@ -192,7 +192,7 @@ pub struct Timeouts {
     /// The home's site counts as running for this long after a heartbeat or a handshake. Shorter than `home_lease`,
     /// so that it does not delay the replacement of a silent region.
     pub silent_after: Duration,
-    /// How long a request to the arbiter or a heartbeat may take, or a quarter of `home_lease` if that is longer.
+    /// The least time that a request to the arbiter may take. A long `home_lease` or a long round trip gives it more.
     pub arbiter_timeout: Duration,
     /// The time between two requests to the arbiter, heartbeats or probes. At most an eighth of `home_lease`.
     pub arbiter_interval: Duration,
@@ -204,7 +204,7 @@ pub struct Timeouts {
     pub probe_validity: Duration,
     /// How long a probe may take. Longer than `probe_validity`, so that a slow etcd still gets some renewals.
     pub probe_timeout: Duration,
-    /// The lag after which a standby is no longer in sync. At least four times `arbiter_interval`.
+    /// The lag after which a standby is no longer in sync, apart from its time for large revisions. At least four times `arbiter_interval`.
     pub standby_timeout: Duration,
     /// How long a standby's position stays valid without a new report.
     pub position_validity: Duration,

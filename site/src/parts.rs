@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::{
     config::{CurrentConfig, SiteConfig},
+    load::ClusterLoad,
     role::{authority::Publisher, pause::Pause},
     serve::{
         gate::{Gate, Uplink, users::UserLayer},
@@ -138,8 +139,15 @@ impl Parts {
             .replication
             .spawn_until_stopped("release", standbys.clone().run(hub.clone()));
         let users = UserState::new(&clusters.replication.cluster);
-        let etcd: Arc<dyn Home> = Arc::new(UserLayer {
+        let load = ClusterLoad::new(
+            &config.timeouts,
+            clusters.clients.clone(),
+            host.clone(),
+            &threads.clients,
+        );
+        let etcd = Arc::new(UserLayer {
             etcd: clusters.clients.clone(),
+            load: Arc::new(load),
             users: users.clone(),
             authority: authority.clone(),
             send_grace: config.timeouts.send_grace,
@@ -149,12 +157,10 @@ impl Parts {
             home: node.home(),
             is_connected: node.has_hub(),
         };
-        let targets = (etcd, uplink, users.clone());
         let gate = Gate::new(
             &config,
             authority.clone(),
-            targets,
-            host.clone(),
+            (etcd, uplink),
             standbys.clone(),
             audit.clone(),
             threads.clients.clone(),

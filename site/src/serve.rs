@@ -3,6 +3,7 @@
 pub(crate) mod changed_leases;
 pub(crate) mod gate;
 pub(crate) mod holds;
+mod large_revisions;
 pub(crate) mod lockout;
 pub(crate) mod log;
 pub(crate) mod standbys;

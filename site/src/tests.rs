@@ -23,6 +23,7 @@ mod network;
 mod node;
 mod planted;
 mod routes;
+mod slowness;
 mod space;
 mod world;
 

@@ -148,6 +148,7 @@ fn affects_failover(installation: &Installation<'_>, found: &Finding) -> bool {
         }
         Level::Warning => {
             !found.consequences.is_empty()
+                || found.help.as_deref() == Some(findings::SLOW)
                 || (found.check == crate::Check::Configuration && found.nodes.is_empty())
         }
         Level::Ok | Level::Notice | Level::Unknown => false,

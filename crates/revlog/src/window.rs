@@ -136,6 +136,17 @@ impl Window {
         self.position = None;
     }
 
+    /// The memory above which the window evicts groups.
+    pub const fn limit_bytes(&self) -> usize {
+        self.limit_bytes
+    }
+
+    /// Changes that limit, and evicts the groups that no longer fit.
+    pub fn set_limit_bytes(&mut self, limit_bytes: usize) {
+        self.limit_bytes = limit_bytes;
+        self.evict();
+    }
+
     /// Records where an epoch began.
     pub fn add_epoch(&mut self, start: EpochStart) {
         self.epochs.insert(start);
@@ -273,6 +284,10 @@ impl Window {
             revision: at.revision.max(batch.last()),
             ..at
         });
+        self.evict();
+    }
+
+    fn evict(&mut self) {
         while self.bytes > self.limit_bytes && self.groups.len() > 1 {
             let Some(group) = self.groups.pop_front() else {
                 return;

@@ -44,7 +44,7 @@ use crate::{
     name::NodeName,
     serve::REQUEST_TIMEOUT,
     status::{NodeDocument, fetch_status, send_documents},
-    timeouts::PROMOTION_TIMEOUT,
+    timeouts::{PROMOTION_TIMEOUT, STATUS_TIMEOUT},
 };
 
 /// Time for a redirected node to read the notice and disconnect.
@@ -435,7 +435,8 @@ impl HubServer {
         if last.0 < called {
             let started = Instant::now();
             let links = self.registry.lock().links();
-            let mut all = futures_util::future::join_all(links.into_iter().map(fetch_status)).await;
+            let fetches = (links.into_iter()).map(|link| fetch_status(link, STATUS_TIMEOUT));
+            let mut all = futures_util::future::join_all(fetches).await;
             let own = self.local.host.status();
             all.push(NodeDocument {
                 node: self.local.me.clone(),

@@ -2,8 +2,17 @@
 //!
 //! etcd cannot resume a snapshot download, so the hub spools it to an unnamed temporary file. Readers can start
 //! at any offset, even while the file is being written. There is at most one file. etcd authorizes every request.
+//!
+//! While a download is in progress, the hub also keeps a [`SavedLog`], with which the standby catches up.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use meridian_home::{
@@ -24,7 +33,8 @@ use crate::{
         RecvStream, SendStream, StreamError,
         wire::{MetadataEntry, NOT_LEADING, SpoolHead, SpoolRejection, SpoolReply, SpoolRequest},
     },
-    serve::REQUEST_TIMEOUT,
+    relay::Relay,
+    serve::{LogServer, REQUEST_TIMEOUT, saved_log::SavedLog},
     task,
 };
 
@@ -46,6 +56,9 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Spool {
     home: Arc<dyn Home>,
     dir: PathBuf,
+    relay: Arc<Relay>,
+    /// See [`LogServer::saved_log`]. The task that writes the log owns it.
+    saved_log: Arc<Mutex<Weak<SavedLog>>>,
     current: tokio::sync::Mutex<Option<Arc<SpoolFile>>>,
     tasks: TaskGroup,
 }
@@ -61,10 +74,17 @@ struct SpoolFile {
 }
 
 impl Spool {
-    pub(super) fn start(home: Arc<dyn Home>, dir: PathBuf, tasks: &TaskGroup) -> Arc<Self> {
+    pub(super) fn start(
+        home: Arc<dyn Home>,
+        dir: PathBuf,
+        log: &LogServer,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
         let spool = Arc::new(Self {
             home,
             dir,
+            relay: log.relay.clone(),
+            saved_log: log.saved_log.clone(),
             current: Default::default(),
             tasks: tasks.clone(),
         });
@@ -100,6 +120,7 @@ impl Spool {
         while offset < size {
             let block = file.read(offset).await.ok_or(StreamError::Ended)?;
             offset += block.len() as u64;
+            self.saved_log.lock().upgrade().inspect(|log| log.keep());
             StreamError::within(BLOCK_TIMEOUT, send.chunks(&mut [block])).await?;
         }
         send.finish();
@@ -164,6 +185,8 @@ impl Spool {
             )));
         }
         let file = Arc::new(tempfile::tempfile_in(&self.dir).map_err(unusable)?);
+        // The log starts first, so that it has the snapshot's own revision. It leaves half of the free space to others.
+        (self.save_log(needed - SPARE_BYTES, (free - needed) / 2)).map_err(unusable)?;
         let mut parts = home.snapshot_as(credentials).await?;
         let first = parts.next().await?.ok_or_else(CallError::connection_lost)?;
         let size = first.remaining + first.bytes.len() as u64 + HASH_BYTES;
@@ -182,6 +205,33 @@ impl Spool {
             written,
             last_read: Mutex::new(Instant::now()),
         }))
+    }
+
+    /// Starts to save the log, unless that has already begun for an earlier download.
+    fn save_log(&self, database_bytes: u64, bytes_max: u64) -> io::Result<()> {
+        let running = self.saved_log.lock().upgrade();
+        if let Some(log) = running.filter(|log| log.is_recording()) {
+            log.add_download(database_bytes);
+            return Ok(());
+        }
+        let file = tempfile::tempfile_in(&self.dir)?;
+        let Some((log, cursor)) = SavedLog::new(file, bytes_max, &self.relay) else {
+            return Ok(());
+        };
+        log.add_download(database_bytes);
+        let log = Arc::new(log);
+        *self.saved_log.lock() = Arc::downgrade(&log);
+        let (relay, dir) = (self.relay.clone(), self.dir.clone());
+        let generation = cursor.generation;
+        task::spawn(&self.tasks, "saved log", async move {
+            if let Err(error) = log.record(&relay, cursor).await
+                && relay.generation() == generation
+            {
+                let dir = dir.display();
+                tracing::warn!(%error, %dir, "cannot save the log; a compaction may restart a standby's download");
+            }
+        });
+        Ok(())
     }
 
     async fn delete_idle_files(self: Arc<Self>) {

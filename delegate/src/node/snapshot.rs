@@ -1,11 +1,11 @@
 //! Receives a snapshot. An interrupted transfer resumes after the last key, at any node that has the revision.
+//!
+//! The home may compact the revisions after the snapshot before the transfer ends. The relay's window therefore grows
+//! with the snapshot, and keeps those revisions if they arrive more slowly than the snapshot does.
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -14,7 +14,7 @@ use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Record, Revision};
 use meridian_revlog::{ChunkDecoder, ChunkReader, Epoch, LogError, LogSnapshot, Position};
 use meridian_runtime::Backoff;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::state::NodeState;
 use crate::{
@@ -22,8 +22,9 @@ use crate::{
         Link, RecvStream, StreamError, StreamKind,
         wire::{ResumePoint, SnapshotHead, SnapshotReply, SnapshotRequest},
     },
-    relay::{ClusterId, unavailable},
+    relay::{ClusterId, WindowReserve, unavailable},
     status::SnapshotProgress,
+    task,
     timeouts::SNAPSHOT_HEAD_TIMEOUT,
 };
 
@@ -38,6 +39,13 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// How long a node that starts waits for its hub or delegate before it asks its neighbours.
 const NEIGHBOUR_DELAY: Duration = Duration::from_millis(1500);
+
+/// The window grows by this many bytes for each byte of the snapshot. The second half is for the revisions that arrive
+/// while the replica is built and catches up.
+const RESERVE_FACTOR: usize = 2;
+
+/// The window keeps its size for this time plus the duration of the transfer.
+const RESERVE_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Starts a snapshot, and positions the relay to receive the revisions after it.
 pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError> {
@@ -54,6 +62,8 @@ pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError>
         relay.start_if_empty(cluster_id, Position { epoch, revision });
     }
     let download = Download {
+        reserve: WindowReserve::new(relay.clone()),
+        started: Instant::now(),
         node,
         head: head.clone(),
         transfer,
@@ -147,7 +157,11 @@ impl Transfer {
         })
     }
 
-    async fn next(&mut self, received: &AtomicU64) -> Result<Option<Vec<Record>>, LogError> {
+    /// Returns the next page. `count` gets the number of compressed bytes whenever some arrive.
+    async fn next(
+        &mut self,
+        mut count: impl FnMut(usize),
+    ) -> Result<Option<Vec<Record>>, LogError> {
         loop {
             if let Some(frame) = self.frames.next().map_err(unavailable)? {
                 return self.decoder.decode(&frame).map(Some).map_err(unavailable);
@@ -156,7 +170,7 @@ impl Transfer {
             let Some(chunk) = chunk.map_err(unavailable)? else {
                 return Ok(None);
             };
-            received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            count(chunk.len());
             self.frames.push(chunk);
         }
     }
@@ -170,6 +184,8 @@ struct Download {
     transfer: Transfer,
     last_key: Bytes,
     progress: SnapshotProgress,
+    reserve: WindowReserve,
+    started: Instant,
 }
 
 impl Download {
@@ -197,7 +213,11 @@ impl Download {
     }
 
     async fn read(&mut self) -> Result<Option<Vec<Record>>, LogError> {
-        let Some(records) = self.transfer.next(&self.node.local.received).await? else {
+        let count = |bytes| {
+            (self.node.local.received).fetch_add(bytes as u64, Ordering::Relaxed);
+            self.reserve.add(bytes * RESERVE_FACTOR);
+        };
+        let Some(records) = self.transfer.next(count).await? else {
             return if self.progress.keys_done >= self.progress.keys_total {
                 Ok(None)
             } else {
@@ -246,6 +266,17 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         self.node.reported.lock().snapshot = None;
+        if self.progress.keys_done < self.progress.keys_total {
+            return;
+        }
+        let local = &self.node.local;
+        let empty = WindowReserve::new(local.relay().clone());
+        let reserve = std::mem::replace(&mut self.reserve, empty);
+        let catch_up_time = RESERVE_TIME_MIN + self.started.elapsed();
+        task::spawn(&local.tasks, "window reserve", async move {
+            sleep(catch_up_time).await;
+            drop(reserve);
+        });
     }
 }
 
@@ -256,7 +287,11 @@ mod tests {
         link::Endpoint,
         local::LocalNode,
         serve::LogServer,
-        testing::{CertKind, LinkPair, TIMEOUT, log::rev, node},
+        testing::{
+            CertKind, LinkPair, TIMEOUT,
+            log::{commit_of, encoder, rev},
+            node, noise,
+        },
     };
 
     /// Starts a node whose log source is the pair's hub.
@@ -312,6 +347,42 @@ mod tests {
             snapshot.map(|snapshot| snapshot.revision),
             local.relay().at(),
         )
+    }
+
+    #[tokio::test]
+    async fn window_keeps_the_revisions_that_arrive_during_a_snapshot() {
+        // The snapshot and the log each have four times the size of the window.
+        const KEYS: i64 = 40;
+        let commit = |number: i64| commit_of(20 + number, &noise(number as u64, 100_000));
+        let (pair, state) = start_node().await;
+        let relay = state.local.relay().clone();
+        let accepting = async {
+            let (_, mut send, recv) = pair.accepted.accept().await.unwrap();
+            let head = SnapshotHead {
+                cluster_id: 1,
+                epoch: 0,
+                revision: 20,
+                keys_total: KEYS as u64,
+                provenance: None,
+            };
+            send.message(&SnapshotReply::new(Ok(head))).await.unwrap();
+            (send, recv)
+        };
+        let (snapshot, (mut send, _recv)) = tokio::join!(fetch(state), accepting);
+        let mut pages = snapshot.unwrap().pages;
+        let mut chunks = meridian_revlog::ChunkEncoder::new();
+        let mut batches = encoder(1, 1);
+        for number in 1..=KEYS {
+            let chunk = chunks.encode(&commit(KEYS + number).records);
+            send.chunks(&mut [chunk]).await.unwrap();
+            pages.next().await.unwrap().unwrap();
+            relay.push(batches.encode(&[commit(number)]), None).unwrap();
+        }
+        drop(pages);
+        assert!(relay.seek(rev(21), None).is_ok());
+        tokio::time::pause();
+        sleep(RESERVE_TIME_MIN + TIMEOUT).await;
+        assert!(relay.stats().bytes <= 1 << 20);
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{Batch, Commits, Encoder, LogError, next_batch_len};
 use tokio::time::{Instant, timeout};
 
-use super::{LogServer, REPLICA_POLL_INTERVAL};
+use super::{LogServer, REPLICA_POLL_INTERVAL, saved_log::SavedLogReader};
 use crate::{
     metrics,
     relay::{READABLE_BYTES_MAX, new_encoder, unavailable},
@@ -21,11 +21,12 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 /// (up to 1 MiB each). Without this limit, it might never catch up with a busy log and switch to the window.
 pub(super) const ROUNDS_MAX: u32 = 64;
 
-/// Reads from the replica's history, or at a hub from etcd's.
+/// Reads from the replica's history. A hub falls back to its saved log, and then to etcd's history.
 pub(super) struct History<'s> {
     server: &'s LogServer,
     encoder: Encoder,
     next: Revision,
+    from_file: Option<SavedLogReader>,
     from_home: Option<Commits>,
     /// See [`Self::prefetch`].
     prefetched: Vec<Batch>,
@@ -39,6 +40,7 @@ impl<'s> History<'s> {
             server,
             encoder: new_encoder(server.relay.epoch()),
             next: from,
+            from_file: None,
             from_home: None,
             prefetched: Vec::new(),
             stalled_since: None,
@@ -90,6 +92,12 @@ impl<'s> History<'s> {
             && let Some(commits) = replica_history(self.server, self.next)
         {
             counter!(metrics::HISTORY_READS, "from" => "replica").increment(1);
+            self.from_file = None;
+            return Ok(commits);
+        }
+        if self.from_home.is_none()
+            && let Some(commits) = self.read_saved_log().await?
+        {
             return Ok(commits);
         }
         let commits = match (&mut self.from_home, &self.server.home) {
@@ -107,6 +115,23 @@ impl<'s> History<'s> {
             .ok_or_else(|| unavailable("the home's log ended"))?
     }
 
+    /// Returns `None` if there is no saved log with the next revision.
+    async fn read_saved_log(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
+        if self.from_file.is_none() {
+            let log = self.server.saved_log.lock().upgrade();
+            self.from_file = log.and_then(|log| log.open(self.next, &self.server.relay));
+        }
+        while let Some(reader) = &mut self.from_file {
+            match reader.next().await? {
+                // The reader starts at the beginning of a compression group.
+                Some(commits) if commits.last().is_none_or(|it| it.revision < self.next) => {}
+                Some(commits) => return Ok(Some(commits)),
+                None => self.from_file = None,
+            }
+        }
+        Ok(None)
+    }
+
     /// An oversized revision is reported as compacted, after all earlier ones have been returned.
     fn encode(&mut self, commits: &[Commit]) -> Result<Vec<Batch>, LogError> {
         let mut commits = &commits[commits.partition_point(|commit| commit.revision < self.next)..];
@@ -121,7 +146,7 @@ impl<'s> History<'s> {
                 }
                 // The next round must read this revision again.
                 self.encoder.restart();
-                self.from_home = None;
+                (self.from_file, self.from_home) = (None, None);
                 break;
             }
             self.next = batch.last().next();

@@ -8,6 +8,7 @@ use meridian_revlog::{BatchReader, ChunkDecoder, ChunkReader, Decoder, Epoch, Po
 use super::{
     history::{History, ROUNDS_MAX},
     log::serve_log,
+    saved_log::SavedLog,
     snapshot::serve_snapshot,
     *,
 };
@@ -41,10 +42,14 @@ struct Fixture {
 
 impl Fixture {
     async fn new(home: Option<Arc<FakeCluster>>) -> Self {
+        Self::with_window(home, LARGE).await
+    }
+
+    async fn with_window(home: Option<Arc<FakeCluster>>, window_bytes: usize) -> Self {
         let pair = LinkPair::new().await;
         let (term, access) = watch::channel(Some(Term::new(u64::MAX)));
         let server = Arc::new(LogServer::new(
-            LARGE,
+            window_bytes,
             LogAccess::Delegate(access),
             home.map(|home| home as Arc<dyn Log>),
         ));
@@ -271,6 +276,54 @@ async fn history_is_read_from_the_home_until_the_window_is_reached() {
         (refused.reason(), refused.compacted),
         (RejectReason::Compacted, 30)
     );
+}
+
+#[tokio::test]
+async fn saved_log_serves_what_the_window_and_the_home_have_lost() {
+    let home = FakeCluster::new(7, 10);
+    home.compact(999);
+    let fixture = Fixture::with_window(Some(home), 16 << 10).await;
+    fixture.fill(7, 11..=20);
+    let relay = fixture.relay.clone();
+    let (log, cursor) = SavedLog::new(tempfile::tempfile().unwrap(), 1 << 20, &relay).unwrap();
+    let log = Arc::new(log);
+    *fixture.server.saved_log.lock() = Arc::downgrade(&log);
+    let writing = async {
+        let mut encoder = encoder(9 << 8, 1 << 10);
+        for last in (40..=300).step_by(20) {
+            for batch in batches(&mut encoder, last - 19..=last) {
+                relay.push(batch, None).unwrap();
+            }
+            while log.open(rev(last), &relay).is_none() {
+                tokio::task::yield_now().await;
+            }
+        }
+        assert!(relay.seek(rev(100), None).is_err());
+        for from in [11, 15, 33, 100] {
+            let mut subscriber = fixture.subscribe(from, 7, 0).await.unwrap();
+            subscriber.reads_to(300).await;
+        }
+        assert_eq!(fixture.refused(10, 7, 0).await, RejectReason::Compacted);
+    };
+    tokio::select! {
+        ended = log.record(&relay, cursor) => panic!("{ended:?}"),
+        written = timeout(TIMEOUT, writing) => written.unwrap(),
+    }
+    // After a reset, the same revision numbers can belong to other commits.
+    fixture.fill(7, 301..=310);
+    assert_eq!(fixture.refused(15, 7, 0).await, RejectReason::Compacted);
+}
+
+#[tokio::test]
+async fn saved_log_ends_at_its_size_limit() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(7, 11..=40);
+    let file = tempfile::tempfile().unwrap();
+    let (log, cursor) = SavedLog::new(file, 100, &fixture.relay).unwrap();
+    let log = Arc::new(log);
+    let error = log.record(&fixture.relay, cursor).await.unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+    assert!(!log.is_recording());
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use meridian_runtime::address::HostPort;
 
 use super::config::{Access, Launch, split_name};
 
-/// The limit of a read. A handshake, a login and two reads take eight round trips.
+/// The limit for a connection and its first response, and again for a read. Each takes up to six round trips.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The limit of other calls. etcd itself gives up on a proposal after 7 s.

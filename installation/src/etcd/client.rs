@@ -75,12 +75,16 @@ impl Client for Connection {
     }
 
     async fn view(&self) -> Result<View> {
+        // The handshakes with a far member must not use up the time of the reads.
+        self.status().await?;
         let read = async {
-            let header = self.cluster.read_index().await?;
+            // `read_index` would give up after a second, which a far follower can need.
+            let ((header, _), members) =
+                tokio::try_join!(self.cluster.get(&[0]), self.cluster.members())?;
             Ok(View {
                 cluster_id: header.cluster_id,
                 member_id: header.member_id,
-                members: self.cluster.members().await?,
+                members,
             })
         };
         within(PROBE_TIMEOUT, read).await

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use meridian_keyspace::Revision;
 use meridian_runtime::tick;
 use tokio::time::{Instant, sleep};
 
@@ -26,11 +25,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) async fn run(cx: Arc<Context>) {
     let config = cx.parts.config.failover;
     let cx = &*cx;
-    let position = |region: &str| {
-        let position = cx.parts.standbys.position(region);
-        position
+    let progress = |region: &str| {
+        let progress = cx.parts.standbys.progress(region);
+        progress
             .filter(|_| cx.parts.users.is_in_sync(region))
-            .unwrap_or(Revision::ZERO)
+            .unwrap_or_default()
     };
     // A home that has lost revisions lets its lease expire, and keeps its standby recorded as in sync.
     let is_intact = || {
@@ -42,7 +41,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     let load = &cx.parts.gate.load;
     let probes = cx
         .arbiter
-        .run_probes(members, load, position, stopping, is_intact);
+        .run_probes(members, load, progress, stopping, is_intact);
     if !config.has_arbiter {
         return if config.continue_without_standby {
             probes.await

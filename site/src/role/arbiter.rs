@@ -1,6 +1,7 @@
 //! Runs the arbiter protocol of `machine`: requests to the arbiter, heartbeats, and probes of the local etcd.
 
 mod machine;
+mod round_trip;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +14,11 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_revlog::Epoch;
 use meridian_runtime::{next_tick, tick, ticker, unix_ms};
 
-use self::machine::{ArbiterRequest, Machine, Record, Response};
-pub(crate) use self::machine::{Claim, Heartbeat};
+pub(crate) use self::machine::{Claim, Heartbeat, Progress};
+use self::{
+    machine::{ArbiterRequest, Machine, Record, Response},
+    round_trip::RoundTrips,
+};
 use crate::{
     config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
     load::ClusterLoad,
@@ -41,6 +45,10 @@ use tokio::{
 /// How often the home reads the record while it has a fresh lease and nothing to write. Its safety depends on no read.
 const HOME_READ_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A request to the arbiter may take this many round trips. A follower needs two, its read can wait for another client's,
+/// and a lost packet costs two more.
+const REQUEST_ROUND_TRIPS: u32 = 5;
+
 /// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
 const RECORD_BYTES_MAX: usize = 1024;
@@ -61,6 +69,9 @@ pub struct FailoverStatus {
     /// Whether an installation's arbiter has fewer than three working members. It would then fail with a region.
     #[serde(default)]
     pub arbiter_lacks_member: bool,
+    /// The round trip to the arbiter's farthest member. Zero until it has been measured.
+    #[serde(default)]
+    pub arbiter_round_trip_seconds: f64,
     /// The standby that may take over automatically, as last read from the arbiter.
     pub in_sync: Option<String>,
     /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
@@ -92,6 +103,7 @@ pub(crate) struct ArbiterClient {
     has_standbys: bool,
     members: Vec<Cluster>,
     lacks_member: AtomicBool,
+    round_trips: Mutex<RoundTrips>,
     state: Mutex<State>,
     timeouts: Timeouts,
     tenure: TenureHandle,
@@ -114,6 +126,7 @@ impl ArbiterClient {
         Self {
             config,
             has_standbys: site.others().next().is_some(),
+            round_trips: Mutex::new(RoundTrips::new(members.len())),
             members,
             lacks_member: AtomicBool::new(false),
             timeouts,
@@ -134,7 +147,8 @@ impl ArbiterClient {
     }
 
     fn request_timeout(&self) -> Duration {
-        self.timeouts.arbiter_timeout.max(self.lease() / 4)
+        let measured = self.round_trips.lock().longest() * REQUEST_ROUND_TRIPS;
+        (self.timeouts.arbiter_timeout.max(self.lease() / 4)).max(measured)
     }
 
     /// Changes the machine, and publishes its policy under the same lock.
@@ -241,22 +255,21 @@ impl ArbiterClient {
         self.state.lock().machine.lease_end() > Some(Instant::now() + self.lease() / 2)
     }
 
-    /// Counts the working members of an installation's arbiter, each of which is in a region of its own. Never returns.
+    /// Measures the round trips to the arbiter's members, and counts those that work. Never returns.
     pub(crate) async fn watch_members(&self) {
-        if !self.config.sites_can_change {
-            return std::future::pending().await;
-        }
+        let check = async |(index, member): (usize, &Cluster)| {
+            let sent = Instant::now();
+            let status = timeout(self.lease(), member.status()).await.ok()?.ok()?;
+            self.round_trips.lock().record(index, sent.elapsed());
+            Some(status)
+        };
         let mut was_complete = false;
         loop {
-            let checks = self
-                .members
-                .iter()
-                .map(|member| timeout(self.lease(), member.status()));
-            let statuses = join_all(checks).await.into_iter().flatten().flatten();
-            let is_complete = statuses
-                .filter(|status| status.leader.is_some() && !status.is_learner)
-                .count()
-                >= 3;
+            let statuses = join_all(self.members.iter().enumerate().map(&check)).await;
+            let working = (statuses.iter().flatten())
+                .filter(|status| status.leader.is_some() && !status.is_learner);
+            // Only the members of an installation's arbiter are known to be in three regions.
+            let is_complete = working.count() >= 3 || !self.config.sites_can_change;
             // One failed check may be an election.
             self.lacks_member
                 .store(!is_complete && !was_complete, Ordering::Relaxed);
@@ -317,30 +330,37 @@ impl ArbiterClient {
 
     /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
     ///
-    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over.
+    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over. A heartbeat does
+    /// not wait for the previous response. Otherwise one lost packet on a long path could end the lease.
     pub(crate) async fn run_heartbeats<F: Future<Output = Option<Duration>>>(
         &self,
         region: &str,
         send: impl Fn(Heartbeat) -> F,
     ) {
         let mut wake = self.wake.subscribe();
+        let mut in_flight = FuturesUnordered::new();
+        let mut next = Instant::now();
         loop {
-            let sent = Instant::now();
-            let mut pause = self.timeouts.arbiter_interval;
-            let heartbeat = self.state.lock().machine.heartbeat(sent);
-            if let Some(heartbeat) = heartbeat {
-                let answer = timeout(self.request_timeout(), send(heartbeat))
-                    .await
-                    .ok()
-                    .flatten();
-                match answer {
-                    Some(length) => self.update(|machine, _| {
-                        machine.handle_promise(region, heartbeat.epoch, sent, length)
+            tokio::select! {
+                biased;
+                Some(response) = in_flight.next() => match response {
+                    (Heartbeat { epoch, .. }, sent, Ok(Some(length))) => self.update(|machine, _| {
+                        machine.handle_promise(region, epoch, sent, length)
                     }),
-                    None => pause = self.timeouts.arbiter_retry,
+                    _ if in_flight.is_empty() => next = next_tick(self.timeouts.arbiter_retry),
+                    _ => {}
+                },
+                _ = timeout_at(next, wake.changed()) => {
+                    let sent = Instant::now();
+                    next = next_tick(self.timeouts.arbiter_interval);
+                    let heartbeat = self.state.lock().machine.heartbeat(sent);
+                    in_flight.extend(heartbeat.map(|heartbeat| {
+                        // A later promise would have expired already.
+                        let response = timeout(self.lease(), send(heartbeat));
+                        async move { (heartbeat, sent, response.await) }
+                    }));
                 }
             }
-            let _ = timeout_at(next_tick(pause), wake.changed()).await;
         }
     }
 
@@ -428,7 +448,7 @@ impl ArbiterClient {
         &self,
         members: &[Cluster],
         load: &ClusterLoad,
-        position: impl Fn(&str) -> Revision,
+        progress: impl Fn(&str) -> Progress,
         stopping: impl Fn() -> BTreeSet<String>,
         is_intact: impl Fn() -> bool,
     ) {
@@ -462,7 +482,7 @@ impl ArbiterClient {
                 let stopping = stopping();
                 self.update(|machine, now| {
                     machine.stopping = stopping;
-                    machine.handle_probe(now, result.header.revision, &position)
+                    machine.handle_probe(now, result.header.revision, &progress)
                 });
             }
         }
@@ -546,6 +566,7 @@ impl ArbiterClient {
             durability: self.config.durability,
             arbiter_reachable: automatic && error.is_none(),
             arbiter_lacks_member: self.lacks_member.load(Ordering::Relaxed),
+            arbiter_round_trip_seconds: self.round_trips.lock().longest().as_secs_f64(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
             home_renews: automatic && machine.home_renews(Instant::now()),
             lease_seconds: (automatic && machine.home_epoch().is_some())

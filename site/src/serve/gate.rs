@@ -25,7 +25,6 @@ use std::{
     time::Duration,
 };
 
-use meridian_delegate::Host;
 use meridian_etcd_api::etcdserverpb::{
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -58,6 +57,7 @@ use self::{
     route::{AdmissionRequest, Route},
     space::SpaceAlarm,
     tokens::TokenChecker,
+    users::UserLayer,
     waiting::WaitingCalls,
 };
 use crate::{
@@ -103,13 +103,13 @@ pub(crate) struct Uplink {
 pub(crate) struct Gate {
     this: std::sync::Weak<Self>,
     authority: Arc<Publisher>,
-    etcd: Arc<dyn Home>,
+    etcd: Arc<UserLayer>,
     uplink: Uplink,
     standbys: Arc<Standbys>,
     audit: Arc<WriteAudit>,
     tokens: TokenChecker,
     users: Arc<UserState>,
-    pub(crate) load: ClusterLoad,
+    pub(crate) load: Arc<ClusterLoad>,
     pub(crate) space_alarm: SpaceAlarm,
     pub(crate) leases: Leases,
     is_managed: bool,
@@ -131,8 +131,7 @@ impl Gate {
     pub(crate) fn new(
         config: &SiteConfig,
         authority: Arc<Publisher>,
-        (etcd, uplink, users): (Arc<dyn Home>, Uplink, Arc<UserState>),
-        host: Arc<Host>,
+        (etcd, uplink): (Arc<UserLayer>, Uplink),
         standbys: Arc<Standbys>,
         audit: Arc<WriteAudit>,
         tasks: TaskGroup,
@@ -140,9 +139,9 @@ impl Gate {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             authority,
-            tokens: TokenChecker::new(etcd.clone(), users.clone()),
-            users,
-            load: ClusterLoad::new(&config.timeouts, etcd.clone(), host, &tasks),
+            tokens: TokenChecker::new(etcd.clone(), etcd.users.clone()),
+            users: etcd.users.clone(),
+            load: etcd.load.clone(),
             space_alarm: SpaceAlarm::new(config.space_quota),
             leases: Leases::default(),
             etcd,

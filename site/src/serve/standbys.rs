@@ -30,9 +30,10 @@ use tokio::{
 
 use crate::{
     config::{CurrentConfig, Timeouts},
-    role::{authority::Publisher, peers},
+    role::{arbiter::Progress, authority::Publisher, peers},
     serve::{
         holds::{Holds, LocalReads},
+        large_revisions::LargeRevisions,
         trail::{Tail, Trail, checksum},
     },
 };
@@ -104,6 +105,7 @@ struct State {
     trail: Trail,
     /// The number of connections to etcd at which `trail` was the cluster's history.
     trail_connections: u64,
+    large_revisions: LargeRevisions,
     reports: BTreeMap<String, PositionReport>,
     /// The end of the released log.
     released: Revision,
@@ -218,6 +220,7 @@ impl Standbys {
         if state.epoch.is_none() {
             self.clear_outdated_trail(state);
         }
+        state.large_revisions.observe(commits);
         state.trail.extend(checksums);
         state.trail.trim(state.trail.last(), TRAIL_COMMITS);
     }
@@ -371,6 +374,27 @@ impl Standbys {
             .get(region)
             .filter(|report| self.is_fresh(report))
             .map(PositionReport::revision)
+    }
+
+    /// Like [`Self::position`], with the time that the standby gets for its next revisions.
+    ///
+    /// It gets none in asynchronous mode, where its lag limits what a failover loses. One that has stopped reporting is
+    /// not working on them.
+    pub(crate) fn progress(&self, region: &str) -> Option<Progress> {
+        let state = self.state.lock();
+        let report = state.reports.get(region).filter(|it| self.is_fresh(it))?;
+        let position = report.revision();
+        let is_working = self.is_synchronous
+            && position > Revision::ZERO
+            && report.received.elapsed() < self.timeouts.standby_timeout / 2;
+        let allowance = match self.hub.get().filter(|_| is_working) {
+            Some(hub) => state.large_revisions.allowance(position, hub.log_end()),
+            None => Duration::ZERO,
+        };
+        Some(Progress {
+            position,
+            allowance,
+        })
     }
 
     /// The standbys that would refuse an automatic failover.

@@ -51,6 +51,8 @@ pub(super) enum Interference {
     Delay(Duration),
     /// It is not executed.
     Respond(Result<Bytes, CallError>),
+    /// It is not executed, and gets this response after this time.
+    RespondAfter(Duration, Bytes),
     /// It times out at once, and is executed after this time.
     ExecuteLater(Duration),
 }
@@ -326,6 +328,10 @@ impl Client {
                 None => {}
                 Some(Interference::Delay(delay)) => sleep(delay).await,
                 Some(Interference::Respond(result)) => return drop(sender.send(result.map(reply))),
+                Some(Interference::RespondAfter(delay, message)) => {
+                    sleep(delay).await;
+                    return drop(sender.send(Ok(reply(message))));
+                }
                 Some(Interference::ExecuteLater(delay)) => {
                     let timed_out = Err(EtcdError::TIMEOUT.into());
                     let _ = std::mem::replace(&mut sender, oneshot::channel().0).send(timed_out);
@@ -411,6 +417,10 @@ impl Home for Client {
                 match self.etcd.interceptors.find(|rule| rule(call)) {
                     Some(Interference::Respond(result)) => return result.map(reply),
                     Some(Interference::Delay(delay)) => sleep(delay).await,
+                    Some(Interference::RespondAfter(delay, message)) => {
+                        sleep(delay).await;
+                        return Ok(reply(message));
+                    }
                     Some(Interference::ExecuteLater(_)) | None => {}
                 }
                 home.unary(call.clone()).await

@@ -16,12 +16,12 @@ use aws_lc_rs::{
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use meridian_home::{
-    Call, CallError, EtcdError, Home, Method, Outcome,
+    Call, CallError, EtcdError, Method, Outcome, Reply,
     cluster::{AuthPolicy, LOGIN_TIMEOUT, UserCache},
     operations,
 };
 use meridian_revlog::Epoch;
-use meridian_runtime::unix_secs;
+use meridian_runtime::{limits::Origin, unix_secs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -272,23 +272,25 @@ impl Logins {
         })
     }
 
-    /// Logs in at `etcd`, and keeps the token for [`Logins::replace`].
-    pub(crate) async fn repeat(
+    /// Logs in with `send` for the client at `origin`, and keeps the token for [`Logins::replace`].
+    pub(crate) async fn repeat<F: Future<Output = Result<Reply, CallError>>>(
         &self,
         RepeatedLogin {
             presented,
             request,
             mut local,
         }: RepeatedLogin,
-        etcd: &dyn Home,
+        origin: Origin,
+        send: impl FnOnce(Call) -> F,
     ) -> Result<AsciiMetadataValue, CallError> {
         let invalid = || CallError::from(EtcdError::INVALID_AUTH_TOKEN);
         let key = id_of(&self.secret, &request);
         let login = Call {
             deadline: Some(Instant::now() + LOGIN_TIMEOUT),
+            origin,
             ..Call::new(Method::AuthAuthenticate, request.into())
         };
-        let reply = match etcd.unary(login.clone()).await {
+        let reply = match send(login.clone()).await {
             Ok(reply) => reply,
             Err(error)
                 if error.outcome != Outcome::Rejected

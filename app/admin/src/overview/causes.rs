@@ -476,6 +476,10 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
     } else {
         Level::Critical
     };
+    let has_link = |machine: &ListedMachine| {
+        let node = observation.node(&machine.name);
+        node.is_some_and(|node| node.missing.as_deref() != Some(NOT_CONNECTED))
+    };
     let is_restart = rollout(observation)
         .is_some_and(|it| nodes.iter().all(|name| it.restarting.contains(name)));
     let (level, fix, remover) = if is_restart {
@@ -488,6 +492,12 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
         (
             Level::Notice,
             "A gateway with a reusable token is removed by itself after it has stopped.",
+            None,
+        )
+    } else if has_link(first) {
+        (
+            severity,
+            "It is connected, but slow. Check its load, and the network path to it.",
             None,
         )
     } else if let Some(hub) = installation

@@ -24,6 +24,9 @@ const CLOCK_SKEW_MAX_MS: u64 = 1000;
 /// Smaller payloads cause a warning: one more tunnel would push them below QUIC's minimum of 1,200 bytes.
 const UDP_PAYLOAD_LOW: u16 = 1230;
 
+/// The home's lease must last for this many round trips, so that a lost packet or a slow response does not end it.
+const LEASE_ROUND_TRIPS: f64 = 5.0;
+
 /// Limits what one hostile node can add to a report, for each kind of check.
 const FINDINGS_MAX: usize = 16;
 
@@ -43,6 +46,7 @@ pub(super) const ARBITER: &str = "failover.md#Fail over by hand";
 pub(super) const ADD_SITE: &str = "failover.md#Add a site";
 pub(super) const TEST_SITE: &str = "failover.md#Test a standby";
 pub(super) const FAILURES: &str = "failures.md#Failures";
+pub(super) const SLOW: &str = "failures.md#Slow machines and far regions";
 pub(super) const STANDBY: &str = "runbook.md#MeridianStandbyBehind";
 
 /// Returns the findings for the nodes that respond, hubs first. With `hides_outage`, the verdict reports an outage of the home,
@@ -72,6 +76,7 @@ pub(super) fn of_nodes(
                 .map(|finding| finding.about(&standby.node.name)),
         );
     }
+    all.extend(of_distance(installation));
     all.extend(local.iter().flat_map(|(name, host)| {
         host.findings
             .iter()
@@ -104,6 +109,48 @@ pub(super) fn of_nodes(
         all.extend(compare(Check::Configuration, key, values, fix));
     }
     all
+}
+
+/// Warns if the longest round trip between the sites, or from a site to the arbiter, is too long for the home's lease.
+fn of_distance(installation: &Installation<'_>) -> Option<Finding> {
+    let observation = installation.observation;
+    let is_hub = |name| observation.node(name).is_some_and(|it| it.site().is_some());
+    let seats = observation.machines.iter().filter(|one| one.in_arbiter);
+    let wants_arbiter = seats.count() >= 3;
+    let mut paths = Vec::new();
+    for hub in observation.trusted() {
+        let Some(site) = hub.elected_site() else {
+            continue;
+        };
+        let failover = &site.failover;
+        if failover.arbiter_round_trip_seconds > 0.0 {
+            paths.push((failover.arbiter_round_trip_seconds, hub, "the arbiter"));
+            continue;
+        }
+        // The distance may be the reason why there is no arbiter yet. A new link has only measured its handshake, so
+        // the fastest link to a hub counts.
+        let links = || hub.status.link.iter().flat_map(|link| &link.peers);
+        for link in links().filter(|link| is_hub(&link.peer) && wants_arbiter) {
+            let same = links().filter(|other| other.peer == link.peer);
+            let ms = same.map(|link| link.rtt_min_ms).fold(f64::MAX, f64::min);
+            paths.push((ms / 1e3, hub, &link.peer));
+        }
+    }
+    let (seconds, hub, peer) = paths.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let lease = hub.site()?.failover.home_lease_seconds;
+    if seconds * LEASE_ROUND_TRIPS <= lease {
+        return None;
+    }
+    let text = format!(
+        "a round trip to {peer} takes {:.0} ms, which is too long for a move.home_lease of {lease} s",
+        seconds * 1e3
+    );
+    let fix = "Writes can pause, and the home can move without a fault. A longer lease prevents that, and delays a failover:";
+    // The advice has room for a path that gets a little longer.
+    let needed = (seconds * (LEASE_ROUND_TRIPS + 1.0)).ceil().min(60.0);
+    let command = format!("meridian config set move.home_lease={needed}s");
+    let found = Check::Arbiter.warning(text, fix).about(&hub.name);
+    Some(found.advise(Some(&command), SLOW))
 }
 
 /// Returns the warning for an etcd member whose version has known bugs.

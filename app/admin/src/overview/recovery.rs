@@ -5,7 +5,10 @@
 use meridian_site::{Origin, SiteStatus};
 use meridian_standby::status::State;
 
-use super::{findings::RECOVER, installation::Installation};
+use super::{
+    findings::{ARBITER, RECOVER},
+    installation::Installation,
+};
 use crate::{Check, Finding, Level, ObservedNode};
 
 type Machine<'a> = (&'a ObservedNode, &'a SiteStatus);
@@ -31,7 +34,11 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
     let Some(home_hub) = installation.home_hub.filter(|_| installation.is_up()) else {
         return all;
     };
-    if is_arbiter_lost(installation) {
+    if is_arbiter_lost(installation) && all_seats_respond(installation) {
+        let text = "No site reaches the arbiter, although all its machines respond. Check the logs of its members, their disks and the network between them.";
+        let found = Check::Arbiter.found(Level::Critical, text);
+        all.push(found.advise(None, ARBITER).due_to(Origin::Arbiter));
+    } else if is_arbiter_lost(installation) {
         let text = "No site reaches the arbiter. Start its machines. If they are lost for good, recover to replace it.";
         all.push(advise(text, home_hub).due_to(Origin::Arbiter));
     }
@@ -69,6 +76,17 @@ pub(super) fn is_arbiter_lost(installation: &Installation<'_>) -> bool {
     let asking = || machines(installation).filter(|(_, site)| site.election.is_exclusive);
     asking().any(|(_, site)| site.failover.automatic)
         && !asking().any(|(_, site)| site.failover.arbiter_reachable)
+}
+
+/// Whether all machines of an installation's arbiter respond. They are then slow or cut off from each other, and not lost.
+pub(super) fn all_seats_respond(installation: &Installation<'_>) -> bool {
+    let observation = installation.observation;
+    let seats = || observation.machines.iter().filter(|one| one.in_arbiter);
+    seats().next().is_some()
+        && seats().all(|one| match observation.node(&one.name) {
+            Some(node) => node.missing.is_none(),
+            None => one.is_reachable == Some(true),
+        })
 }
 
 /// Whether this machine of an installation reaches a majority of its site's machines.

@@ -744,6 +744,7 @@ fn help_links_lead_to_sections_that_the_admin_port_serves() {
     use findings::*;
     for help in [
         RESTORE, LOST, REBUILD, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
+        SLOW,
     ] {
         let (file, section) = help.split_once('#').unwrap();
         let mut files = crate::server::page::FILES.iter();
@@ -944,4 +945,76 @@ fn stopped_rollout_names_the_machine_on_which_the_settings_have_failed() {
         hubs.node(at).repairs.push(problem);
     }
     assert_eq!(items(&hubs), ["eu/hub: the port is in use"]);
+}
+
+/// Returns the three hubs as the machines of the arbiter.
+fn seats() -> Vec<ListedMachine> {
+    let seat = |region: &str| ListedMachine {
+        name: format!("{region}/hub"),
+        region: region.into(),
+        role: "site".into(),
+        has_started: true,
+        in_arbiter: true,
+        ..ListedMachine::default()
+    };
+    REGIONS.map(seat).into()
+}
+
+#[test]
+fn neither_recover_nor_remove_is_advised_for_machines_that_respond() {
+    let faults: [Fault; 3] = [
+        |_| {},
+        Hubs::fail_reads,
+        |hubs| {
+            hubs.fail_reads();
+            hubs.site(US).failover.lease_seconds = Some(0.0);
+        },
+    ];
+    let mut observations = Vec::new();
+    for fault in faults {
+        let mut hubs = Hubs::installed();
+        hubs.lose_arbiter();
+        fault(&mut hubs);
+        hubs.wait();
+        observations.push(hubs.observe(Vec::new()));
+    }
+    let mut hubs = Hubs::installed();
+    hubs.0[EU] = None;
+    observations.push(hubs.observe(vec![NodeDocument {
+        document: Err("timed out".into()),
+        ..document("eu", true, &NodeStatus::default())
+    }]));
+    for mut observation in observations {
+        observation.set_machines(seats());
+        let attention = assess(&observation).attention;
+        let mut commands = attention.iter().filter_map(|found| found.command.as_ref());
+        let is_harmless = |it: &String| !it.contains("recover") && !it.contains("remove");
+        assert!(
+            !attention.is_empty() && commands.all(is_harmless),
+            "{attention:?}"
+        );
+    }
+}
+
+#[test]
+fn round_trip_that_is_too_long_for_the_lease_names_the_setting() {
+    for (round_trip, lease, command) in [
+        (0.35, 2.0, None),
+        (0.6, 2.0, Some("meridian config set move.home_lease=4s")),
+        (0.6, 4.0, None),
+    ] {
+        let mut hubs = Hubs::installed();
+        let failover = &mut hubs.site(EU).failover;
+        (
+            failover.arbiter_round_trip_seconds,
+            failover.home_lease_seconds,
+        ) = (round_trip, lease);
+        let overview = hubs.assess();
+        let first = overview.attention.first();
+        assert_eq!(first.and_then(|it| it.command.as_deref()), command);
+        assert_eq!(
+            overview.verdict.level,
+            Level::Warning.when(command.is_some())
+        );
+    }
 }

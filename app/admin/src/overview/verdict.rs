@@ -344,11 +344,16 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         let text = "Restore the home or the arbiter. If both are lost for good, recover.";
         return (
             with_loss(down(&detail), installation, next),
-            recovery::of_home(installation, text).or_else(|| restore_arbiter(installation, next)),
+            recovery::of_home(installation, text)
+                .filter(|_| !recovery::all_seats_respond(installation))
+                .or_else(|| restore_arbiter(installation, next)),
         );
     }
     let has_no_lease = running.is_some_and(|(_, site)| site.failover.lease_seconds == Some(0.0));
-    if has_no_lease && recovery::is_arbiter_lost(installation) {
+    if has_no_lease
+        && recovery::is_arbiter_lost(installation)
+        && !recovery::all_seats_respond(installation)
+    {
         let detail = format!(
             "{home} is running, but needs the arbiter or all other sites. If it is only cut off, another site may have taken over."
         );

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::{
     peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset},
+    serve::LogAccess,
     testing::{Authority, CertKind, TIMEOUT, TestEndpoint, node, noise},
 };
 
@@ -145,7 +146,9 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let hub = TestEndpoint::open(&authority.issue(&me, CertKind::Hub), &me);
         let endpoint = hub.endpoint.clone();
-        let spool = Spool::start(home.clone(), dir.path().into(), &hub.tasks);
+        let access = LogAccess::Delegate(watch::channel(None).1);
+        let log = LogServer::new(1 << 20, access, None);
+        let spool = Spool::start(home.clone(), dir.path().into(), &log, &hub.tasks);
         tokio::spawn(async move {
             while let Some(link) = endpoint.accept().await {
                 let spool = spool.clone();

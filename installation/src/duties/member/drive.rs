@@ -21,6 +21,7 @@ use crate::{
         api::{Client, Etcd, Process, STOP_TIMEOUT, Start, View, client_address},
         files::{Aside, Contents, DATA, Origin, RESTORED},
     },
+    record::Machine,
 };
 
 pub(crate) struct Member {
@@ -143,6 +144,7 @@ impl Duty for Member {
             quorum,
             must_restart,
             replacement,
+            all_machines_run: self.all_machines_run(),
         })
     }
 
@@ -209,7 +211,7 @@ impl Duty for Member {
                 let added = client.add_learner(launch.peer_url()).await;
                 let members = added.context(self.planner.describe(
                     "it waits to join",
-                    "If a machine of its cluster is lost for good, run `meridian remove` for that. After a theft, run `meridian recover` at the home",
+                    facts.join_advice(),
                     Instant::now(),
                 ))?;
                 self.spawn(config, Start::Join(members)).await
@@ -283,6 +285,19 @@ impl Member {
             Some(mut process) => process.stop(limit).await,
             None => false,
         }
+    }
+
+    fn all_machines_run(&self) -> bool {
+        let me = &self.driver.local.me;
+        let record = self.driver.record();
+        let machines: Vec<_> = match self.kind {
+            Kind::Site => record.site(&me.region).collect(),
+            Kind::Arbiter => record.arbiter().collect(),
+        };
+        self.driver.with_reports(|reports, at| {
+            let runs = |one: &Machine| reports.is_running(one, at.now) || one.key == me.key;
+            machines.into_iter().all(runs)
+        })
     }
 
     async fn spawn(&mut self, config: &MemberConfig, start: Start) -> Result<()> {

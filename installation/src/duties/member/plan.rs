@@ -57,6 +57,8 @@ pub(crate) struct Facts {
     pub(crate) is_removed: bool,
     /// What a repair has prepared.
     pub(crate) replacement: Option<Replacement>,
+    /// Whether the nodes of all machines of the cluster are known to run. A witness never knows that.
+    pub(crate) all_machines_run: bool,
 }
 
 impl Facts {
@@ -67,6 +69,15 @@ impl Facts {
             && self.quorum.is_empty()
             && !self.files.others.is_empty()
             && self.files.permit.is_none()
+    }
+
+    /// Returns what an operator can do if the cluster does not admit this member.
+    pub(crate) fn join_advice(&self) -> &'static str {
+        if self.all_machines_run {
+            "All machines of its cluster respond, so check the logs of their members. If one was stolen, see docs/security.md#after-a-theft"
+        } else {
+            "If a machine of its cluster is lost for good, run `meridian remove` for that. After a theft, run `meridian recover` at the home"
+        }
     }
 }
 
@@ -322,11 +333,12 @@ impl Planner {
     /// Decides for a running member that is not a voter in a quorum.
     fn catch_up(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> Next<Step> {
         let Some((_, view)) = facts.quorum.first() else {
-            return self.without_quorum(
-                "its cluster has no leader, or rejects this node's login",
-                config.launch.kind,
-                now,
-            );
+            let problem = "its cluster has no leader, or rejects this node's login";
+            if facts.all_machines_run {
+                let advice = "All its machines respond, so check the logs of their members, their disks and the network between them";
+                return Next::Wait(self.describe(problem, advice, now));
+            }
+            return self.without_quorum(problem, config.launch.kind, now);
         };
         match view.find(&config.launch) {
             None => Next::Do(Step::Stop(RESTART_TIMEOUT)),

@@ -7,8 +7,9 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use meridian_delegate::SPOOL_DIR;
 use meridian_macros::async_trait;
-use meridian_site::{Comparison, Origin};
+use meridian_site::{Comparison, Origin, Problem};
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -223,7 +224,14 @@ impl Repair {
 
     fn report(&self, activity: &str) {
         let text = format!("this site is being repaired: {activity}");
-        self.driver
-            .report(self.subject(), Origin::Repair.problem(text));
+        // A repair that starts again and again does not end by itself.
+        let problem = match self.planner.outdated_downloads() {
+            0 | 1 => Origin::Repair.problem(text),
+            count => Problem::new(format!(
+                "{text}. The last {count} copies were outdated when they arrived. Give the link to the home more bandwidth, \
+                 free space in {SPOOL_DIR} on the home's machines, or compact less often"
+            )),
+        };
+        self.driver.report(self.subject(), problem);
     }
 }

@@ -103,12 +103,19 @@ pub(crate) struct Planner {
     /// Why the last attempt has failed.
     failure: Option<String>,
     needs_operator: bool,
+    /// How many downloads have ended since the site last followed the home.
+    downloads: u32,
 }
 
 impl Planner {
     /// Whether the site differs from the home in a way that no repair removes by itself.
     pub(crate) fn needs_operator(&self) -> bool {
         self.needs_operator
+    }
+
+    /// How many copies of the home were outdated before the site could follow the home with them.
+    pub(crate) fn outdated_downloads(&self) -> u32 {
+        self.downloads
     }
 
     /// Whether the current attempt has to keep the old data directory.
@@ -123,6 +130,9 @@ impl Planner {
             return Next::Idle;
         }
         let (Some(need), Some(home)) = (facts.need(), &facts.home) else {
+            if facts.comparison == Comparison::Following {
+                self.downloads = 0;
+            }
             return match facts.comparison {
                 Comparison::Following if facts.has_leftovers => Next::Do(Step::RemoveLeftovers),
                 Comparison::Different if !facts.is_recovering => self.doubt(
@@ -177,6 +187,13 @@ impl Planner {
                 attempt.step = Step::Replace { need, source, keep };
             }
             (Outcome::Replaced(at), _) => {
+                if let Step::Replace {
+                    source: Source::Download,
+                    ..
+                } = attempt.step
+                {
+                    self.downloads += 1;
+                }
                 self.attempt = None;
                 self.failure = None;
                 self.replaced = Some(at);

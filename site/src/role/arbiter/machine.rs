@@ -79,6 +79,15 @@ pub(crate) enum Claim {
     Operator(Epoch),
 }
 
+/// How far a standby is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// The last revision that it has stored, or zero if it is not a usable copy.
+    pub(crate) position: Revision,
+    /// For how long it may stay at that position without lagging, because a large revision follows.
+    pub(crate) allowance: Duration,
+}
+
 /// The home's view of one standby.
 #[derive(Default)]
 struct StandbyProgress {
@@ -87,6 +96,10 @@ struct StandbyProgress {
     target: Option<Revision>,
     /// How long the standby has been behind `target`.
     lag: Duration,
+    /// The longest lag with which it has recently reached a target.
+    recent_lag: Duration,
+    /// How much of [`Progress::allowance`] it has used at `position`.
+    allowance_used: Duration,
     /// Whether it reached the previous target within half of `standby_timeout`.
     is_current: bool,
     /// When its last promise expires.
@@ -323,7 +336,7 @@ impl Machine {
         &mut self,
         now: Instant,
         revision: Revision,
-        position: impl Fn(&str) -> Revision,
+        progress: impl Fn(&str) -> Progress,
     ) {
         let required = self.policy().standbys;
         let waits = self.waits_for_standby();
@@ -337,12 +350,18 @@ impl Machine {
         let stored = required.releasable_revision(
             self.others
                 .iter()
-                .map(|region| (region.as_str(), position(region))),
+                .map(|region| (region.as_str(), progress(region).position)),
         );
         leadership.head = Some(revision);
         leadership.released = leadership.released.max(stored.min(revision));
         for (region, standby) in &mut leadership.standbys {
-            standby.position = position(region);
+            let Progress {
+                position,
+                allowance,
+            } = progress(region);
+            if position > std::mem::replace(&mut standby.position, position) {
+                standby.allowance_used = Duration::ZERO;
+            }
             let mut target = *standby.target.get_or_insert(revision);
             // A standby that is not required receives only released revisions.
             if !required.includes(region) && (waits || standby.lag < timeout) {
@@ -351,7 +370,11 @@ impl Machine {
             let has_reached = standby.position > Revision::ZERO && standby.position >= target;
             standby.is_current = has_reached && standby.lag <= timeout / 2;
             if has_reached {
-                (standby.target, standby.lag) = (Some(revision), Duration::ZERO);
+                standby.target = Some(revision);
+                standby.recent_lag =
+                    std::mem::take(&mut standby.lag).max(standby.recent_lag * 7 / 8);
+            } else if standby.allowance_used < allowance {
+                standby.allowance_used += elapsed;
             } else {
                 standby.lag += elapsed;
             }
@@ -698,6 +721,8 @@ impl Leadership {
 
     /// Chooses a candidate if no standby is in sync, if `in_sync` is `stopping` or lags by at least `lag_max`, or if it is
     /// `unable` to take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
+    ///
+    /// All far standbys lag. So that they do not keep replacing each other, the limit grows with the candidate's own lag.
     fn choose_candidate(
         &mut self,
         in_sync: Option<&String>,
@@ -706,18 +731,22 @@ impl Leadership {
         stopping: &BTreeSet<String>,
     ) {
         let in_sync = in_sync.filter(|region| !stopping.contains(*region));
-        let keeps_up = in_sync.filter(|region| {
-            self.standbys
-                .get(*region)
-                .is_some_and(|standby| standby.lag < lag_max)
-        });
+        let keeps_up_with = |candidate: &StandbyProgress| {
+            let lag_max = lag_max + candidate.recent_lag.min(lag_max) * 2;
+            in_sync.filter(|region| {
+                self.standbys
+                    .get(*region)
+                    .is_some_and(|standby| standby.lag < lag_max)
+            })
+        };
         let current = self
             .standbys
             .iter()
             .filter(|(region, standby)| standby.is_current && !stopping.contains(*region));
-        if let Some((region, _)) =
+        if let Some((region, standby)) =
             current.max_by_key(|(region, standby)| (!unable.contains(*region), standby.position))
-            && keeps_up.is_none_or(|old| unable.contains(old) && !unable.contains(region))
+            && keeps_up_with(standby)
+                .is_none_or(|old| unable.contains(old) && !unable.contains(region))
         {
             self.required.insert(region.clone());
             self.candidate = Some(Candidate {

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::{FutureExt, future::BoxFuture};
 use meridian_home::{
-    Call, CallClass, CallError, EtcdError, Outcome, Reply, Service,
+    Call, CallClass, CallError, EtcdError, Home, Outcome, Reply, Service,
     audit::InFlightWrite,
     authority::Deadline,
     cluster::{MIRROR_MARGIN_BYTES, PolicyRequest},

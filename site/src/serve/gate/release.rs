@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use meridian_home::{
-    Call, CallClass, CallError, Durability, Method, Outcome, ReadIndex, Replies, StreamCall,
+    Call, CallClass, CallError, Durability, Home, Method, Outcome, ReadIndex, Replies, StreamCall,
     cluster::UNEDITED_SNAPSHOT,
     durability::{LeaseChange, revealed_revision},
     keepalive::{decode_response, encode_response},

@@ -87,8 +87,9 @@ impl Gate {
         L: Future<Output = Result<T, CallError>>,
         F: Future<Output = Result<T, CallError>>,
     {
-        let started = Instant::now();
+        let mut started = Instant::now();
         let mut unchecked = request.call;
+        let mut unprepared = request.call;
         let has_time = || {
             request
                 .deadline
@@ -125,6 +126,15 @@ impl Gate {
                 // A switchover must not wait for this check.
                 drop(write);
                 Box::pin(self.tokens.check(epoch, call, request.class)).await?;
+                continue;
+            }
+            if let Some(call) = unprepared.take()
+                && let Some(token) = self.etcd.former_token(epoch, call)
+            {
+                drop(write);
+                let prepared = Box::pin(self.etcd.prepare(&token, call));
+                permit.unless_revoked(prepared).await.transpose()?;
+                started = Instant::now();
                 continue;
             }
             // Mirrors do not wait behind clients.

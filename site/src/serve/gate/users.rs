@@ -4,18 +4,23 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt};
 use meridian_home::{
-    Call, CallError, EtcdError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply,
-    ResponseHeader, StreamCall, WatchError,
-    cluster::{AuthPolicy, LOGIN_WAIT_MAX, PolicyRequest},
+    Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex,
+    Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    cluster::{AuthPolicy, LOGIN_TIMEOUT, LOGIN_WAIT_MAX, PolicyRequest},
     operations,
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_macros::async_trait;
-use meridian_runtime::TaskGroup;
-use tokio::{sync::oneshot, time::timeout};
+use meridian_revlog::Epoch;
+use meridian_runtime::{TaskGroup, limits::Origin};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout, timeout_at},
+};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::{
+    load::ClusterLoad,
     role::authority::Publisher,
     users::{
         change,
@@ -27,6 +32,7 @@ use crate::{
 pub(crate) struct UserLayer {
     pub(crate) etcd: Arc<dyn Home>,
     pub(crate) users: Arc<UserState>,
+    pub(crate) load: Arc<ClusterLoad>,
     pub(crate) authority: Arc<Publisher>,
     pub(crate) send_grace: Duration,
     pub(crate) tasks: TaskGroup,
@@ -77,35 +83,63 @@ impl UserLayer {
         epoch.is_some_and(|epoch| epoch != presented.epoch)
     }
 
-    /// Returns a token of this home that replaces a former home's. It is not `rejected`.
+    /// Returns the token of `call`, if it was issued in another epoch than `epoch`.
+    pub(super) fn former_token(&self, epoch: Epoch, call: &Call) -> Option<Presented> {
+        if epoch <= Epoch::FIRST || call.method == Method::AuthAuthenticate {
+            return None;
+        }
+        let presented = self.users.logins.find(&call.metadata);
+        presented.filter(|presented| presented.epoch != epoch)
+    }
+
+    /// Waits until the token of `call` has a replacement.
+    ///
+    /// After a move, all clients need a login at once, and etcd checks only a few passwords per second. A call waits for
+    /// that here, where it holds no turn at etcd and delays no switchover.
+    pub(super) async fn prepare(
+        &self,
+        presented: &Presented,
+        call: &Call,
+    ) -> Result<(), CallError> {
+        let deadline = (call.deadline).unwrap_or_else(|| Instant::now() + LOGIN_TIMEOUT);
+        match timeout_at(deadline, self.replace(presented, call.origin, None)).await {
+            // The gate repeats a call that could not be sent.
+            Ok(Err(error)) if error.is_no_connection() => Ok(()),
+            Ok(result) => result.map(drop),
+            Err(_) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
+        }
+    }
+
+    /// Returns a token of this home that replaces a former home's. It is not `rejected`. The caller sets the timeout.
     async fn replace(
         &self,
         presented: &Presented,
+        origin: Origin,
         rejected: Option<&AsciiMetadataValue>,
     ) -> Result<AsciiMetadataValue, CallError> {
         let epoch = self.authority.state().authority.epoch();
         let epoch = epoch.ok_or_else(CallError::no_connection)?;
-        let replacing = async {
-            let logins = &self.users.logins;
-            let login = match logins.replace(presented, epoch, rejected).await? {
-                Replacement::Known(token) => return Ok(token),
-                Replacement::Needed(login) => login,
-            };
-            // etcd continues a login if its client gives up, so the next client must not send another.
-            let (sender, result) = oneshot::channel();
-            let users = self.users.clone();
-            let etcd = self.etcd.clone();
-            let stop = self.tasks.token();
-            self.tasks.spawn("login", async move {
-                let repeating = users.logins.repeat(login, &*etcd);
-                if let Some(result) = stop.run_until_cancelled(repeating).await {
-                    let _ = sender.send(result);
-                }
-            });
-            result.await.map_err(|_| CallError::no_connection())?
+        let login = match (self.users.logins.replace(presented, epoch, rejected)).await? {
+            Replacement::Known(token) => return Ok(token),
+            Replacement::Needed(login) => login,
         };
-        let result = timeout(LOGIN_WAIT_MAX, replacing).await;
-        result.map_err(|_| CallError::no_connection())?
+        // etcd continues a login if its client gives up, so the next client must not send another.
+        let (sender, result) = oneshot::channel();
+        let users = self.users.clone();
+        let (etcd, load) = (self.etcd.clone(), self.load.clone());
+        let stop = self.tasks.token();
+        self.tasks.spawn("login", async move {
+            // Without a turn, the logins would take all of etcd's CPUs, and it would seem to have failed.
+            let send = |call: Call| async move {
+                let turn = load.admit(&call, || false).await?;
+                turn.send(&call, etcd.unary(call.clone())).await
+            };
+            let repeating = users.logins.repeat(login, origin, send);
+            if let Some(result) = stop.run_until_cancelled(repeating).await {
+                let _ = sender.send(result);
+            }
+        });
+        result.await.map_err(|_| CallError::no_connection())?
     }
 
     /// Sends a call with the replacement of its token, and also returns that replacement.
@@ -116,7 +150,9 @@ impl UserLayer {
     ) -> Result<(Reply, AsciiMetadataValue), CallError> {
         let mut rejected = None;
         loop {
-            let token = self.replace(presented, rejected.as_ref()).await?;
+            let replacing = self.replace(presented, call.origin, rejected.as_ref());
+            let token = timeout(LOGIN_WAIT_MAX, replacing).await;
+            let token = token.map_err(|_| CallError::no_connection())??;
             set_token(&mut call.metadata, token.clone());
             let is_stale = |error: &CallError| {
                 error.is(EtcdError::INVALID_AUTH_TOKEN) || error.is(EtcdError::AUTH_OLD_REVISION)

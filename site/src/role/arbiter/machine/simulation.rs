@@ -258,9 +258,11 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
             }
             if is_running && time % 240 == 0 {
                 let positions = site.positions;
-                site.machine.handle_probe(now, site.revision, |name| {
-                    positions[usize::from(name.as_bytes()[0] - b'a')]
-                });
+                site.machine
+                    .handle_probe(now, site.revision, |name| Progress {
+                        position: positions[usize::from(name.as_bytes()[0] - b'a')],
+                        allowance: Duration::ZERO,
+                    });
                 for (to, heartbeat) in (0..3)
                     .filter(|to| *to != me)
                     .zip(std::iter::repeat(site.machine.heartbeat(now)))
