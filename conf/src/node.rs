@@ -89,7 +89,7 @@ tables! {
         region: String = required(name()),
         /// How long a shutdown waits for requests in progress, and for other machines to take over.
         drain_timeout: Duration = or("10s", timeout()),
-        /// The memory from which the node derives the size of its history and the limits on clients. Defaults to the limit of
+        /// The memory from which the node derives the size of its history, the limits on clients, and how many keys it can hold. Defaults to the limit of
         /// its cgroup, or else to the machine's memory, and to half of that beside a site's managed etcd.
         memory_bytes: Option<u64> = optional(number(256 << 20..=1 << 50)),
         /// The directory that `meridian init` or `join` has set up. The installation supplies the keys that this file omits.

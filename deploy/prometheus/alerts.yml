@@ -267,6 +267,24 @@ groups:
           summary: "{{ $labels.region }}/{{ $labels.node }} reports a problem"
           runbook_url: docs/runbook.md#meridiannodedegraded
 
+      - alert: MeridianMemoryLow
+        expr: meridian_replica_size_bytes / meridian_memory_limit_bytes > 0.4
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The keys take {{ $value | humanizePercentage }} of the memory of {{ $labels.region }}/{{ $labels.node }}"
+          runbook_url: docs/runbook.md#meridianmemorylow
+
+      - alert: MeridianDiskSlow
+        expr: meridian_disk_sync_seconds > 0.1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An fsync on {{ $labels.region }}/{{ $labels.node }} takes {{ $value | humanizeDuration }}"
+          runbook_url: docs/runbook.md#meridiandiskslow
+
       - alert: MeridianCertificateExpiring
         expr: meridian_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 5m

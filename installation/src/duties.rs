@@ -64,17 +64,21 @@ use crate::{
     directory::Directory,
     disk::{Disk, LocalDisk, blocking},
     etcd::{
-        Kind, Launch, MemberOptions, Members,
+        DiskSpeed, Kind, Launch, MemberOptions, Members,
         api::{Etcd, STOP_TIMEOUT},
         files::{Database, MemberFiles},
         metrics::Scraper,
         process::{StockEtcd, find_etcd},
+        sync_probe::SyncProbe,
     },
     hub::{Hub, site::SiteHub},
     local::LocalRecord,
     protocol::{HubRequest, Refusal},
     record::{Machine, Record, Role, removal::Departure},
-    settings::{Digest, is_restricted, progress::RolloutProgress},
+    settings::{
+        Digest, is_restricted,
+        progress::{MachineReport, RolloutProgress},
+    },
 };
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
@@ -182,6 +186,7 @@ pub struct Driver {
     member_options: MemberOptions,
     members: watch::Sender<Members>,
     scraper: Scraper,
+    sync_probe: Arc<SyncProbe>,
     site_member: watch::Sender<MemberState>,
     arbiter_member: watch::Sender<MemberState>,
     replacement: watch::Sender<Option<ReplacementRequest>>,
@@ -236,6 +241,13 @@ impl Driver {
         let etcd = Arc::new(StockEtcd::new(proxy, tasks.clone()));
         let driver = Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)?;
         let _ = driver.network_tasks.set(root);
+        let members = driver.members.subscribe();
+        let member_dir = move || {
+            let members = members.borrow();
+            let launch = &(members.get(Kind::Site).or(members.get(Kind::Arbiter)))?.launch;
+            Some(launch.dir.join(launch.kind.name()))
+        };
+        (driver.sync_probe.start(member_dir)).context("cannot start a thread")?;
         Ok(driver)
     }
 
@@ -267,6 +279,7 @@ impl Driver {
             arbiter_member: state(Kind::Arbiter),
             members: watch::Sender::new(members),
             scraper: Scraper::default(),
+            sync_probe: Arc::default(),
             replacement: watch::Sender::new(None),
             repair_needs_operator: AtomicBool::new(false),
             is_outage: AtomicBool::new(false),
@@ -500,12 +513,30 @@ impl Driver {
 
     /// On a hub, the witnesses that report that their member does not vote, as `region/name`.
     pub fn unready_witnesses(&self) -> Vec<String> {
+        self.witnesses(|report| !report.is_healthy)
+    }
+
+    /// On a hub, the witnesses that report a slow disk, as `region/name`.
+    pub fn slow_witnesses(&self) -> Vec<String> {
+        self.witnesses(|report| report.has_slow_disk)
+    }
+
+    fn witnesses(&self, selects: impl Fn(&MachineReport) -> bool) -> Vec<String> {
         self.with_reports(|reports, at| {
             let witnesses = at.record.started().filter(|one| one.role == Role::Witness);
-            let unready =
-                witnesses.filter(|one| reports.of(one, at.now).is_some_and(|it| !it.is_healthy));
-            unready.map(|one| one.id().to_string()).collect()
+            let selected = witnesses.filter(|one| reports.of(one, at.now).is_some_and(&selects));
+            selected.map(|one| one.id().to_string()).collect()
         })
+    }
+
+    /// How fast the disk of this machine's etcd members is, if it has any.
+    pub fn disk_speed(&self) -> Option<DiskSpeed> {
+        self.sync_probe.speed()
+    }
+
+    /// See [`DiskSpeed::is_slow`].
+    pub fn has_slow_disk(&self) -> bool {
+        self.disk_speed().is_some_and(|speed| speed.is_slow)
     }
 
     /// On a hub, how far each machine is with the current settings, by `region/name`. It leaves out the gateways of tenants.

@@ -38,6 +38,8 @@ pub struct SiteConfig {
     /// The size in bytes of etcd's database from which the hub lets clients only read and delete. etcd's own limit must
     /// be higher. With `None`, only that limit applies.
     pub space_quota: Option<u64>,
+    /// The memory that this node may use. Clients can only read and delete while the keys nearly fill it.
+    pub memory_bytes: u64,
     /// Automatic failover and synchronous mode.
     pub failover: FailoverConfig,
     /// The last `meridian recover`.

@@ -63,7 +63,11 @@ pub use role::machine::Stage;
 pub use role::problem::{Origin, Problem};
 pub use role::state::StateError;
 pub use serve::holds::{LocalReads, LocalReadsStatus};
-pub use site::{CommandHandler, FORWARDED, Site, StartError, handover::Remaining};
+pub use site::{
+    CommandHandler, FORWARDED, Site, StartError,
+    handover::Remaining,
+    limits::{DiskCheck, MEMORY_FULL_PERCENT},
+};
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
 pub use tenure::context::Divergence;
 pub use tenure::progress::{

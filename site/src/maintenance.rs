@@ -89,7 +89,7 @@ impl Maintenance {
             return Ok(());
         };
         let largest = members.iter().map(|member| member.db_size).max();
-        let has_alarm = etcd_has_alarm || cx.parts.gate.space_alarm.is_raised();
+        let has_alarm = etcd_has_alarm || cx.parts.gate.space_alarm.is_over_quota();
         // The quota may have been raised since.
         let full_at = self.full_at.filter(|at| largest <= Some(at + at / 8));
         self.full_at = full_at.or(largest.filter(|_| has_alarm));

@@ -2,6 +2,7 @@
 
 mod data;
 pub(crate) mod handover;
+pub(crate) mod limits;
 mod logins;
 
 use std::{
@@ -91,6 +92,7 @@ pub struct Site {
     election_tasks: TaskGroup,
     /// Held while this hub hands its site's roles over.
     releasing: tokio::sync::Mutex<()>,
+    limits: limits::State,
 }
 
 impl Site {
@@ -121,6 +123,7 @@ impl Site {
             commands: OnceLock::new(),
             election_tasks: threads.authority.child("election"),
             releasing: Default::default(),
+            limits: limits::State::default(),
             parts: parts.clone(),
         });
         host.attach_site(Arc::downgrade(&site) as Weak<dyn SiteService>);
@@ -147,6 +150,7 @@ impl Site {
             .await
             .map_err(StartError::Duplicate)?;
         (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
+        (threads.replication).spawn_until_stopped("limits", site.clone().watch_limits());
         // The connections to the arbiter belong to these threads.
         (threads.authority).spawn_until_stopped("pause", pause::run(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
@@ -398,7 +402,10 @@ impl SiteService for Site {
     }
 
     fn position(&self) -> Option<StandbyPosition> {
+        let limits = self.limits.to_report();
         Some(StandbyPosition {
+            is_slow: limits.is_slow,
+            lacks_memory: limits.lacks_memory,
             is_stopping: self.siblings.is_site_stopping(),
             ..self.driver()?.position()
         })

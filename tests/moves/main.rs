@@ -23,6 +23,7 @@ mod monitoring;
 mod overview;
 mod restore;
 mod safety;
+mod slow_disks;
 mod switchover;
 mod synchronous;
 mod upgrade;

@@ -31,6 +31,7 @@ pub mod registers;
 pub mod request;
 pub mod runner;
 pub mod s3;
+pub mod slowdown;
 pub mod standby;
 pub mod stream;
 pub mod target;

@@ -148,7 +148,8 @@ fn affects_failover(installation: &Installation<'_>, found: &Finding) -> bool {
         }
         Level::Warning => {
             !found.consequences.is_empty()
-                || found.help.as_deref() == Some(findings::SLOW)
+                || (found.help.as_deref() == Some(findings::SLOW)
+                    && found.nodes.iter().any(matters))
                 || (found.check == crate::Check::Configuration && found.nodes.is_empty())
         }
         Level::Ok | Level::Notice | Level::Unknown => false,

@@ -70,6 +70,12 @@ pub struct NodeStatus {
     pub contacts: BTreeMap<String, bool>,
     /// Those witnesses whose member of the arbiter does not vote.
     pub unready_witnesses: Vec<String>,
+    /// Those witnesses whose disk is slow.
+    pub slow_witnesses: Vec<String>,
+    /// The usual duration of an `fsync` on the disk of the node's etcd members, if it has any.
+    pub disk_sync_seconds: Option<f64>,
+    /// Whether that delays etcd's writes noticeably.
+    pub has_slow_disk: bool,
     /// On a hub of an installation, the rollout of settings while machines still have to restart for it.
     pub rollout: Option<Rollout>,
     /// Whether a recovery or a restore is making this hub's site the home.
@@ -125,6 +131,8 @@ pub struct HostReport {
     pub findings: Vec<Finding>,
     /// The free space for the data of its managed etcd.
     pub free_disk_bytes: Option<u64>,
+    /// The memory that the node may use, if that is known.
+    pub memory_bytes: Option<u64>,
     /// The settings that must be equal at all sites.
     pub shared_settings: BTreeMap<String, String>,
 }

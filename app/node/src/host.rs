@@ -23,13 +23,16 @@ use meridian_runtime::{
 };
 use rustix::fs::{Access, access, statvfs};
 
-use crate::{NodeSpec, audit};
+use crate::{NodeSpec, audit, config::memory_bytes};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 86_400;
 const RENEWAL_SECONDS: i64 = 30 * DAY_SECONDS;
 const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
+/// etcd exits unless it can allocate the next file of its log, which has this size.
+const ETCD_BYTES_MIN: u64 = 64_000_000;
+const FREE_SPACE: &str = "Free space on that file system, or enlarge it.";
 
 /// A reader of the log that is only busy takes less time for a line.
 const LOG_BLOCKED_AFTER: Duration = Duration::from_secs(5);
@@ -84,6 +87,7 @@ fn check_log() -> Option<Finding> {
 pub fn inspect(spec: &NodeSpec) -> HostReport {
     let mut report = HostReport {
         time_ms: unix_ms(),
+        memory_bytes: Some(memory_bytes(spec)).filter(|bytes| *bytes < u64::MAX / 2),
         ..HostReport::default()
     };
     for (key, path, contents) in paths(spec) {
@@ -123,6 +127,16 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
         shared.insert("move.home_lease".into(), home_lease.to_string());
         report.shared_settings = shared;
         report.free_disk_bytes = free_etcd_bytes(spec);
+        // The check of the state directory usually covers the same disk.
+        let is_reported = (report.findings.iter())
+            .any(|it| (it.check, it.level) == (Check::Disk, Level::Critical));
+        if let Some(free) = report
+            .free_disk_bytes
+            .filter(|free| *free < ETCD_BYTES_MIN && !is_reported)
+        {
+            let text = format!("etcd's disk is full: it has {} free", HumanBytes(free));
+            report.findings.push(Check::Disk.error(text, FREE_SPACE));
+        }
     }
     report
 }
@@ -275,11 +289,7 @@ pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
         HumanBytes(free),
         HumanBytes(total)
     );
-    Ok(Check::Disk.finding(
-        level,
-        message,
-        "Free space on that file system, or enlarge it.",
-    ))
+    Ok(Check::Disk.finding(level, message, FREE_SPACE))
 }
 
 /// Checks that a stopped node could bind its ports.

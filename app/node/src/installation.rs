@@ -70,6 +70,15 @@ pub(crate) fn attach(
         let prefixes = source.upgrade().map(|driver| driver.frontend_prefixes());
         prefixes.unwrap_or_default()
     }));
+    // The disks of an operator's own etcd are on other machines.
+    if site.config().is_managed {
+        let source = Arc::downgrade(driver);
+        site.check_disk_with(Box::new(move || {
+            source
+                .upgrade()
+                .is_some_and(|driver| driver.has_slow_disk())
+        }));
+    }
     site.protect_logins(own_logins(conf)?);
     let password_file = operators_login(conf).map(|login| login.password_file.clone());
     // The hubs of a site reach each other directly, so no load balancer accepts this.

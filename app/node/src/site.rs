@@ -14,7 +14,7 @@ use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeout
 
 use super::{
     NodeSpec,
-    config::{THE_HOME, read_login, remote_config},
+    config::{THE_HOME, memory_bytes, read_login, remote_config},
     standby::{connect_members, connect_with_log},
 };
 
@@ -102,6 +102,7 @@ fn site_config(spec: &NodeSpec, site: &SiteLayout, trust: Trust) -> SiteConfig {
         maintenance: moving.maintenance || site.member.is_some(),
         is_managed: site.member.is_some(),
         space_quota: space_quota(spec),
+        memory_bytes: memory_bytes(spec),
         failover: FailoverConfig {
             has_arbiter: site.arbiter.is_some(),
             durability: durability(moving),

@@ -239,6 +239,11 @@ impl Components {
                 .iter()
                 .flat_map(|driver| driver.unready_witnesses())
                 .collect(),
+            slow_witnesses: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.slow_witnesses())
+                .collect(),
             is_recovering: self
                 .driver
                 .as_ref()
@@ -252,6 +257,9 @@ impl Components {
             .values()
             .map(|frontend| frontend.connections)
             .sum();
+        if let Some(driver) = &self.driver {
+            add_disk_speed(&mut status, driver);
+        }
         status.host.time_ms = unix_ms();
         status.list_problems();
         status
@@ -379,6 +387,12 @@ pub(crate) fn etcd_metrics(
         Some(driver) => async move { driver.etcd_metrics().await }.boxed(),
         None => async { String::new() }.boxed(),
     })
+}
+
+pub(crate) fn add_disk_speed(status: &mut NodeStatus, driver: &Driver) {
+    let speed = driver.disk_speed();
+    status.disk_sync_seconds = speed.map(|speed| speed.sync_time.as_secs_f64());
+    status.has_slow_disk = speed.is_some_and(|speed| speed.is_slow);
 }
 
 fn rollout(driver: &Driver) -> Option<Rollout> {

@@ -20,7 +20,7 @@ use crate::{
     config::node_name,
     host, listener,
     metrics::{describe_metrics, publish_health},
-    status::{etcd_metrics, listed_machines},
+    status::{add_disk_speed, etcd_metrics, listed_machines},
 };
 
 /// The running admin port of a witness.
@@ -106,6 +106,7 @@ impl State {
         status.not_serving.clone_from(&status.not_ready);
         status.ready = status.not_ready.is_none();
         status.repairs = self.driver.problems();
+        add_disk_speed(&mut status, &self.driver);
         status.host.time_ms = unix_ms();
         status.list_problems();
         status

@@ -164,6 +164,12 @@ pub struct StandbyPosition {
     /// Whether so many of the site's hubs are stopping that it is about to fail. It confirms writes until then.
     #[prost(bool, tag = "6")]
     pub is_stopping: bool,
+    /// Whether slow disks delay the site's writes, or have recently made it give up the home.
+    #[prost(bool, tag = "7")]
+    pub is_slow: bool,
+    /// Whether the keys nearly fill the memory of one of the site's machines.
+    #[prost(bool, tag = "8")]
+    pub lacks_memory: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

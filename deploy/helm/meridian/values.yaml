@@ -62,9 +62,10 @@ site:
     ca: ""
     cert: ""
     key: ""
-  # Every pod holds the whole keyspace in memory.
+  # Every pod holds the whole keyspace in memory, and warns when that approaches its limit. Half of a site's is for etcd.
   resources:
-    requests: {cpu: 500m, memory: 1Gi}
+    requests: {cpu: 500m, memory: 2Gi}
+    limits: {memory: 2Gi}
   podAnnotations: {}
   # Further fields of the pods, such as nodeSelector, tolerations or priorityClassName.
   podSpec: {}
@@ -87,6 +88,7 @@ gateways:
   cpuPercent: 70
   resources:
     requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 1Gi}
   podAnnotations: {}
   podSpec: {}
 

@@ -91,6 +91,9 @@ pub(crate) trait Client: Send + Sync {
 
     async fn remove(&self, id: u64) -> Result<()>;
 
+    /// Makes the voter `id` the leader, if this member is. Returns whether it was.
+    async fn hand_over_leadership(&self, id: u64) -> Result<bool>;
+
     async fn set_peer_url(&self, id: u64, url: String) -> Result<()>;
 
     /// Whether this client may do what `root` may. Fails if the member does not say.

@@ -117,6 +117,17 @@ impl Client for Connection {
         remove_member(&self.cluster, id).await
     }
 
+    async fn hand_over_leadership(&self, id: u64) -> Result<bool> {
+        let hand_over = async {
+            let status = self.cluster.status().await?;
+            if status.leader != Some(status.header.member_id) {
+                return Ok(false);
+            }
+            self.cluster.move_leader(id).await.map(|()| true)
+        };
+        within(CALL_TIMEOUT, hand_over).await
+    }
+
     async fn set_peer_url(&self, id: u64, url: String) -> Result<()> {
         let request = MemberUpdateRequest {
             id,

@@ -450,6 +450,11 @@ impl Client for Connection {
         self.change(add).await
     }
 
+    /// The model has quorums, but no leaders.
+    async fn hand_over_leadership(&self, _: u64) -> Result<bool> {
+        Ok(false)
+    }
+
     async fn promote(&self, id: u64) -> Result<()> {
         let promote = |state: &mut State, _, cluster| {
             let learner = entry(state, cluster, id)?;

@@ -35,6 +35,8 @@ use crate::{
 
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
 const NO_RECORD: &str = "this site has no authentic topology record and waits for one from the home. If this \
                          site is the home, run `meridian recover`";
 
@@ -354,10 +356,19 @@ impl Driver {
         self.cx.tasks.spawn("write", async move {
             let cluster = &cx.local.cluster;
             let config = &cx.parts.config;
+            let sign = async {
+                let (trust, region) = (&config.trust, &config.region);
+                let signed = record::sign(cluster, trust, region, record, expect, takes_over).await;
+                // A slow etcd confirms the election only now and then, which must not end the move away from it.
+                while deadline.is_some() && !cx.tenure.may_send(config.timeouts.send_grace) {
+                    sleep(ELECTION_CHECK_INTERVAL).await;
+                }
+                signed
+            };
             let signed = tokio::select! {
                 biased;
                 () = sleep_until_deadline(deadline) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
-                signed = record::sign(cluster, &config.trust, &config.region, record, expect, takes_over) => signed,
+                signed = sign => signed,
             };
             let (outcome, error) = match signed {
                 Ok(Some((record, expect))) => {

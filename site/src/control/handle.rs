@@ -265,9 +265,18 @@ impl SiteHandle {
 
     /// Moves the home from this site to the region `to`. The error says why it has not moved.
     pub async fn switch_over(&self, to: &str) -> Result<(), String> {
+        self.switch_over_within(to, None).await
+    }
+
+    /// Like [`Self::switch_over`], with another limit for the pause of writes.
+    pub(crate) async fn switch_over_within(
+        &self,
+        to: &str,
+        max_pause: Option<Duration>,
+    ) -> Result<(), String> {
         let request = MoveRequest::Switchover {
             to: to.to_owned(),
-            max_pause: None,
+            max_pause,
             allow_direct_writes: false,
         };
         let mut lines = self.start_move(request, false);

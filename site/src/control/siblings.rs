@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::{Duration, SystemTime},
 };
 
@@ -55,6 +55,16 @@ struct HubState {
     /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
     has_queried_sites: bool,
     is_stopping: bool,
+    limits: Limits,
+}
+
+/// The limits of a machine, or of a site, that have been reached.
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    /// Slow disks delay its writes.
+    pub(crate) is_slow: bool,
+    /// The keys nearly fill its memory.
+    pub(crate) lacks_memory: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -91,6 +101,10 @@ pub(crate) struct Siblings {
     /// The addresses whose last report has said that the hub is stopping. Its etcd may still run when it no longer responds.
     stopping: Mutex<BTreeSet<String>>,
     pub(crate) host_probe: OnceLock<HostProbe>,
+    /// Whether another hub should be elected, because this machine is slow and the site is not.
+    pub(crate) prefers_others: AtomicBool,
+    /// Asks this hub to resign once.
+    pub(crate) must_resign: AtomicBool,
     /// See [`Self::gone_hub`].
     gone_hub: Mutex<Option<Instant>>,
     pub(crate) state: StateDir,
@@ -109,6 +123,8 @@ impl Siblings {
             election_problem: Mutex::default(),
             stopping: Mutex::default(),
             host_probe: OnceLock::new(),
+            prefers_others: AtomicBool::new(false),
+            must_resign: AtomicBool::new(false),
             gone_hub: Mutex::default(),
             state: StateDir::new(config),
             state_lock: Arc::default(),
@@ -187,6 +203,18 @@ impl Siblings {
         let others = self.responding(|_, report| (!report.hub.is_stopping).then_some(()));
         let staying = others.len() + usize::from(!is_stopping);
         !self.parts.config.can_work_with(staying)
+    }
+
+    /// Sets the limits of this machine, and returns those of the site. It is slow if it needs a machine that is.
+    pub(crate) fn share_limits(&self, own: Limits) -> Limits {
+        self.own.lock().limits = own;
+        let mut all = self.responding(|_, report| Some(report.hub.limits));
+        all.push(own);
+        let fast = all.iter().filter(|limits| !limits.is_slow).count();
+        Limits {
+            is_slow: fast < all.len() && !self.parts.config.can_work_with(fast),
+            lacks_memory: all.iter().any(|limits| limits.lacks_memory),
+        }
     }
 
     /// Notes whether this hub `has_queried` the other sites. Returns whether any hub of the site has.

@@ -1,6 +1,9 @@
 //! Takes part in the hub election, and runs the site's driver while this hub is elected.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use meridian_home::authority::Deadline;
 use meridian_revlog::Epoch;
@@ -74,10 +77,15 @@ impl Supervisor {
         let mut last_read = Instant::now();
         loop {
             self.apply_next_config().await;
+            if self.siblings.must_resign.swap(false, Relaxed) {
+                self.resign().await;
+            }
             let others = self.siblings.instances();
+            let goes_last =
+                self.siblings.is_stopping() || self.siblings.prefers_others.load(Relaxed);
             let candidacy = Candidacy {
-                delay: if self.siblings.is_stopping() {
-                    // A hub that stays goes first.
+                delay: if goes_last {
+                    // A hub that stays, and has a fast disk, goes first.
                     self.timeouts.election_interval * 2
                 } else {
                     Duration::ZERO

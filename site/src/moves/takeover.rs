@@ -130,8 +130,7 @@ pub(crate) async fn monitor(cx: Arc<Context>) {
         }
         cx.observed.lock().takeover = inspection;
         cx.observed.lock().cannot_take_over = last_able.elapsed() > UNABLE_DELAY;
-        cx.arbiter
-            .set_unable(cx.parts.standbys.unable_to_take_over());
+        cx.arbiter.set_unable(cx.parts.standbys.unsuitable());
         sleep(if has_passed {
             CHECK_INTERVAL
         } else {

@@ -190,7 +190,7 @@ impl ArbiterClient {
         self.state.lock().machine.auth = auth;
     }
 
-    /// Notes the standbys that cannot take over. They are recorded as in sync only if no other one can be.
+    /// Notes the standbys that cannot take over, or are slow. They are recorded as in sync only if no other one can be.
     pub(crate) fn set_unable(&self, regions: BTreeSet<String>) {
         self.state.lock().machine.unable = regions;
     }

@@ -1,7 +1,7 @@
 //! Decides who may serve. Each state machine stores its result in [`Facts`], and [`decide`] derives the
 //! [`Authority`] from all of them. The order of the updates does not matter: a missing fact closes the hub.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use meridian_home::{
     VirtualCluster,
@@ -284,6 +284,11 @@ impl TenureHandle {
         });
     }
 
+    /// Whether the election is valid at this instant, or was less than `grace` ago.
+    pub(crate) fn may_send(&self, grace: Duration) -> bool {
+        self.read(|tenure| tenure.valid_until.extended_by(grace).covers(Instant::now()))
+    }
+
     /// Whether no other hub of the site is elected at this instant.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.read(|tenure| !tenure.is_fallback && tenure.valid_until.covers(Instant::now()))
@@ -292,8 +297,6 @@ impl TenureHandle {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use meridian_keyspace::Revision;
     use meridian_revlog::topology::Topology;
 

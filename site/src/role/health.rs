@@ -2,7 +2,7 @@
 //!
 //! A move is refused only for problems that would cause harm right after it. The rest are warnings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_home::cluster::RequestLimits;
 use meridian_runtime::unix_secs;
@@ -38,6 +38,9 @@ pub struct SiteHealth {
     /// Whether clients could only read and delete here, because of that quota. Moves still work.
     #[serde(default)]
     pub(crate) is_full: bool,
+    /// The same because the keys nearly fill the memory of a machine in these sites.
+    #[serde(default)]
+    pub(crate) short_of_memory: BTreeSet<String>,
     pub(crate) verified: Option<VerifySummary>,
     /// Whether authentication is enabled, if known.
     pub(crate) auth: Option<bool>,
@@ -204,6 +207,14 @@ impl SiteHealth {
         if self.is_full {
             return Some(format!(
                 "{region}'s etcd is out of space (NOSPACE). {FREE_MANAGED_SPACE}"
+            ));
+        }
+        if !self.short_of_memory.is_empty() {
+            let sites: Vec<_> = self.short_of_memory.iter().cloned().collect();
+            let sites = sites.join(" and ");
+            return Some(format!(
+                "clients can only read and delete (NOSPACE), because the keys nearly fill the memory of a machine in {sites}. \
+                 Delete keys, or give that machine more memory"
             ));
         }
         self.check_writable(region)

@@ -31,6 +31,8 @@ pub enum Origin {
     Member(String),
     /// The data is close to the quota of the sites' databases, or has reached it.
     Space,
+    /// The reporting machine's disk is full or slow.
+    Disk,
     /// New settings do not work on the machine with this `region/name`.
     SettingsOf(String),
     /// The reporting machine is repairing or restoring its site, which needs no operator.

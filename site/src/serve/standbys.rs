@@ -128,6 +128,8 @@ struct PositionReport {
     is_usable: bool,
     cannot_take_over: bool,
     is_stopping: bool,
+    is_slow: bool,
+    lacks_memory: bool,
     /// The standby may still release revisions of another history, beyond this position.
     has_other_history: bool,
     received: Instant,
@@ -287,6 +289,8 @@ impl Standbys {
             is_usable: position.is_usable,
             cannot_take_over: position.cannot_take_over,
             is_stopping: position.is_stopping,
+            is_slow: position.is_slow,
+            lacks_memory: position.lacks_memory,
             has_other_history: ![0, self.history()].contains(&position.history),
             received: Instant::now(),
             comparison: Comparison::Pending,
@@ -397,9 +401,25 @@ impl Standbys {
         })
     }
 
-    /// The standbys that would refuse an automatic failover.
-    pub(crate) fn unable_to_take_over(&self) -> BTreeSet<String> {
-        self.regions(|report| report.cannot_take_over)
+    /// The standbys that should be in sync only if no other one can be: those that would refuse an automatic failover, and
+    /// the slow ones if there is a healthy one.
+    pub(crate) fn unsuitable(&self) -> BTreeSet<String> {
+        let has_choice = !self.healthy().is_empty();
+        self.regions(|report| report.cannot_take_over || (report.is_slow && has_choice))
+    }
+
+    /// The connected standbys that could serve as the home, and at full speed.
+    pub(crate) fn healthy(&self) -> BTreeSet<String> {
+        self.regions(|report| {
+            self.is_fresh(report)
+                && report.revision() > Revision::ZERO
+                && !(report.cannot_take_over || report.is_stopping || report.is_slow)
+        })
+    }
+
+    /// The connected standbys that have a machine whose memory the keys nearly fill.
+    pub(crate) fn short_of_memory(&self) -> BTreeSet<String> {
+        self.regions(|report| report.lacks_memory && self.is_fresh(report))
     }
 
     /// The standbys that are about to stop, or have stopped in order.

@@ -189,7 +189,7 @@ impl Site {
     ///
     /// etcd does that by itself when it stops. But it drops the writes that arrive meanwhile, and their clients wait for 7 s
     /// and get no outcome. So the elected hub holds writes back.
-    async fn transfer_leadership(&self) {
+    pub(super) async fn transfer_leadership(&self) {
         let members = self.parts.managed_members.lock().clone();
         let own = &self.parts.clusters.authority.cluster;
         let transfer = async {

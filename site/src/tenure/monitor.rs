@@ -164,7 +164,8 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     health.urls = urls;
     health.is_external = !cx.parts.config.is_managed;
     health.space_quota = cx.parts.config.space_quota;
-    health.is_full = alarm.is_raised();
+    health.is_full = alarm.is_over_quota();
+    health.short_of_memory = alarm.short_of_memory();
     health.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
         Ok(Err(_)) | Err(_) => Some("its directory: the disk does not respond".to_owned()),

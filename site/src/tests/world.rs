@@ -473,6 +473,7 @@ impl Environment for World {
             maintenance: false,
             is_managed: true,
             space_quota: Some(QUOTA),
+            memory_bytes: u64::MAX,
             failover: FailoverConfig {
                 has_arbiter: setup.has_arbiter,
                 sites_can_change: false,

@@ -8,6 +8,7 @@ use meridian_revlog::topology;
 use meridian_tests::{
     installation::{Group, Installation, Plan, SITES},
     pki::{Authority, Identity},
+    slowdown::Slowdown,
     wait::poll,
     wan::{Conditions, Gate, Port},
 };
@@ -263,4 +264,22 @@ async fn lost_machine_fires_one_alert_until_it_is_removed() -> Result<()> {
     sites.machine("us/us-1").run(&["remove", "us/us-3"]).await?;
     // Prometheus still has it as a target.
     prometheus.expect_only("NodeDown").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus; run `cargo xtask suite alerts`"]
+async fn slow_disk_and_lack_of_memory_fire_their_alerts() -> Result<()> {
+    let _permits = crate::all_permits().await;
+    let plan = Plan::two_sites()?.managed().without_gateways();
+    let sites = Installation::start(&plan.set("node.memory_bytes = 268435456")).await?;
+    let prometheus = monitor(&sites).await?;
+    let slow = Slowdown::of_disk(sites.machine("eu/eu-1"), Duration::from_millis(200)).await?;
+    prometheus.expect(&["DiskSlow eu eu-1"]).await?;
+    drop(slow);
+    let value = "x".repeat(1 << 20);
+    for number in 0..120 {
+        let key = format!("large/{number}");
+        sites.machine("us/us-1").write(&key, &value).await?;
+    }
+    prometheus.expect(&["MemoryLow us us-1"]).await
 }

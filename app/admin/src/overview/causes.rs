@@ -1,6 +1,6 @@
 //! Finds what has failed, and lists the findings that follow from it as its consequences (decision 0046).
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use meridian_site::{Origin, Stage};
 
@@ -47,6 +47,7 @@ pub(super) fn group(
     findings.sort_by_key(|finding| Some(&finding.text) != write_problem.as_ref());
     while let Some(mut cause) = known
         .next()
+        .or_else(|| Cause::of_disk(installation, &mut findings))
         .or_else(|| Cause::take_from(installation, &mut findings))
         .or_else(|| Cause::of_arbiter(installation, &mut findings))
         .or_else(|| Cause::of_space(observation, &mut findings))
@@ -167,6 +168,45 @@ impl Cause {
             cause.explains.insert(Origin::Arbiter);
             cause.stop_site(installation, &hub.region);
             cause.explain_move(installation);
+        }
+        Some(cause)
+    }
+
+    /// Removes the finding of a hub or witness whose disk is full or slow. That explains the problems of its members.
+    fn of_disk(installation: &Installation<'_>, findings: &mut Vec<Finding>) -> Option<Self> {
+        let observation = installation.observation;
+        let candidates = findings.iter().enumerate().filter_map(|(index, finding)| {
+            let name = finding
+                .nodes
+                .first()
+                .filter(|_| finding.origin == Some(Origin::Disk))?;
+            let mut machines = observation.machines.iter();
+            let machine = machines.find(|one| one.name == *name && one.role != "gateway")?;
+            Some((Reverse(finding.level), index, machine))
+        });
+        let (_, index, machine) = candidates.min_by_key(|(level, index, _)| (*level, *index))?;
+        let mut cause = Self::new(findings.remove(index));
+        cause.is_advised = true;
+        cause
+            .explains
+            .extend(machine.in_arbiter.then_some(Origin::Arbiter));
+        if machine.role == "site" {
+            let region = &machine.region;
+            let is_own = |url: &&str| {
+                let at = observation.machine_at(region, url);
+                at.is_some_and(|at| at.name == machine.name)
+            };
+            let members = member_urls(observation, region).filter(is_own);
+            cause
+                .explains
+                .extend(members.map(|url| Origin::Member(url.to_owned())));
+            let mut machines = observation.machines.iter();
+            let has_sibling = machines.any(|one| {
+                (&one.region, &one.role) == (region, &machine.role) && one.name != machine.name
+            });
+            if !has_sibling || !has_working_hub(observation, region) {
+                cause.stop_site(installation, region);
+            }
         }
         Some(cause)
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_revlog::Epoch;
 use meridian_site::{
-    DIRECT_RENEWAL, ElectionRole, LocalReadsStatus, Origin, SiteStatus, Stage,
+    DIRECT_RENEWAL, ElectionRole, LocalReadsStatus, MEMORY_FULL_PERCENT, Origin, SiteStatus, Stage,
     VERIFICATION_INTERVAL,
 };
 use meridian_standby::status::VerifyVerdict;
@@ -13,7 +13,7 @@ use super::{
     installation::{Installation, Standby},
     model::{duration, revisions},
 };
-use crate::{Check, Finding, HostReport, Level, ObservedNode};
+use crate::{Check, Finding, HostReport, Level, NodeStatus, ObservedNode};
 
 /// For this long after its start, or after a move, a node may still be connecting.
 pub(super) const SETTLE_SECONDS: u64 = 15;
@@ -26,6 +26,11 @@ const UDP_PAYLOAD_LOW: u16 = 1230;
 
 /// The home's lease must last for this many round trips, so that a lost packet or a slow response does not end it.
 const LEASE_ROUND_TRIPS: f64 = 5.0;
+
+/// A node should have four times the memory that its keys take, and its history takes up to an eighth.
+const MEMORY_WARNING_PERCENT: u64 = 40;
+
+const SLOW_DISK_FIX: &str = "Every write of its etcd waits for that. Check the volume's limits and credits, and what else writes to it.";
 
 /// Limits what one hostile node can add to a report, for each kind of check.
 const FINDINGS_MAX: usize = 16;
@@ -47,6 +52,7 @@ pub(super) const ADD_SITE: &str = "failover.md#Add a site";
 pub(super) const TEST_SITE: &str = "failover.md#Test a standby";
 pub(super) const FAILURES: &str = "failures.md#Failures";
 pub(super) const SLOW: &str = "failures.md#Slow machines and far regions";
+pub(super) const MEMORY: &str = "runbook.md#MeridianMemoryLow";
 pub(super) const STANDBY: &str = "runbook.md#MeridianStandbyBehind";
 
 /// Returns the findings for the nodes that respond, hubs first. With `hides_outage`, the verdict reports an outage of the home,
@@ -77,6 +83,12 @@ pub(super) fn of_nodes(
         );
     }
     all.extend(of_distance(installation));
+    let slow_witnesses = observation
+        .trusted()
+        .flat_map(|hub| &hub.status.slow_witnesses);
+    for name in slow_witnesses.take(FINDINGS_MAX).collect::<BTreeSet<_>>() {
+        all.push(slow_disk("its disk is slow".to_owned()).about(name));
+    }
     all.extend(local.iter().flat_map(|(name, host)| {
         host.findings
             .iter()
@@ -213,7 +225,20 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         .filter(|found| !is_local || found.level == Level::Critical);
     all.extend(host.take(2 * FINDINGS_MAX).map(|found| Finding {
         fix: found.fix.clone(),
+        origin:
+            ((found.check, found.level) == (Check::Disk, Level::Critical)).then_some(Origin::Disk),
         ..found.check.found(found.level, &found.text)
+    }));
+    all.extend(of_memory(status));
+    all.extend(status.disk_sync_seconds.map(|seconds| {
+        if status.has_slow_disk {
+            slow_disk(format!(
+                "its disk is slow: an fsync takes {:.0} ms",
+                seconds * 1e3
+            ))
+        } else {
+            Check::Disk.ok("etcd's disk is fast enough")
+        }
     }));
     let members = status
         .site
@@ -250,6 +275,34 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         }
     });
     all
+}
+
+fn slow_disk(text: String) -> Finding {
+    let found = Check::Disk.warning(text, SLOW_DISK_FIX);
+    found.advise(None, SLOW).due_to(Origin::Disk)
+}
+
+/// Every node has all keys in memory, so nodes of the same size would be killed at the same time, and again at each start.
+fn of_memory(status: &NodeStatus) -> Option<Finding> {
+    let (used, limit) = (status.engine.replica_bytes, status.host.memory_bytes?);
+    let exceeds = |percent| used >= limit / 100 * percent;
+    let level = (Level::Warning.when(exceeds(MEMORY_WARNING_PERCENT)))
+        .max(Level::Critical.when(exceeds(MEMORY_FULL_PERCENT)));
+    let consequence = match status.site {
+        Some(_) => format!("From {MEMORY_FULL_PERCENT} % on, clients can only read and delete"),
+        None => "The node is killed when its memory is full".to_owned(),
+    };
+    let text = format!(
+        "the keys take {} MiB of the node's {} MiB of memory",
+        used >> 20,
+        limit >> 20
+    );
+    let fix = format!("{consequence}. Give it four times what the keys take, or delete keys.");
+    (level != Level::Ok).then(|| {
+        Check::Health
+            .finding(level, text, &fix)
+            .advise(None, MEMORY)
+    })
 }
 
 /// A bucket that fails stops each activity of the archive.

@@ -744,7 +744,7 @@ fn help_links_lead_to_sections_that_the_admin_port_serves() {
     use findings::*;
     for help in [
         RESTORE, LOST, REBUILD, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
-        SLOW,
+        SLOW, MEMORY,
     ] {
         let (file, section) = help.split_once('#').unwrap();
         let mut files = crate::server::page::FILES.iter();
@@ -1016,5 +1016,84 @@ fn round_trip_that_is_too_long_for_the_lease_names_the_setting() {
             overview.verdict.level,
             Level::Warning.when(command.is_some())
         );
+    }
+}
+
+#[test]
+fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
+    let faults: [(Fault, &str); 3] = [
+        (
+            |hubs| {
+                let full = Check::Disk.error("the disk is full", "Free space.");
+                hubs.node(EU).host.findings.push(full);
+                let ended = Origin::Member("a".into()).problem("etcd ended");
+                hubs.node(EU).repairs.push(ended);
+                let away = Origin::Site("eu".into()).problem("eu is away");
+                hubs.site(US).problems.push(away);
+            },
+            "eu/hub: the disk is full",
+        ),
+        (
+            |hubs| {
+                let node = hubs.node(EU);
+                (node.disk_sync_seconds, node.has_slow_disk) = (Some(0.3), true);
+            },
+            "eu/hub: its disk is slow: an fsync takes 300 ms",
+        ),
+        (
+            |hubs| {
+                hubs.node(US).slow_witnesses.push("sa/w".into());
+                hubs.node(EU).slow_witnesses.push("sa/w".into());
+                hubs.lose_arbiter();
+            },
+            "sa/w: its disk is slow",
+        ),
+    ];
+    for (fault, expected) in faults {
+        let mut hubs = Hubs::installed();
+        for at in [US, EU] {
+            let problem = Origin::Arbiter.problem("the arbiter is unavailable");
+            hubs.site(at).problems.push(problem);
+        }
+        fault(&mut hubs);
+        let mut machines = seats();
+        machines[AP].in_arbiter = false;
+        machines.push(ListedMachine {
+            name: "sa/w".into(),
+            region: "sa".into(),
+            role: "witness".into(),
+            is_reachable: Some(true),
+            ..machines[US].clone()
+        });
+        let mut observation = hubs.observe(Vec::new());
+        observation.set_machines(machines);
+        let overview = assess(&observation);
+        let headlines: Vec<_> = overview.attention.iter().map(Finding::headline).collect();
+        assert_eq!(headlines, [expected]);
+        assert!(overview.attention[0].command.is_none());
+        assert!(overview.verdict.level >= Level::Warning);
+    }
+}
+
+#[test]
+fn keys_that_outgrow_the_memory_name_the_node_and_do_not_let_a_gateway_change_the_verdict() {
+    for (mebibytes, level) in [
+        (300, None),
+        (500, Some(Level::Warning)),
+        (800, Some(Level::Critical)),
+    ] {
+        let mut gateway = NodeStatus::default();
+        gateway.host.time_ms = NOW_MS;
+        (gateway.engine.replica_bytes, gateway.host.memory_bytes) =
+            (mebibytes << 20, Some(1 << 30));
+        let overview = assess(&Hubs::installed().observe(vec![document("sa", false, &gateway)]));
+        let found = overview.attention.first();
+        let text =
+            format!("sa/hub: the keys take {mebibytes} MiB of the node's 1024 MiB of memory");
+        assert_eq!(
+            found.map(|it| (it.level, it.headline())),
+            level.map(|level| (level, text))
+        );
+        assert_eq!(overview.verdict.level, Level::Ok);
     }
 }

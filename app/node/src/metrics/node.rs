@@ -36,6 +36,10 @@ meridian_runtime::declare_metrics! {
     Gauge KEYS = "meridian_replica_keys";
     /// Approximate size of the replica, including its history.
     Gauge SIZE = "meridian_replica_size_bytes";
+    /// The memory that the node may use: `node.memory_bytes`, or what follows from its cgroup or machine.
+    Gauge MEMORY_LIMIT = "meridian_memory_limit_bytes";
+    /// Median duration of recent `fsync` calls on the disk of the node's etcd members.
+    Gauge DISK_SYNC = "meridian_disk_sync_seconds";
     /// Open etcd watches that the replica serves.
     Gauge WATCHES = "meridian_watches";
     /// Successful reads of etcd clients.
@@ -71,6 +75,12 @@ pub(crate) fn publish_health(status: &NodeStatus) {
         (READY, status.ready.into()),
         (PROBLEMS, status.problems.len() as f64),
     ]);
+    if let Some(seconds) = status.disk_sync_seconds {
+        gauge!(DISK_SYNC).set(seconds);
+    }
+    if let Some(bytes) = status.host.memory_bytes {
+        gauge!(MEMORY_LIMIT).set(bytes as f64);
+    }
 }
 
 pub(super) fn publish(status: &NodeStatus) {

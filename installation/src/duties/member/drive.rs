@@ -64,8 +64,8 @@ impl Duty for Member {
             && state.lacks_peers_since.is_some()
             && !config.others.is_empty();
         match self.kind {
-            // The problem is one of maintenance.
-            _ if state.is_voting => None,
+            // The problem is one of maintenance, unless the disk explains it.
+            _ if state.is_voting && !self.driver.has_slow_disk() => None,
             Kind::Arbiter => Some(ProblemOrigin::Arbiter),
             Kind::Site if waits_for_others => {
                 Some(ProblemOrigin::Site(self.driver.local.me.region.clone()))
@@ -145,6 +145,7 @@ impl Duty for Member {
             must_restart,
             replacement,
             all_machines_run: self.all_machines_run(),
+            has_slow_disk: self.driver.has_slow_disk(),
         })
     }
 
@@ -234,6 +235,15 @@ impl Duty for Member {
             Step::SaveOthers(others) => files.save_others(&others),
             Step::SetPeerUrl(id) => self.client()?.set_peer_url(id, launch.peer_url()).await,
             Step::RemoveAny(members) => remove_any(self.client()?, &members).await,
+            Step::HandOverLeadership(id) => {
+                if self.client()?.hand_over_leadership(id).await? {
+                    tracing::warn!(
+                        "the arbiter's leadership was handed over, because this machine's disk is slow"
+                    );
+                    self.planner.handed_over(Instant::now());
+                }
+                Ok(())
+            }
             Step::Stop(limit) => {
                 self.stop(limit).await;
                 self.stopped = Some(Instant::now());

@@ -40,6 +40,12 @@ const TURN_TIME: Duration = Duration::from_secs(4);
 /// A member then restarts even if that costs the quorum, because a removed machine may still be connected to it.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How often a member of the arbiter with a slow disk checks whether it is the leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A member gives its leadership away at most this often, because the disks of the others may be slow too.
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// How many times in a row etcd must report damaged files.
 const DAMAGED_EXITS: u32 = 2;
 
@@ -59,6 +65,7 @@ pub(crate) struct Facts {
     pub(crate) replacement: Option<Replacement>,
     /// Whether the nodes of all machines of the cluster are known to run. A witness never knows that.
     pub(crate) all_machines_run: bool,
+    pub(crate) has_slow_disk: bool,
 }
 
 impl Facts {
@@ -147,6 +154,8 @@ pub(crate) enum Step {
     SetPeerUrl(u64),
     /// Removes the first of these members that etcd lets go. It refuses a removal that would end its quorum.
     RemoveAny(Vec<MemberInfo>),
+    /// Makes the voter with this id the leader, if this member is.
+    HandOverLeadership(u64),
     Stop(Duration),
     /// Stops a voter, and resumes it without waiting for the others, which may be restarting too.
     Restart,
@@ -170,6 +179,8 @@ pub(crate) struct Planner {
     due_since: Option<Instant>,
     /// Since when all other voters have worked while that is so.
     complete_since: Option<Instant>,
+    /// The earliest time of the next [`Step::HandOverLeadership`], and the number of attempts so far.
+    next_hand_over: Option<(Instant, usize)>,
 }
 
 impl Planner {
@@ -235,7 +246,11 @@ impl Planner {
                 self.damaged_exits = 0;
                 self.needs_snapshot = false;
                 self.last_seen = Some((view.cluster_id, now));
-                match (self.maintain(config, &facts.files, view, now), program) {
+                let step = self.maintain(config, &facts.files, view, now);
+                match (
+                    step.or_else(|| self.hand_over(config, facts, view, now)),
+                    program,
+                ) {
                     (Some(step), _) => Next::Do(step),
                     (None, Program::Unusable(problem)) => Next::wait(problem),
                     (None, Program::Replaced(upgrade)) => restart_for(upgrade, view),
@@ -243,6 +258,32 @@ impl Planner {
                 }
             }
         }
+    }
+
+    /// Reports that the member has given its leadership away.
+    pub(crate) fn handed_over(&mut self, now: Instant) {
+        self.next_hand_over = Some((now + HAND_OVER_INTERVAL, 0));
+    }
+
+    /// A leader with a slow disk delays every request to the arbiter, and a follower delays none. The hub moves the leader
+    /// of a site's cluster, because it has to pause writes for that.
+    fn hand_over(
+        &mut self,
+        config: &MemberConfig,
+        facts: &Facts,
+        view: &View,
+        now: Instant,
+    ) -> Option<Step> {
+        let (due, attempts) = self.next_hand_over.unwrap_or((now, 0));
+        let others = view.voters().filter(|one| one.id != view.member_id);
+        let others: Vec<_> = others.collect();
+        let is_needed = config.launch.kind == Kind::Arbiter && facts.has_slow_disk;
+        // With two voters, every request needs both disks.
+        if !is_needed || others.len() < 2 || now < due {
+            return None;
+        }
+        self.next_hand_over = Some((now + LEADER_CHECK_INTERVAL, attempts + 1));
+        Some(Step::HandOverLeadership(others[attempts % others.len()].id))
     }
 
     /// Whether a member that must restart does so now. Voters go in the order of their ids.

@@ -254,6 +254,7 @@ impl Rollout {
             digest: self.digest,
             progress,
             is_healthy: facts.health == Health::Good,
+            has_slow_disk: self.driver.has_slow_disk(),
             overrides: self.overrides.clone(),
             enforced: self.enforced,
             missed_removal: self.driver.local.missed_removals().pop().map(|it| it.key),

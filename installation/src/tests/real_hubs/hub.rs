@@ -57,6 +57,7 @@ impl Env {
             maintenance: false,
             is_managed: true,
             space_quota: None,
+            memory_bytes: u64::MAX,
             failover: FailoverConfig {
                 has_arbiter: own.arbiter.is_some(),
                 durability: Durability::Standby,

@@ -164,7 +164,7 @@ pub(super) struct Machine {
     claim: Option<(Claim, Topology)>,
     /// Whether this site's etcd has authentication enabled, if known.
     pub(super) auth: Option<bool>,
-    /// The standbys that have reported that they cannot take over.
+    /// The standbys that have reported that they cannot take over, or that they are slow.
     pub(super) unable: BTreeSet<String>,
     /// The standbys that have reported that they are about to stop. The home does without them before they do.
     pub(super) stopping: BTreeSet<String>,

@@ -174,7 +174,7 @@ impl Gate {
     }
 }
 
-/// With managed etcd, rejects a call that needs space while the database exceeds its quota.
+/// Rejects a call that needs space while the gate's NOSPACE alarm is raised.
 pub(super) struct Space;
 
 impl Layer for Space {

@@ -2,14 +2,20 @@
 //!
 //! A full etcd stores neither a hub's election nor a move, and a full standby never gets to the delete that frees it.
 //! So a managed etcd runs with a higher limit, and the gate enforces the quota. Clients see etcd's error and alarm.
+//!
+//! They see the same, with any etcd, while the keys nearly fill the memory of a site's machine.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, StatusResponse, alarm_request::AlarmAction,
 };
 use meridian_home::{Call, CallError, Method, call::decode};
+use parking_lot::Mutex;
 use prost::Message;
 
 /// The NOSPACE alarm that clients see.
@@ -18,7 +24,9 @@ pub(crate) struct SpaceAlarm {
     quota: Option<u64>,
     /// The size in bytes of the largest database file, as last measured.
     size: AtomicU64,
-    is_raised: AtomicBool,
+    is_over_quota: AtomicBool,
+    /// The sites that have a machine whose memory is nearly full, and whether there are any.
+    short_of_memory: (Mutex<BTreeSet<String>>, AtomicBool),
 }
 
 impl SpaceAlarm {
@@ -26,13 +34,37 @@ impl SpaceAlarm {
         Self {
             quota,
             size: AtomicU64::new(0),
-            is_raised: AtomicBool::new(false),
+            is_over_quota: AtomicBool::new(false),
+            short_of_memory: Default::default(),
         }
     }
 
     /// Whether clients can only read and delete.
     pub(crate) fn is_raised(&self) -> bool {
-        self.is_raised.load(Relaxed)
+        self.is_over_quota() || self.short_of_memory.1.load(Relaxed)
+    }
+
+    /// Whether the size of the database has raised the alarm.
+    pub(crate) fn is_over_quota(&self) -> bool {
+        self.is_over_quota.load(Relaxed)
+    }
+
+    /// The sites whose lack of memory has raised the alarm.
+    pub(crate) fn short_of_memory(&self) -> BTreeSet<String> {
+        self.short_of_memory.0.lock().clone()
+    }
+
+    pub(crate) fn set_short_of_memory(&self, sites: BTreeSet<String>) {
+        let (current, has_any) = &self.short_of_memory;
+        match (has_any.swap(!sites.is_empty(), Relaxed), sites.is_empty()) {
+            (false, false) => tracing::warn!(
+                ?sites,
+                "NOSPACE alarm raised: the keys nearly fill a machine's memory"
+            ),
+            (true, true) => tracing::info!("the keys fit into the memory again"),
+            _ => {}
+        }
+        *current.lock() = sites;
     }
 
     /// Notes the size in bytes of the largest member's file.
@@ -43,7 +75,7 @@ impl SpaceAlarm {
             return;
         };
         self.size.store(size, Relaxed);
-        if size >= quota && !self.is_raised.swap(true, Relaxed) {
+        if size >= quota && !self.is_over_quota.swap(true, Relaxed) {
             tracing::warn!(size, quota, "NOSPACE alarm raised");
         } else if size <= quota / 10 * 9 {
             self.clear();
@@ -51,7 +83,7 @@ impl SpaceAlarm {
     }
 
     fn clear(&self) {
-        if self.is_raised.swap(false, Relaxed) {
+        if self.is_over_quota.swap(false, Relaxed) {
             tracing::info!("NOSPACE alarm cleared");
         }
     }
@@ -62,13 +94,10 @@ impl SpaceAlarm {
         call: &Call,
         message: &mut Bytes,
     ) -> Result<(), CallError> {
-        let Some(quota) = self.quota else {
-            return Ok(());
-        };
         match call.method {
-            Method::MaintenanceStatus => {
+            Method::MaintenanceStatus if self.quota.is_some() || self.is_raised() => {
                 let mut status: StatusResponse = decode(message.clone())?;
-                status.db_size_quota = quota.cast_signed();
+                status.db_size_quota = self.quota.map_or(status.db_size_quota, u64::cast_signed);
                 if self.is_raised() {
                     let member = status.header.unwrap_or_default().member_id;
                     status
@@ -88,7 +117,9 @@ impl SpaceAlarm {
                     alarm: AlarmType::Nospace.into(),
                 });
                 *message = response.encode_to_vec().into();
-                if request.action() == AlarmAction::Deactivate && self.size.load(Relaxed) < quota {
+                if request.action() == AlarmAction::Deactivate
+                    && Some(self.size.load(Relaxed)) < self.quota
+                {
                     self.clear();
                 }
             }

@@ -1,0 +1,168 @@
+//! Reacts to a machine that is slow or short of memory (decision 0050).
+//!
+//! Work moves away from a slow disk if a healthy machine can take it: first etcd's leadership and the hub's election
+//! within the site, and otherwise the home. Clients cannot add keys while those nearly fill the memory of a site's machine.
+
+use std::{
+    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use meridian_keyspace::Keyspace;
+use meridian_runtime::{Backoff, tick};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Site;
+use crate::{control::siblings::Limits, role::machine::Stage};
+
+/// The share of a node's memory that its replica may take. The rest is for clients, the log and the allocator.
+pub const MEMORY_FULL_PERCENT: u64 = 60;
+
+/// Writes resume below this share.
+const MEMORY_FREE_PERCENT: u64 = 55;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the home's disks must have been slow. A backup or a defragmentation often ends sooner.
+const SLOW_HOME_DELAY: Duration = Duration::from_secs(15);
+
+/// A site that has given up the home does not get it back for this long, and does not give it up again. Its disks may be
+/// fast only because the clients are elsewhere, and an operator may have moved the home back on purpose.
+const SLOW_HOME_MEMORY: Duration = Duration::from_secs(3600);
+
+/// The switchover itself has to wait for the slow disk, so it may pause writes for this many times `max_pause`.
+const PAUSE_FACTOR: u32 = 3;
+
+/// Each attempt pauses writes, so repeated ones become rare.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
+
+/// Returns whether the disk of this machine's member of the site's etcd is slow.
+pub type DiskCheck = Box<dyn Fn() -> bool + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct State {
+    disk_check: OnceLock<DiskCheck>,
+    of_site: Mutex<Limits>,
+    /// When this hub has last moved the home away, because the site was slow.
+    gave_up_home: Mutex<Option<Instant>>,
+}
+
+impl State {
+    /// Returns the limits that the site reports to the home.
+    pub(super) fn to_report(&self) -> Limits {
+        let mut limits = *self.of_site.lock();
+        limits.is_slow |= self.has_given_up_home();
+        limits
+    }
+
+    fn has_given_up_home(&self) -> bool {
+        (self.gave_up_home.lock()).is_some_and(|at| at.elapsed() < SLOW_HOME_MEMORY)
+    }
+}
+
+impl Site {
+    /// Lets this hub move its work elsewhere while `check` returns true. Later calls are ignored.
+    pub fn check_disk_with(&self, check: DiskCheck) {
+        let _ = self.limits.disk_check.set(check);
+    }
+
+    /// Never returns.
+    pub(super) async fn watch_limits(self: Arc<Self>) {
+        tokio::join!(
+            self.measure(),
+            self.leave_work_to_siblings(),
+            self.move_slow_home()
+        );
+    }
+
+    async fn measure(&self) {
+        let mut own = Limits::default();
+        loop {
+            tick(CHECK_INTERVAL).await;
+            let percent = if own.lacks_memory {
+                MEMORY_FREE_PERCENT
+            } else {
+                MEMORY_FULL_PERCENT
+            };
+            let replica = self.parts.host.replica();
+            let used = replica.map_or(0, |replica| replica.read(Keyspace::bytes)) as u64;
+            own = Limits {
+                is_slow: self.limits.disk_check.get().is_some_and(|check| check()),
+                lacks_memory: used >= self.config().memory_bytes / 100 * percent,
+            };
+            let site = self.siblings.share_limits(own);
+            *self.limits.of_site.lock() = site;
+            (self.siblings.prefers_others).store(own.is_slow && !site.is_slow, Relaxed);
+            let mut short = self.parts.standbys.short_of_memory();
+            short.extend(site.lacks_memory.then(|| self.config().region.clone()));
+            self.parts.gate.space_alarm.set_short_of_memory(short);
+        }
+    }
+
+    /// Gives up etcd's leadership and the election while this machine is slow. The site's other machines then commit and
+    /// serve without waiting for it.
+    async fn leave_work_to_siblings(&self) {
+        let timeouts = self.config().timeouts;
+        loop {
+            tick(CHECK_INTERVAL).await;
+            if !self.siblings.prefers_others.load(Relaxed) {
+                continue;
+            }
+            if self.driver().is_some() {
+                tracing::warn!("hub resigning: this machine's disk is slow");
+                let pause = self.parts.gate.pause_writes();
+                pause.drained(Instant::now() + timeouts.max_pause).await;
+                self.transfer_leadership().await;
+                self.siblings.must_resign.store(true, Relaxed);
+                let resigned = async {
+                    while self.driver().is_some() {
+                        sleep(timeouts.arbiter_retry).await;
+                    }
+                };
+                let _ = timeout(timeouts.max_pause, resigned).await;
+            } else {
+                self.transfer_leadership().await;
+            }
+            sleep(timeouts.depose_interval).await;
+        }
+    }
+
+    async fn move_slow_home(&self) {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, SLOW_HOME_MEMORY);
+        let mut last_fast = Instant::now();
+        loop {
+            tick(CHECK_INTERVAL).await;
+            if !self.limits.of_site.lock().is_slow {
+                last_fast = Instant::now();
+                backoff.reset();
+            }
+            let is_due = last_fast.elapsed() >= SLOW_HOME_DELAY
+                && !self.limits.has_given_up_home()
+                && !self.is_paused();
+            let Some(driver) = self
+                .driver()
+                .filter(|it| is_due && it.stage() == Stage::Leading)
+            else {
+                continue;
+            };
+            let in_sync = driver.cx.arbiter.status().in_sync;
+            let healthy = self.parts.standbys.healthy().into_iter();
+            let Some(to) = healthy.max_by_key(|region| Some(region) == in_sync.as_ref()) else {
+                continue;
+            };
+            tracing::warn!(
+                to,
+                "handing the home over, because this site's disks are slow"
+            );
+            let max_pause = self.config().timeouts.max_pause * PAUSE_FACTOR;
+            match driver.switch_over_within(&to, Some(max_pause)).await {
+                Ok(()) => *self.limits.gave_up_home.lock() = Some(Instant::now()),
+                Err(reason) => {
+                    tracing::warn!(to, reason, "cannot hand the home over");
+                    backoff.pause().await;
+                }
+            }
+        }
+    }
+}
