@@ -17,14 +17,16 @@ mod workload;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use meridian_tests::{campaign::Campaign, installation::Network};
-
-const ROUND_TRIP: Duration = Duration::from_millis(40);
+use meridian_tests::{
+    campaign::{Campaign, env_number},
+    installation::Network,
+};
 
 type Runner = meridian_tests::runner::Runner<deployment::Deployment>;
 
 /// Runs the test `name` again in private namespaces. Returns the network there, and `None` in the first process.
 fn isolate(name: &str) -> Result<Option<Network>> {
     Network::check_support().context("install iproute2, and run as root")?;
-    Network::isolate_test(name, ROUND_TRIP, Campaign::from_env().seed)
+    let round_trip = Duration::from_millis(env_number("MERIDIAN_RTT_MS").unwrap_or(40));
+    Network::isolate_test(name, round_trip, Campaign::from_env().seed)
 }

@@ -35,6 +35,9 @@ pub(crate) enum Campaign {
         /// Put each site behind one HAProxy, and close all other ways between the regions.
         #[arg(long)]
         balancers: bool,
+        /// The round trip between two regions, in milliseconds.
+        #[arg(long, default_value_t = 40)]
+        round_trip_ms: u32,
         #[command(flatten)]
         workload: Workload,
     },
@@ -143,10 +146,11 @@ impl Campaign {
                 durability,
                 three_sites,
                 balancers,
+                round_trip_ms,
                 workload,
             } => {
                 let settings = format!(
-                    "{} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers}",
+                    "{} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers} RTT_MS={round_trip_ms}",
                     length.settings()
                 );
                 workload.run(workspace, FAULTS, &settings)

@@ -21,6 +21,7 @@ use meridian_tests::{
         Direction::*,
         End, Fault, Preset, Round, Target,
     },
+    slowdown::Slowdown,
     wait::poll,
 };
 use tokio::time::{sleep, timeout};
@@ -58,6 +59,9 @@ const PARTIAL: [Kind; 9] = [
     (Restart, Target::Node),
 ];
 
+/// These leave a machine working. Each round of a slow disk has between 100 ms and this delay.
+const SLOW: [Kind; 2] = [(SlowDisk(700), Target::Machine), (BlockLog, Target::Node)];
+
 const WITH_BALANCERS: &[Kind] = &[
     (Restart, Target::Balancer),
     (Freeze, Target::Balancer),
@@ -70,6 +74,9 @@ const FIRST_STAGES: &[Stage] = &[
     Stage::KillHubAndThirdRegion,
     Stage::AtHome(&[ISOLATE], Schedule::Lasting),
     Stage::AtHome(&[(FillDisk, Target::Machine)], Schedule::Lasting),
+    Stage::AtStandby(SLOW[0]),
+    Stage::AtStandby(SLOW[1]),
+    Stage::CompactDuringCopies,
 ];
 const BALANCER_STAGES: &[Stage] = &[
     Stage::AtHome(&[(Freeze, Target::Balancer)], Schedule::Staggered),
@@ -99,6 +106,9 @@ const HOSTILE_TIME: Duration = Duration::from_secs(10);
 
 const BALLAST_WRITES: usize = 8;
 
+/// Shorter than a copy of the data takes.
+const COPY_COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
+
 const REQUIRED_OPERATIONS: [&str; 13] = [
     "etcd registers, completed",
     "Consul registers, completed",
@@ -123,6 +133,7 @@ async fn installation_survives_every_fault() -> Result<()> {
         linearize::can_check()?,
         "install Go, and run `cargo xtask setup`"
     );
+    Slowdown::check_support().context("install strace")?;
     let Some(network) = super::isolate("sites::faults::installation_survives_every_fault")? else {
         return Ok(());
     };
@@ -136,6 +147,10 @@ enum Stage {
     KillHubAndThirdRegion,
     /// One round, whose faults strike the home's whole region.
     AtHome(&'static [Kind], Schedule),
+    /// One round, whose fault strikes the whole region of the standby in sync before the home is lost.
+    AtStandby(Kind),
+    /// That standby and a gateway return from an outage while the home is compacted again and again.
+    CompactDuringCopies,
     /// Random rounds, until this share of a timed campaign has passed.
     RandomUntil(f64),
     /// Loses the home's machine with the seat at the arbiter, unless that is its only machine.
@@ -157,6 +172,8 @@ enum Schedule {
     Staggered,
     /// The same, and the first interrupts a switchover.
     DuringSwitchover,
+    /// They begin together. If the verdict then promises a failover without loss, the home's region is killed.
+    BeforeLossOfHome,
 }
 
 struct Faults {
@@ -186,7 +203,7 @@ impl Preset<Deployment> for Faults {
             );
             let round = Round::new(name, faults, schedule);
             return Ok(Some(match schedule {
-                Schedule::Lasting => round,
+                Schedule::Lasting | Schedule::BeforeLossOfHome => round,
                 Schedule::ForGood => round.ending(End::Never),
                 Schedule::Staggered | Schedule::DuringSwitchover => round.holding(HOLD_MS),
             }));
@@ -238,6 +255,10 @@ impl Preset<Deployment> for Faults {
     async fn during_faults(&mut self, runner: &mut Runner, round: &Round<Schedule>) -> Result<()> {
         if matches!(round.plan, Schedule::Staggered | Schedule::DuringSwitchover) {
             return Ok(());
+        }
+        if round.plan == Schedule::BeforeLossOfHome {
+            runner.hold(HOLD_MS).await;
+            return progress::test_promise(runner).await;
         }
         let mut available = runner.world.alive(|_| true);
         for fault in &round.faults {
@@ -293,7 +314,7 @@ impl Faults {
         Ok(Self {
             workload: Workload::start(runner).await?,
             stages: [FIRST_STAGES, stages, LAST_STAGES].concat().into(),
-            deck: Deck::new([&COMPLETE, &COMPLETE, &PARTIAL[..], kinds].concat()),
+            deck: Deck::new([&COMPLETE, &COMPLETE, &PARTIAL[..], &SLOW, kinds].concat()),
             lost_earlier: BTreeSet::new(),
             local_reads: 0,
         })
@@ -322,6 +343,17 @@ impl Faults {
             Stage::AtHome(kinds, schedule) => {
                 let aim = |kind: &Kind| self.aim(runner, *kind, home.clone());
                 Some((kinds.iter().map(aim).collect(), schedule))
+            }
+            Stage::AtStandby(kind) => {
+                let standby = runner.world.region(&roles.successor);
+                let fault = self.aim(runner, kind, standby);
+                Some((vec![fault], Schedule::BeforeLossOfHome))
+            }
+            Stage::CompactDuringCopies => {
+                let mut machines = runner.world.region(&roles.successor);
+                machines.extend(runner.world.alive(|machine| machine.role == Role::Gateway));
+                self.compact_during_copies(runner, &kill(machines)).await?;
+                None
             }
             Stage::RandomUntil(share) => {
                 let end = runner.campaign.at_most(Duration::MAX);
@@ -370,6 +402,8 @@ impl Faults {
         let mut faults = vec![self.random_fault(runner, kind, &candidates)];
         let schedule = match runner.rng.u8(..6) {
             0 => Schedule::DuringSwitchover,
+            _ if SLOW.contains(&kind) => Schedule::BeforeLossOfHome,
+            2.. if matches!(kind.0, LosePackets(_)) => Schedule::BeforeLossOfHome,
             2.. if is_predictable(kind) => Schedule::Lasting,
             _ => Schedule::Staggered,
         };
@@ -407,10 +441,36 @@ impl Faults {
         if fault.target == Target::Host && fault.indexes == region && runner.rng.bool() {
             fault.target = Target::Region;
         }
-        if let LosePackets(percent_max) = fault.action {
-            fault.action = LosePackets(runner.rng.u8(5..=percent_max));
-        }
+        fault.action = match fault.action {
+            LosePackets(percent_max) => LosePackets(runner.rng.u8(5..=percent_max)),
+            SlowDisk(ms_max) => SlowDisk(runner.rng.u16(100..=ms_max)),
+            action => action,
+        };
         fault
+    }
+
+    /// Runs between two rounds, because the checks of a round need its history.
+    async fn compact_during_copies(&mut self, runner: &mut Runner, outage: &Fault) -> Result<()> {
+        runner.note("compacting during copies");
+        let client = runner.world.ports[self.workload.roles.hub].root()?;
+        let compact = async || {
+            let revision = requests::write_large(&client, 0).await?;
+            anyhow::Ok(client.compact_at(revision).await?)
+        };
+        runner.inject(outage).await?;
+        poll("the home is compacted", &compact).await?;
+        runner.undo(outage).await?;
+        let compacting = async {
+            loop {
+                sleep(COPY_COMPACTION_INTERVAL).await;
+                // Writes wait for a moment when the standby returns.
+                let _ = timeout(COPY_COMPACTION_INTERVAL, compact()).await;
+            }
+        };
+        tokio::select! {
+            settled = self.workload.settle(runner) => settled,
+            never = compacting => never,
+        }
     }
 
     /// Checks that `gateways` serve without an operator.

@@ -5,6 +5,7 @@ use futures_util::future::try_join_all;
 use meridian_gateway_zookeeper::proto::ClientRequest;
 use meridian_tests::{
     installation::{Machine, Role},
+    runner::{Action, Fault, Target},
     wait::{poll, within},
 };
 use serde_json::Value;
@@ -14,6 +15,10 @@ use super::{
     Runner,
     deployment::{CALL_TIMEOUT, Deployment, Roles, SAMPLE_INTERVAL},
 };
+
+/// How many verdicts in a row must promise a failover, and how many are requested at most.
+const PROMISES: usize = 4;
+const VERDICTS_MAX: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -63,6 +68,40 @@ pub(super) async fn wait_for_service(world: &Deployment, gateways: &[usize]) -> 
         overview["epoch"].as_u64().context("no epoch")
     })
     .await
+}
+
+/// Kills the home's region once the verdict has promised a failover without loss for some seconds, and requires that
+/// failover. The checks of the round find a lost write.
+pub(super) async fn test_promise(runner: &mut Runner) -> Result<()> {
+    let Some(home) = promised_home(&runner.world).await else {
+        runner.note("  the verdict promises no failover");
+        return Ok(());
+    };
+    let lost = runner.world.region(&home);
+    let mut gateways = runner.world.gateways();
+    gateways.retain(|n| !lost.contains(n));
+    (runner.inject(&Fault::new(Action::Kill, Target::Machine, lost))).await?;
+    runner.summary.results.add("promised failovers", 1);
+    let result = wait_for_service(&runner.world, &gateways).await.map(drop);
+    (runner.check(result.context("the verdict had promised a failover"))).await
+}
+
+async fn promised_home(world: &Deployment) -> Option<String> {
+    let observer = world.machine(world.ports.len() - 1);
+    let mut homes = Vec::new();
+    for _ in 0..VERDICTS_MAX {
+        sleep(SAMPLE_INTERVAL).await;
+        let overview = observer.overview().await.unwrap_or_default();
+        let verdict = &overview["verdict"];
+        let is_promised = verdict["answer"] == "automatic" && verdict["lossless"] == true;
+        let home = overview["home"].as_str().filter(|_| is_promised);
+        homes.retain(|earlier: &String| Some(earlier.as_str()) == home);
+        homes.extend(home.map(str::to_owned));
+        if homes.len() == PROMISES {
+            return homes.pop();
+        }
+    }
+    None
 }
 
 /// Fails when `observer` advises to replace the home. Otherwise it never returns.

@@ -23,6 +23,10 @@ pub enum Action {
     MoveLeader,
     /// Fills a machine's disk, or the disk with a node's log and state. For an etcd member, raises the NOSPACE alarm.
     FillDisk,
+    /// Delays each `fsync` of a machine by this many milliseconds.
+    SlowDisk(u16),
+    /// Keeps a node from writing its log.
+    BlockLog,
     /// Moves a node's wall clock by an offset in the notation of libfaketime.
     ShiftClock(&'static str),
     /// Drops all packets without notice, so that connections stall.
@@ -123,6 +127,7 @@ impl Fault {
     pub fn label(&self) -> String {
         let action = match self.action {
             Action::LosePackets(_) => "LosePackets".to_owned(),
+            Action::SlowDisk(_) => "SlowDisk".to_owned(),
             action => format!("{action:?}"),
         };
         let scope = if self.indexes.len() > 1 {

@@ -3,7 +3,7 @@
 mod paths;
 mod processes;
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
@@ -19,6 +19,7 @@ use crate::{
     gateway::Gateway,
     installation::{Balancers, Installation, Machine, Network},
     mirror::Mirror,
+    slowdown::Slowdown,
     wan::TcpWan,
 };
 
@@ -45,6 +46,8 @@ pub struct World {
     pub lost: BTreeSet<usize>,
     /// The faults that have not been undone, in the order of their injection.
     active: Vec<Fault>,
+    /// What keeps machines slow, with the number of each machine.
+    slowdowns: Vec<(usize, Slowdown)>,
     /// How many violations have their evidence in [`Self::dir`].
     violations: usize,
     /// It is unmounted before its directory is deleted.
@@ -72,6 +75,7 @@ impl World {
             proxies: Vec::new(),
             lost: BTreeSet::new(),
             active: Vec::new(),
+            slowdowns: Vec::new(),
             violations: 0,
             small_disk: None,
             dir: TempDir::with_prefix("meridian-campaign-")?,
@@ -146,6 +150,9 @@ impl World {
                     self.set_space_alarm(site, index, false).await?;
                 }
                 (Action::FillDisk, _) => disk::free(self.machine(index))?,
+                (Action::SlowDisk(_) | Action::BlockLog, _) => {
+                    self.slowdowns.retain(|(slow, _)| *slow != index);
+                }
                 (Action::ShiftClock(_), _) => {
                     // The clock stays wrong, because the node must also be able to rejoin with it.
                     self.kill(target, index).await?;
@@ -237,6 +244,15 @@ impl World {
                 (Action::FillDisk, Target::Node) => self.set_small_disk(index, true)?,
                 (Action::FillDisk, Target::Member(site)) => {
                     self.set_space_alarm(site, index, true).await?;
+                }
+                (Action::SlowDisk(ms), Target::Machine) => {
+                    let delay = Duration::from_millis(ms.into());
+                    let slowdown = Slowdown::of_disk(self.machine(index), delay).await?;
+                    self.slowdowns.push((index, slowdown));
+                }
+                (Action::BlockLog, Target::Node) => {
+                    let slowdown = Slowdown::of_log(self.machine(index)).await?;
+                    self.slowdowns.push((index, slowdown));
                 }
                 (Action::ShiftClock(offset), Target::Node) => self.shift_clock(index, offset)?,
                 (Action::Blackhole(_) | Action::Cut | Action::LosePackets(_), _) => {
