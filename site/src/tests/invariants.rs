@@ -32,6 +32,8 @@ pub(super) struct Excuses {
     pub(super) lost_by_disk: Option<Revision>,
     /// A client has written to a cluster directly.
     pub(super) wrote_directly: bool,
+    /// A client has compacted the home, so a site that has fallen behind may need a copy.
+    pub(super) compacted: bool,
 }
 
 /// A cluster's revisions, from the second on.
@@ -120,7 +122,7 @@ pub(super) fn check_rebuild(world: &World, site: usize, home: usize) -> Checked 
     let history = History::of(world, site);
     let excuses = world.excuses.lock();
     match history.first_missing_in(&History::of(world, home)) {
-        None if !excuses.disk_rolled_back => Err(format!(
+        None if !excuses.disk_rolled_back && !excuses.compacted => Err(format!(
             "{} is a copy of the home, but asks to be rebuilt",
             REGIONS[site]
         )),

@@ -17,7 +17,7 @@ use meridian_home::{Call, EtcdError, Method, cluster::Cluster};
 use meridian_revlog::Epoch;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Checked, SMALL,
@@ -387,6 +387,34 @@ async fn slow_down(world: &World, random: &mut Rng) -> Heal {
     }
 }
 
+/// Restarts the far gateway, and compacts the home again and again until that gateway has a current copy of the keys.
+async fn compact_during_copy(world: &World) -> Checked {
+    let gateway = world.gateway(SA);
+    let client = world.client(world.gateway(US));
+    let compact = async || {
+        let revision = client.put("compacted").await.ok()?.revision;
+        let compaction = client.engine().cluster().compact(revision, false);
+        timeout(ms(5_000), compaction).await.ok()?.ok()?;
+        Some(revision)
+    };
+    world.excuses.lock().compacted = true;
+    drop(gateway.crash());
+    let has_reached = |revision| {
+        let replica = gateway.engine().and_then(|engine| engine.replica());
+        replica.is_some_and(|replica| replica.revision() >= revision)
+    };
+    let deadline = Instant::now() + ms(120_000);
+    let mut previous = None;
+    while !previous.is_some_and(has_reached) {
+        if Instant::now() > deadline {
+            return Err("the gateway's copy has not ended".to_owned());
+        }
+        previous = compact().await.or(previous);
+        sleep(world.setup.round_trip * 2).await;
+    }
+    Ok(())
+}
+
 /// Returns whether the same standby has protected the home for some seconds, within half a minute.
 async fn is_promised(world: &World) -> bool {
     let deadline = Instant::now() + ms(30_000);
@@ -416,6 +444,10 @@ fn seeded_slowness_keeps_the_promise_of_a_failover() {
         };
         simulate(setup, seed, async |world| {
             world.settle().await?;
+            if random.bool() {
+                let _noise = world.network.add_noise(0.02, ms(20));
+                compact_during_copy(world).await?;
+            }
             let mut faults = Vec::new();
             for _ in 0..random.usize(1..4) {
                 faults.push(slow_down(world, &mut random).await);

@@ -348,7 +348,8 @@ impl World {
         result.map_err(|error| error.to_string())
     }
 
-    /// Follows the advice of sites that ask to be rebuilt, by giving them an empty cluster. Ends only with a violation.
+    /// Follows the advice of sites that ask to be rebuilt, by giving them an empty cluster, or a copy of a home that has
+    /// been compacted. Ends only with a violation.
     pub(super) async fn rebuild_on_request(&self) -> Checked {
         let mut requests = vec![0; self.setup.sites];
         loop {
@@ -384,7 +385,12 @@ impl World {
                         .map(Node::crash)
                         .collect();
                     let _down = self.etcd[site].crash();
-                    *self.etcd[site].disk.lock() = MemoryDisk::with_full_history();
+                    let disk = if self.excuses.lock().compacted {
+                        self.etcd[home].disk.lock().restored()
+                    } else {
+                        MemoryDisk::with_full_history()
+                    };
+                    *self.etcd[site].disk.lock() = disk;
                     self.etcd[site].delayed.lock().clear();
                     *count = -8;
                 }
