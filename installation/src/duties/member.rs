@@ -4,4 +4,5 @@
 //! missing or damaged, it joins them as a learner. That one path serves a new machine, a lost disk and a repair.
 
 pub(super) mod drive;
+mod hand_over;
 pub(crate) mod plan;

@@ -7,6 +7,7 @@ use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
 use tokio::time::Instant;
 
+use super::hand_over::HandOvers;
 use crate::duties::Next;
 use crate::etcd::{
     Kind, Launch, MemberConfig,
@@ -39,12 +40,6 @@ const TURN_TIME: Duration = Duration::from_secs(4);
 
 /// A member then restarts even if that costs the quorum, because a removed machine may still be connected to it.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How often a member of the arbiter with a slow disk checks whether it is the leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// A member gives its leadership away at most this often, because the disks of the others may be slow too.
-const HAND_OVER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How many times in a row etcd must report damaged files.
 const DAMAGED_EXITS: u32 = 2;
@@ -179,8 +174,7 @@ pub(crate) struct Planner {
     due_since: Option<Instant>,
     /// Since when all other voters have worked while that is so.
     complete_since: Option<Instant>,
-    /// The earliest time of the next [`Step::HandOverLeadership`], and the number of attempts so far.
-    next_hand_over: Option<(Instant, usize)>,
+    hand_overs: HandOvers,
 }
 
 impl Planner {
@@ -262,11 +256,10 @@ impl Planner {
 
     /// Reports that the member has given its leadership away.
     pub(crate) fn handed_over(&mut self, now: Instant) {
-        self.next_hand_over = Some((now + HAND_OVER_INTERVAL, 0));
+        self.hand_overs.record(now);
     }
 
-    /// A leader with a slow disk delays every request to the arbiter, and a follower delays none. The hub moves the leader
-    /// of a site's cluster, because it has to pause writes for that.
+    /// Only the arbiter's leader moves here. The hub moves that of a site's cluster, because it has to pause writes for that.
     fn hand_over(
         &mut self,
         config: &MemberConfig,
@@ -274,16 +267,10 @@ impl Planner {
         view: &View,
         now: Instant,
     ) -> Option<Step> {
-        let (due, attempts) = self.next_hand_over.unwrap_or((now, 0));
         let others = view.voters().filter(|one| one.id != view.member_id);
-        let others: Vec<_> = others.collect();
-        let is_needed = config.launch.kind == Kind::Arbiter && facts.has_slow_disk;
-        // With two voters, every request needs both disks.
-        if !is_needed || others.len() < 2 || now < due {
-            return None;
-        }
-        self.next_hand_over = Some((now + LEADER_CHECK_INTERVAL, attempts + 1));
-        Some(Step::HandOverLeadership(others[attempts % others.len()].id))
+        let others: Vec<_> = others.map(|one| one.id).collect();
+        let is_slow = config.launch.kind == Kind::Arbiter && facts.has_slow_disk;
+        (self.hand_overs.successor(is_slow, &others, now)).map(Step::HandOverLeadership)
     }
 
     /// Whether a member that must restart does so now. Voters go in the order of their ids.
