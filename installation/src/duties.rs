@@ -513,19 +513,21 @@ impl Driver {
 
     /// On a hub, the witnesses that report that their member does not vote, as `region/name`.
     pub fn unready_witnesses(&self) -> Vec<String> {
-        self.witnesses(|report| !report.is_healthy)
+        let unready = self.witnesses(|report| (!report.is_healthy).then_some(()));
+        unready.into_keys().collect()
     }
 
-    /// On a hub, the witnesses that report a slow disk, as `region/name`.
-    pub fn slow_witnesses(&self) -> Vec<String> {
-        self.witnesses(|report| report.has_slow_disk)
+    /// On a hub, the seconds per `fsync` of the witnesses that report a slow disk, by `region/name`.
+    pub fn slow_witnesses(&self) -> BTreeMap<String, f64> {
+        self.witnesses(|report| Some(f64::from(report.slow_sync_ms?) / 1e3))
     }
 
-    fn witnesses(&self, selects: impl Fn(&MachineReport) -> bool) -> Vec<String> {
+    fn witnesses<T>(&self, read: impl Fn(&MachineReport) -> Option<T>) -> BTreeMap<String, T> {
         self.with_reports(|reports, at| {
             let witnesses = at.record.started().filter(|one| one.role == Role::Witness);
-            let selected = witnesses.filter(|one| reports.of(one, at.now).is_some_and(&selects));
-            selected.map(|one| one.id().to_string()).collect()
+            witnesses
+                .filter_map(|one| Some((one.id().to_string(), read(reports.of(one, at.now)?)?)))
+                .collect()
         })
     }
 

@@ -70,8 +70,8 @@ pub struct NodeStatus {
     pub contacts: BTreeMap<String, bool>,
     /// Those witnesses whose member of the arbiter does not vote.
     pub unready_witnesses: Vec<String>,
-    /// Those witnesses whose disk is slow.
-    pub slow_witnesses: Vec<String>,
+    /// Those witnesses whose disk is slow, with their seconds per `fsync`.
+    pub slow_witnesses: BTreeMap<String, f64>,
     /// The usual duration of an `fsync` on the disk of the node's etcd members, if it has any.
     pub disk_sync_seconds: Option<f64>,
     /// Whether that delays etcd's writes noticeably.

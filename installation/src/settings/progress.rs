@@ -61,9 +61,9 @@ pub(crate) struct MachineReport {
     pub(crate) progress: RolloutProgress,
     /// Whether other machines can rely on this one during their restart.
     pub(crate) is_healthy: bool,
-    /// Whether the disk of its etcd members is slow.
+    /// The milliseconds per `fsync` on the disk of its etcd members, while that is slow.
     #[serde(default)]
-    pub(crate) has_slow_disk: bool,
+    pub(crate) slow_sync_ms: Option<u32>,
     pub(crate) overrides: BTreeMap<String, String>,
     /// The record's last `access_version` that its ports, its certificate and its etcd members follow.
     #[serde(default)]

@@ -83,12 +83,8 @@ pub(super) fn of_nodes(
         );
     }
     all.extend(of_distance(installation));
-    let slow_witnesses = observation
-        .trusted()
-        .flat_map(|hub| &hub.status.slow_witnesses);
-    for name in slow_witnesses.take(FINDINGS_MAX).collect::<BTreeSet<_>>() {
-        all.push(slow_disk("its disk is slow".to_owned()).about(name));
-    }
+    let witnesses = installation.slow_witnesses().into_iter();
+    all.extend((witnesses.take(FINDINGS_MAX)).map(|(name, time)| slow_disk(time).about(name)));
     all.extend(local.iter().flat_map(|(name, host)| {
         host.findings
             .iter()
@@ -129,6 +125,10 @@ fn of_distance(installation: &Installation<'_>) -> Option<Finding> {
     let is_hub = |name| observation.node(name).is_some_and(|it| it.site().is_some());
     let seats = observation.machines.iter().filter(|one| one.in_arbiter);
     let wants_arbiter = seats.count() >= 3;
+    // A member with a slow disk responds late at any distance.
+    if installation.slow_seats().next().is_some() {
+        return None;
+    }
     let mut paths = Vec::new();
     for hub in observation.trusted() {
         let Some(site) = hub.elected_site() else {
@@ -232,10 +232,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     all.extend(of_memory(status));
     all.extend(status.disk_sync_seconds.map(|seconds| {
         if status.has_slow_disk {
-            slow_disk(format!(
-                "its disk is slow: an fsync takes {:.0} ms",
-                seconds * 1e3
-            ))
+            slow_disk(seconds)
         } else {
             Check::Disk.ok("etcd's disk is fast enough")
         }
@@ -277,7 +274,8 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
     all
 }
 
-fn slow_disk(text: String) -> Finding {
+fn slow_disk(seconds: f64) -> Finding {
+    let text = format!("its disk is slow: an fsync takes {:.0} ms", seconds * 1e3);
     let found = Check::Disk.warning(text, SLOW_DISK_FIX);
     found.advise(None, SLOW).due_to(Origin::Disk)
 }

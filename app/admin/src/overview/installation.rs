@@ -2,16 +2,21 @@
 //!
 //! A node that does not respond is never assumed to be healthy.
 
+use std::collections::BTreeMap;
+
 use meridian_home::Durability;
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::Phase;
 use meridian_site::{FailoverStatus, MoveKind, SiteStatus, Stage, Takeover};
 use meridian_standby::status::{MirrorStatus, State};
 
-use crate::{Observation, ObservedNode};
+use crate::{ListedMachine, Observation, ObservedNode};
 
 /// A standby counts as behind if a failover to it could lose more than this many seconds of writes.
 const LOSS_WARNING_SECONDS: f64 = 10.0;
+
+/// A write to the arbiter waits for up to three `fsync`s of a member, and has to end within a second.
+const SEAT_SYNC_SECONDS_MAX: f64 = 0.35;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HomeState<'a> {
@@ -261,6 +266,34 @@ impl<'a> Installation<'a> {
             .any(|(one, runs)| one.role == "witness" && one.in_arbiter && runs == Some(false));
         (lacks_witness && self.failover.automatic)
             || sites.any(|site| site.failover.arbiter_lacks_member)
+            || self.too_slow_seat().is_some()
+    }
+
+    /// Returns the seconds per `fsync` of the witnesses whose disk is slow.
+    pub(super) fn slow_witnesses(&self) -> BTreeMap<&'a str, f64> {
+        let reports = (self.observation.trusted()).flat_map(|hub| &hub.status.slow_witnesses);
+        (reports.map(|(name, seconds)| (name.as_str(), *seconds))).collect()
+    }
+
+    /// Returns the machines of the arbiter whose disk is slow, with their seconds per `fsync`.
+    pub(super) fn slow_seats(&self) -> impl Iterator<Item = (&'a ListedMachine, f64)> {
+        let observation = self.observation;
+        let mut slow = self.slow_witnesses();
+        for node in observation.responding() {
+            let seconds = (node.status.disk_sync_seconds).filter(|_| node.status.has_slow_disk);
+            slow.extend(seconds.map(|seconds| (node.name.as_str(), seconds)));
+        }
+        let seats = observation.machines.iter().filter(|one| one.in_arbiter);
+        seats.filter_map(move |one| Some((one, *slow.get(one.name.as_str())?)))
+    }
+
+    /// Returns a machine that the arbiter would need without the home, and whose disk is too slow to renew a lease.
+    pub(super) fn too_slow_seat(&self) -> Option<&'a ListedMachine> {
+        let mut seats = self.slow_seats().filter(|_| self.failover.automatic);
+        let (seat, _) = seats.find(|(seat, seconds)| {
+            Some(&*seat.region) != self.home && *seconds > SEAT_SYNC_SECONDS_MAX
+        })?;
+        Some(seat)
     }
 
     /// Why a home that is up cannot store everything.

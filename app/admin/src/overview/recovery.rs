@@ -80,13 +80,25 @@ pub(super) fn is_arbiter_lost(installation: &Installation<'_>) -> bool {
 
 /// Whether all machines of an installation's arbiter respond. They are then slow or cut off from each other, and not lost.
 pub(super) fn all_seats_respond(installation: &Installation<'_>) -> bool {
+    let (responding, all) = count_seats(installation);
+    all > 0 && responding == all
+}
+
+/// Whether enough machines of an installation's arbiter respond to elect a leader.
+pub(super) fn most_seats_respond(installation: &Installation<'_>) -> bool {
+    let (responding, all) = count_seats(installation);
+    responding > all / 2
+}
+
+/// Returns how many machines of the arbiter respond, and how many it has.
+fn count_seats(installation: &Installation<'_>) -> (usize, usize) {
     let observation = installation.observation;
     let seats = || observation.machines.iter().filter(|one| one.in_arbiter);
-    seats().next().is_some()
-        && seats().all(|one| match observation.node(&one.name) {
-            Some(node) => node.missing.is_none(),
-            None => one.is_reachable == Some(true),
-        })
+    let responding = seats().filter(|one| match observation.node(&one.name) {
+        Some(node) => node.missing.is_none(),
+        None => one.is_reachable == Some(true),
+    });
+    (responding.count(), seats().count())
 }
 
 /// Whether this machine of an installation reaches a majority of its site's machines.

@@ -616,6 +616,24 @@ fn recover_is_not_advised_while_a_majority_of_the_home_may_be_electing() {
 }
 
 #[test]
+fn recover_is_not_advised_while_a_majority_of_the_arbiter_may_be_electing() {
+    let mut hubs = Hubs::installed();
+    hubs.lose_arbiter();
+    hubs.fail_reads();
+    hubs.0[US] = None;
+    let advises_recover = |hubs: &Hubs| {
+        let mut observation = hubs.observe(Vec::new());
+        observation.set_machines(seats());
+        let attention = assess(&observation).attention;
+        let mut commands = attention.iter().flat_map(|found| &found.command);
+        commands.any(|command| command.contains("recover"))
+    };
+    assert!(!advises_recover(&hubs));
+    hubs.wait();
+    assert!(advises_recover(&hubs));
+}
+
+#[test]
 fn a_partitioned_node_does_not_report_that_the_home_is_down() {
     check(
         &with_arbiter(),
@@ -1020,6 +1038,34 @@ fn round_trip_that_is_too_long_for_the_lease_names_the_setting() {
 }
 
 #[test]
+fn no_failover_is_promised_if_the_arbiter_would_wait_for_a_very_slow_disk() {
+    for (at, seconds, is_promised) in [(AP, 0.2, true), (AP, 1.2, false), (US, 1.2, true)] {
+        for is_witness in [false, true] {
+            let mut hubs = Hubs::installed();
+            hubs.site(EU).failover.arbiter_round_trip_seconds = seconds * 3.0;
+            let mut machines = seats();
+            if is_witness {
+                (machines[at].name, machines[at].role) = ("w".into(), "witness".into());
+                machines[at].is_reachable = Some(true);
+                hubs.node(EU).slow_witnesses.insert("w".into(), seconds);
+            } else {
+                let node = hubs.node(at);
+                (node.disk_sync_seconds, node.has_slow_disk) = (Some(seconds), true);
+            }
+            let mut observation = hubs.observe(Vec::new());
+            observation.set_machines(machines);
+            let overview = assess(&observation);
+            let is_automatic = overview.verdict.answer == Survivability::Automatic;
+            assert_eq!(is_automatic, is_promised, "{:?}", overview.verdict);
+            let [cause] = &overview.attention[..] else {
+                panic!("{:?}", overview.attention);
+            };
+            assert!(cause.text.contains("its disk is slow"), "{cause:?}");
+        }
+    }
+}
+
+#[test]
 fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
     let faults: [(Fault, &str); 3] = [
         (
@@ -1042,11 +1088,11 @@ fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
         ),
         (
             |hubs| {
-                hubs.node(US).slow_witnesses.push("sa/w".into());
-                hubs.node(EU).slow_witnesses.push("sa/w".into());
+                hubs.node(US).slow_witnesses.insert("sa/w".into(), 0.2);
+                hubs.node(EU).slow_witnesses.insert("sa/w".into(), 0.2);
                 hubs.lose_arbiter();
             },
-            "sa/w: its disk is slow",
+            "sa/w: its disk is slow: an fsync takes 200 ms",
         ),
     ];
     for (fault, expected) in faults {

@@ -166,15 +166,21 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         );
     }
     if installation.arbiter_lacks_member() {
+        let (reason, effect) = match installation.too_slow_seat() {
+            Some(seat) => (
+                "a member of the arbiter is too slow",
+                format!("has to wait for the disk of {}", seat.name),
+            ),
+            None => (
+                "the arbiter lacks a member",
+                "may lose its quorum".to_owned(),
+            ),
+        };
         let detail = format!(
-            "If region {home} is lost, the arbiter may lose its quorum, and {region} cannot take over without it."
+            "If region {home} is lost, the arbiter {effect}, and {region} cannot take over without it."
         );
         return (
-            with_loss(
-                no("the arbiter lacks a member", &detail),
-                installation,
-                next,
-            ),
+            with_loss(no(reason, &detail), installation, next),
             restore_arbiter(installation, next),
         );
     }
@@ -301,9 +307,11 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             .all(|one| one.region() != *region)
     });
     let without_arbiter = next.filter(|next| installation.lacks_arbiter(*next));
-    let may_elect = ahead.is_none()
-        && outage < limit.max(MAJORITY_SECONDS)
-        && responding().any(|(_, site)| recovery::has_majority(site));
+    let is_recent = outage < limit.max(MAJORITY_SECONDS);
+    let may_elect =
+        ahead.is_none() && is_recent && responding().any(|(_, site)| recovery::has_majority(site));
+    let arbiter_may_elect =
+        is_recent && without_arbiter.is_some() && recovery::most_seats_respond(installation);
     let wait = match (
         next.filter(|next| installation.is_automatic(*next)),
         running,
@@ -322,6 +330,9 @@ fn while_down(installation: &Installation<'_>) -> Decision {
         _ if may_elect => Some(down(&format!(
             "Most machines of {home} are running. They may be electing a hub or a leader."
         ))),
+        _ if arbiter_may_elect => Some(down(
+            "Most machines of the arbiter are running. A failover waits until they have elected a leader.",
+        )),
         (.., Some(region)) if outage < limit && without_arbiter.is_none() => Some(down(&format!(
             "{region} is in sync and may still take over, but sends no status."
         ))),

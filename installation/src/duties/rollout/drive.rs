@@ -254,7 +254,8 @@ impl Rollout {
             digest: self.digest,
             progress,
             is_healthy: facts.health == Health::Good,
-            has_slow_disk: self.driver.has_slow_disk(),
+            slow_sync_ms: (self.driver.disk_speed().filter(|speed| speed.is_slow))
+                .map(|speed| u32::try_from(speed.sync_time.as_millis()).unwrap_or(u32::MAX)),
             overrides: self.overrides.clone(),
             enforced: self.enforced,
             missed_removal: self.driver.local.missed_removals().pop().map(|it| it.key),
