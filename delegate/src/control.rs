@@ -178,6 +178,7 @@ impl<'a> ControlStream<'a> {
             mirrored,
             standby,
             lacks_lease: self.lacks_lease,
+            is_stopping: self.local.host.is_stopping(),
         };
         self.link.send_datagram(heartbeat.encode_to_vec().into());
     }

@@ -1,6 +1,9 @@
 //! What the hub and the node of one process share, and how they reach the process's other components.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{
+    Arc, OnceLock, Weak,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{
@@ -31,6 +34,7 @@ pub struct Host {
     introductions: Mutex<Vec<NeighbourAddress>>,
     components: OnceLock<Components>,
     site: OnceLock<Weak<dyn SiteService>>,
+    is_stopping: AtomicBool,
     /// The threads for the work that peers request: calls, snapshots and status.
     pub(crate) workers: TaskGroup,
 }
@@ -57,6 +61,7 @@ impl Host {
             introductions: Mutex::default(),
             components: OnceLock::new(),
             site: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
             workers: workers.clone(),
         })
     }
@@ -111,6 +116,15 @@ impl Host {
     /// The process's replica, once it is loaded.
     pub fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         self.components()?.replica.replica()
+    }
+
+    /// Notes that the process is shutting down, so that no hub makes it a delegate any more.
+    pub fn note_stopping(&self) {
+        self.is_stopping.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Relaxed)
     }
 
     pub(crate) fn newest_epoch(&self) -> Epoch {

@@ -180,7 +180,7 @@ impl Registry {
         self.handle(Event::Joined {
             node: node.clone(),
             link: id,
-            relay: hello.relay,
+            relay: if hello.is_stopping { None } else { hello.relay },
             position,
             current_delegate: hello.current_delegate,
         });
@@ -230,6 +230,9 @@ impl Registry {
             received: Instant::now(),
         });
 
+        if heartbeat.is_stopping {
+            self.handle(Event::Stopping { node: node.clone() });
+        }
         if is_newly_elected {
             self.handle(Event::Preferred { node: node.clone() });
         }

@@ -221,7 +221,8 @@ impl Spool {
         log.add_download(database_bytes);
         let log = Arc::new(log);
         *self.saved_log.lock() = Arc::downgrade(&log);
-        let (relay, dir) = (self.relay.clone(), self.dir.clone());
+        let relay = self.relay.clone();
+        let dir = self.dir.clone();
         let generation = cursor.generation;
         task::spawn(&self.tasks, "saved log", async move {
             if let Err(error) = log.record(&relay, cursor).await

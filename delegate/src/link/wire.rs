@@ -84,6 +84,9 @@ pub struct Hello {
     /// Whether the sender can send calls to another hub.
     #[prost(bool, tag = "10")]
     pub has_hub: bool,
+    /// See [`Heartbeat::is_stopping`].
+    #[prost(bool, tag = "11")]
+    pub is_stopping: bool,
 }
 
 /// Accepts a [`Hello`].
@@ -132,6 +135,9 @@ pub struct Heartbeat {
     /// Set by a home's hub that has no lease. Another site may have taken over.
     #[prost(bool, tag = "15")]
     pub lacks_lease: bool,
+    /// Set by a node that is shutting down, and so must not become a delegate.
+    #[prost(bool, tag = "16")]
+    pub is_stopping: bool,
 }
 
 impl Heartbeat {

@@ -54,6 +54,10 @@ pub(crate) enum Event {
     Preferred {
         node: NodeName,
     },
+    /// A node is shutting down. It does not become the delegate, but stays that until it leaves.
+    Stopping {
+        node: NodeName,
+    },
     Left {
         node: NodeName,
         link: LinkId,
@@ -127,6 +131,7 @@ impl Assigner {
                     complained_at: None,
                     complained_twice: false,
                     is_preferred: false,
+                    is_stopping: false,
                 };
                 self.regions.entry(node.region.clone()).or_default();
                 let changes = self.update(now, &node, |region| {
@@ -143,6 +148,11 @@ impl Assigner {
                 }
                 if region.can_serve(&node) {
                     region.slot = DelegateSlot::Taken(node.clone());
+                }
+            }),
+            Event::Stopping { node } => self.update(now, &node, |region| {
+                if let Some(node) = region.nodes.get_mut(&node) {
+                    node.is_stopping = true;
                 }
             }),
             Event::Left { node, link } => {
@@ -341,7 +351,7 @@ impl Region {
     ) -> Option<NodeName> {
         self.nodes
             .iter()
-            .filter(|(name, node)| node.relay.is_some() && node.is_alive(now) && filter(name, node))
+            .filter(|(name, node)| node.is_candidate() && node.is_alive(now) && filter(name, node))
             .min_by_key(|(name, node)| {
                 (
                     self.is_penalised(now, name),
@@ -360,13 +370,11 @@ impl Region {
     }
 
     fn can_serve(&self, name: &NodeName) -> bool {
-        self.nodes
-            .get(name)
-            .is_some_and(|node| node.relay.is_some())
+        self.nodes.get(name).is_some_and(NodeEntry::is_candidate)
     }
 
     fn has_candidates(&self) -> bool {
-        self.nodes.values().any(|node| node.relay.is_some())
+        self.nodes.values().any(NodeEntry::is_candidate)
     }
 
     fn is_penalised(&self, now: Duration, name: &NodeName) -> bool {
@@ -419,9 +427,14 @@ struct NodeEntry {
     complained_twice: bool,
     /// See [`Event::Preferred`].
     is_preferred: bool,
+    is_stopping: bool,
 }
 
 impl NodeEntry {
+    fn is_candidate(&self) -> bool {
+        self.relay.is_some() && !self.is_stopping
+    }
+
     fn is_alive(&self, now: Duration) -> bool {
         now < self.last_contact + self.timeout
     }

@@ -295,6 +295,7 @@ async fn exchange_hello(
         current_delegate: node.delegate(),
         topology: local.topology_bytes(),
         has_hub: *node.has_hub.borrow(),
+        is_stopping: local.host.is_stopping(),
     };
     StreamError::within(WELCOME_TIMEOUT, control.send(ControlBody::Hello(hello))).await?;
     let (topology, is_confirmed, welcome) = match control.recv(WELCOME_TIMEOUT).await? {

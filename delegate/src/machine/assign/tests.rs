@@ -122,6 +122,19 @@ fn first_capable_node_becomes_and_stays_delegate() {
 }
 
 #[test]
+fn stopping_node_does_not_become_the_delegate() {
+    let mut harness = three_nodes();
+    assert_eq!(harness.on(Event::Stopping { node: node("b") }), NONE);
+    assert_eq!(harness.on(Event::Preferred { node: node("b") }), NONE);
+    assert_eq!(
+        harness.advance(SECOND, &[("a", 5), ("b", 9), ("c", 5)]),
+        NONE
+    );
+    assert_eq!(harness.leave("a", 1), ["b <- c @ 11", "c <- c @ 11"]);
+    assert_eq!(harness.leave("c", 3), ["b <- hub @ 12"]);
+}
+
+#[test]
 fn regions_are_independent() {
     let mut harness = three_nodes();
     let ap = NodeName {
