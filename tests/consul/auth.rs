@@ -155,6 +155,13 @@ async fn frontend_without_user_password_or_tokens_serves_nothing() -> Result<()>
         .await?;
         let response = gateway.consul.request(Method::PUT, "/v1/kv/a", "2").await?;
         ensure!(!response.status.is_success(), "a write succeeded");
+        eventually(TIMEOUT, "the status has a problem", || async {
+            let status = plain_http::get(gateway.gateway.admin, "/status.json").await?;
+            let problems = status.json()?["problems"].to_string();
+            ensure!(problems.contains("password"), "{problems}");
+            anyhow::Ok(())
+        })
+        .await?;
     }
     Ok(())
 }

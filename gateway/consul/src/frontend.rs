@@ -94,8 +94,12 @@ impl Frontend for FrontendHandle {
             "The Consul ACL settings are not stored at the home, so other gateways may not enforce them. \
              Check that this gateway reaches the home, and that gateway.consul.user may write there",
         );
+        let without_login = self.store.engine.lacks_login().then_some(
+            "Consul clients get errors, because etcd has authentication enabled and this gateway has no user for them. \
+             Set gateway.consul.tokens, after which an installation uses its own user. Or set gateway.consul.user and password_file",
+        );
         FrontendStatus {
-            problem: exposed.or(unrecorded).map(str::to_owned),
+            problem: without_login.or(exposed).or(unrecorded).map(str::to_owned),
             ..FrontendStatus::new(
                 &self.server,
                 dns.into_iter().chain([("http", self.http)]),

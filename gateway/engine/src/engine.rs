@@ -309,6 +309,11 @@ impl Engine {
         self.mode() == Mode::Authorizing
     }
 
+    /// Whether the home requires a login that the frontends do not have. They then serve no client.
+    pub fn lacks_login(&self) -> bool {
+        self.requires_auth() && self.cluster().user().is_none()
+    }
+
     /// Stops anonymous reads at once, because a client has enabled authentication.
     pub fn note_auth_enabled(&self) {
         self.mode.require_auth();

@@ -192,9 +192,8 @@ impl Frontend for Running {
         let has_no_tokens = store
             .catalog
             .read(|index| index.is_loaded() && matches!(index.token(None), Token::NotNeeded));
-        let lacks_user = store.engine.requires_auth() && store.engine.cluster().user().is_none();
         let problems = [
-            (lacks_user, NO_ETCD_USER),
+            (store.engine.lacks_login(), NO_ETCD_USER),
             (self.gateway.catalog.owners.isolation.is_active(), ISOLATED),
             (has_no_tokens && !self.gateway.is_open(), NO_LOGINS),
         ];

@@ -58,10 +58,18 @@ impl meridian_frontend::Frontend for FrontendHandle {
             ("read_only", writer.is_read_only().into()),
         ];
         drop(journal);
+        let problem = if writer.engine.lacks_login() {
+            Some(
+                "ZooKeeper clients cannot connect, because etcd has authentication enabled and this gateway has no user for them. \
+                 Set gateway.zookeeper.user and password_file. An installation has its own user once no protocol is open without a login"
+                    .to_owned(),
+            )
+        } else {
+            let error = writer.recent_error();
+            error.map(|error| format!("ZooKeeper writes fail at the home: {error}"))
+        };
         FrontendStatus {
-            problem: writer
-                .recent_error()
-                .map(|error| format!("ZooKeeper writes fail at the home: {error}")),
+            problem,
             ..FrontendStatus::new(&self.server, [("listen", *address)], figures)
         }
     }
