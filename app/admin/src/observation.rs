@@ -156,6 +156,12 @@ impl Observation {
         })
     }
 
+    /// Whether the witness `name` has reported to a hub that its member of the arbiter does not vote.
+    pub(crate) fn is_unready_witness(&self, name: &str) -> bool {
+        let mut reported = self.trusted().flat_map(|hub| &hub.status.unready_witnesses);
+        reported.any(|witness| witness == name)
+    }
+
     fn witness_runs(&self, witness: &ListedMachine) -> Option<bool> {
         let contacts = self
             .trusted()

@@ -13,7 +13,7 @@ use super::{
     installation::{Installation, Standby},
     model::{duration, revisions},
 };
-use crate::{Check, Finding, HostReport, Level, NodeStatus, ObservedNode};
+use crate::{Check, Finding, HostReport, Level, NodeStatus, Observation, ObservedNode};
 
 /// For this long after its start, or after a move, a node may still be connecting.
 pub(super) const SETTLE_SECONDS: u64 = 15;
@@ -74,7 +74,7 @@ pub(super) fn of_nodes(
     let witnesses = observation
         .unobserved()
         .filter(|(_, runs)| *runs == Some(true));
-    all.extend(witnesses.map(|(machine, _)| Check::Health.ok("ready").about(&machine.name)));
+    all.extend(witnesses.filter_map(|(machine, _)| of_witness(observation, &machine.name)));
     for standby in installation.candidates().filter(|_| installation.is_up()) {
         all.extend(
             of_standby(installation, standby)
@@ -280,9 +280,27 @@ fn slow_disk(seconds: f64) -> Finding {
     found.advise(None, SLOW).due_to(Origin::Disk)
 }
 
+/// Returns the finding about a witness that runs.
+fn of_witness(observation: &Observation, name: &str) -> Option<Finding> {
+    if !observation.is_unready_witness(name) {
+        return Some(Check::Health.ok("ready").about(name));
+    }
+    // The hubs report a member that an arbiter in use lacks, and the cause of that finding names the witness.
+    let mut sites = observation.trusted().filter_map(|hub| hub.site());
+    if sites.any(|site| site.failover.automatic) {
+        return None;
+    }
+    let finding = Check::Arbiter.warning(
+        "its member has not joined the arbiter, so failover is not automatic yet",
+        "If this lasts, run `meridian status` on that witness.",
+    );
+    Some(finding.about(name))
+}
+
 /// Every node has all keys in memory, so nodes of the same size would be killed at the same time, and again at each start.
 fn of_memory(status: &NodeStatus) -> Option<Finding> {
-    let (used, limit) = (status.engine.replica_bytes, status.host.memory_bytes?);
+    let used = status.engine.replica_bytes;
+    let limit = status.host.memory_bytes?;
     let exceeds = |percent| used >= limit / 100 * percent;
     let level = (Level::Warning.when(exceeds(MEMORY_WARNING_PERCENT)))
         .max(Level::Critical.when(exceeds(MEMORY_FULL_PERCENT)));

@@ -61,7 +61,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .observation
         .unobserved()
         .filter(|(machine, _)| machine.region == name);
-    nodes.extend(unobserved.map(|(machine, runs)| unobserved_node(machine, runs)));
+    nodes.extend(unobserved.map(|(machine, runs)| unobserved_node(installation, machine, runs)));
     nodes.sort_by_key(|node| !node.is_hub);
     let has_only_witnesses = nodes.iter().all(|node| node.role.starts_with("witness"));
     let witness = nodes
@@ -97,6 +97,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
             text(Level::Critical, "Cannot take over: no elected hub responds")
         }
         _ if witness == Some(Level::Ok) => text(Level::Ok, "Stores no data"),
+        _ if witness == Some(Level::Warning) => text(Level::Warning, "Does not vote"),
         _ if is_home || is_site || responding.is_empty() => text(Level::Unknown, "No status"),
         _ if responding
             .iter()
@@ -222,7 +223,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
     if let Some(machine) = machine
         .filter(|one| node.missing.is_some() && (one.is_transient || last.version.is_empty()))
     {
-        return unobserved_node(machine, Some(false));
+        return unobserved_node(installation, machine, Some(false));
     }
     let is_hub = node.site().is_some();
     let current = node.missing.is_none().then_some(last);
@@ -273,9 +274,16 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
     }
 }
 
-fn unobserved_node(machine: &ListedMachine, runs: Option<bool>) -> Node {
+fn unobserved_node(
+    installation: &Installation<'_>,
+    machine: &ListedMachine,
+    runs: Option<bool>,
+) -> Node {
     let (level, state) = match runs {
         _ if !machine.has_started => (Level::Notice, "never started"),
+        Some(true) if installation.observation.is_unready_witness(&machine.name) => {
+            (Level::Warning, "not ready")
+        }
         Some(true) => (Level::Ok, "ready"),
         Some(false) if machine.is_transient => (Level::Notice, "stopped"),
         Some(false) => (Level::Critical, "no response"),

@@ -815,6 +815,29 @@ fn witness_has_the_state_that_the_hubs_report() {
     }
 }
 
+#[test]
+fn witness_that_does_not_vote_is_not_ready_even_before_the_arbiter_is_in_use() {
+    let mut hubs = Hubs::installed();
+    for at in [US, EU, AP] {
+        hubs.site(at).failover.automatic = false;
+    }
+    hubs.node(EU).unready_witnesses.push("sa/w".into());
+    let mut observation = hubs.observe(Vec::new());
+    observation.set_machines(vec![ListedMachine {
+        name: "sa/w".into(),
+        region: "sa".into(),
+        role: "witness".into(),
+        has_started: true,
+        in_arbiter: true,
+        is_reachable: Some(true),
+        ..ListedMachine::default()
+    }]);
+    let overview = assess(&observation);
+    assert_eq!(overview.regions.last().unwrap().nodes[0].state, "not ready");
+    let mut attention = overview.attention.iter();
+    assert!(attention.any(|found| found.nodes == ["sa/w"]));
+}
+
 /// Returns the headline and the consequences of each item.
 fn items(hubs: &Hubs) -> Vec<String> {
     let describe = |found: Finding| {
