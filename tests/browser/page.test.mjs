@@ -4,7 +4,6 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { after, test } from "node:test";
 import { MARKUP, browser, checkLayout, enter, fitsWidth, open, press, screenshot, see } from "./browser.mjs";
@@ -37,8 +36,8 @@ test("the checks need a valid token", async () => {
   await press(region(page, "eu"), "Run checks");
   await enter(page, "Operator token", "not-the-right-token");
   await see(page, "#login-error", "does not accept");
-  const file = (await page.innerText("#local-token code")).replace("cat ", "");
-  await enter(page, "Operator token", readFileSync(file, "utf8").trim());
+  const [, ...words] = (await page.innerText("#local-token code")).split(" ");
+  await enter(page, "Operator token", meridian(...words).trim());
   await see(page, "#outcome.ok", "all checks passed");
   await page.reload();
   await press(page, "Log out");

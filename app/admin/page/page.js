@@ -237,7 +237,7 @@ async function loadSession() {
 async function logIn() {
   await loadSession();
   if (session.operator) return true;
-  fill($("local-token"), session.token_file && [h("p", "Or print the local token on the node's machine:"), command(`cat ${session.token_file}`)]);
+  fill($("local-token"), session.socket && [h("p", "Or print the local token on the node's machine, or in its pod:"), command(`meridian status --print-token --admin unix:${session.socket}`)]);
   fill($("login-error"));
   $("login").showModal();
   await new Promise((resume) => ($("login").onclose = resume));

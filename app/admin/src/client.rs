@@ -321,6 +321,18 @@ impl AdminClient {
             })
     }
 
+    /// Returns the token that the selected node has created for operators. The node must run on this machine.
+    pub async fn local_token(&self) -> Result<String> {
+        let socket = match self.target()? {
+            AdminTarget::Unix(path) => Some(path),
+            AdminTarget::Url(url) => find_socket(url.address()).await,
+            AdminTarget::HostPort(address) => find_socket(&address).await,
+        };
+        let read = socket.map(|socket| first_token(&local::token_path(&socket)));
+        read.unwrap_or_else(|| Err(anyhow!("no node on this machine listens at {self}")))
+            .context("cannot read the local token. Run this on the node's machine, as the node's user or as root")
+    }
+
     fn target(&self) -> Result<AdminTarget> {
         match (&self.admin, self.config()) {
             (Some(given), _) => Ok(given.clone()),
@@ -419,6 +431,16 @@ fn unix_channel(stream: UnixStream, path: &Path, token: Option<String>) -> Chann
         is_tls: false,
         host: "localhost".to_owned(),
     }
+}
+
+/// Returns the Unix socket of the node on this machine whose admin port is at `address`.
+async fn find_socket(address: &HostPort) -> Option<PathBuf> {
+    for resolved in lookup_host(address.to_string()).await.ok()? {
+        if let Some((_, path)) = local::find(resolved).await {
+            return Some(path);
+        }
+    }
+    None
 }
 
 fn first_token(file: &Path) -> Result<String> {

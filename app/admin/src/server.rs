@@ -65,7 +65,7 @@ struct State {
     router: Router,
     access: Access,
     local_token: Option<String>,
-    token_file: Option<String>,
+    socket: Option<String>,
 }
 
 /// Where an admin server listens.
@@ -128,9 +128,9 @@ pub fn serve(ports: Ports, access: Access, routes: Routes) -> io::Result<AdminSe
         router,
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
-        token_file: socket
+        socket: socket
             .as_ref()
-            .map(|socket| local::token_path(&socket.path).display().to_string()),
+            .map(|socket| socket.path.display().to_string()),
     });
 
     let group = tasks.clone();
@@ -338,11 +338,11 @@ async fn respond(
         );
         tracing::info!(action = %request.uri, operator = name, local = is_local, "operator action requested");
     }
-    let token_file = state.token_file.clone().filter(|_| is_local);
+    let socket = state.socket.clone().filter(|_| is_local);
     request.extensions.insert(Session {
         operator: operator.is_some(),
         name,
-        token_file,
+        socket,
     });
     request.extensions.insert(operator);
     // A router is always ready.

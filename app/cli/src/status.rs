@@ -19,7 +19,7 @@ use meridian_installation::{Directory, Machine, Record};
 use serde_json::{Map, Value, json};
 
 use self::overview::{table, with_symbol, wrap};
-use crate::command::{Exit, Rows, Signals, is_json, show_formatted};
+use crate::command::{Exit, Rows, Signals, is_json, report, show_formatted};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,6 +42,9 @@ pub(crate) struct Options {
     /// Also show regions, traffic, past moves, and this node's links, mirror and etcd
     #[arg(short, long)]
     details: bool,
+    /// Print only the token for logging in to this node's status page. It changes when the node restarts
+    #[arg(long, conflicts_with_all = ["watch", "details"])]
+    print_token: bool,
     #[command(flatten)]
     admin: AdminClient,
 }
@@ -49,6 +52,11 @@ pub(crate) struct Options {
 pub(crate) async fn run(mut options: Options) -> Result<Exit> {
     crate::dev::select_if_alone(&mut options.admin).await;
     let options = &options;
+    if options.print_token {
+        let token = options.admin.local_token().await?;
+        report(&token, json!({ "token": token }));
+        return Ok(Exit::Success);
+    }
     if !options.watch {
         show_formatted(&load(options).await?.join("\n"));
         return Ok(Exit::Success);

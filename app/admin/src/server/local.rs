@@ -159,7 +159,7 @@ pub fn token(stream: &UnixStream, path: &Path) -> Option<String> {
     io::read_to_string(file.take(2 * TOKEN_BYTES as u64)).ok()
 }
 
-pub(super) fn token_path(socket: &Path) -> PathBuf {
+pub(crate) fn token_path(socket: &Path) -> PathBuf {
     socket.with_added_extension("token")
 }
 

@@ -90,7 +90,8 @@ pub type Lines = mpsc::Receiver<String>;
 pub(super) struct Session {
     pub(super) operator: bool,
     pub(super) name: Option<String>,
-    pub(super) token_file: Option<String>,
+    /// The path of the node's Unix socket, for a client on its machine.
+    pub(super) socket: Option<String>,
 }
 
 type Node = State<Arc<Routes>>;
