@@ -229,7 +229,25 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
             Origin::Site(region.to_owned()).problem(format!("standby site {region} {problem}")),
         );
     }
+    problems.extend(unconfirmed_history(cx, site));
     problems
+}
+
+/// Describes a new hub that waits for the only standby which can confirm its history. No other standby can stand in for
+/// that one (decision 0018).
+fn unconfirmed_history(cx: &Context, site: &SiteStatus) -> Option<Problem> {
+    let failover = &site.failover;
+    let region = failover.in_sync.as_ref()?;
+    let is_waiting = failover.waits_for_standby
+        && cx.parts.standbys.is_synchronous()
+        && cx.parts.standbys.position(region).is_none()
+        && cx.tenure.read(|tenure| tenure.history.is_none());
+    is_waiting.then(|| {
+        Problem::new(format!(
+            "writes wait for {region}, because only that standby can confirm that the home has every acknowledged write. \
+             Start it. If it is lost, run `meridian config set move.on_standby_loss=continue`, and set that back afterwards"
+        ))
+    })
 }
 
 fn storage_problems(site: &SiteStatus) -> impl Iterator<Item = Problem> {

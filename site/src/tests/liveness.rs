@@ -20,7 +20,7 @@ use super::{
     run_seeds, scenario, simulate,
     world::{ARBITER, EU, Mode, REGIONS, Setup, US, World},
 };
-use crate::config::ARBITER_PREFIX;
+use crate::{Problem, SiteStatus, config::ARBITER_PREFIX};
 
 /// The recommended installation.
 pub(super) const THREE_MACHINES: Setup = Setup {
@@ -194,7 +194,42 @@ async fn lose_all_but(survivors: Survivors, world: &World, random: &mut Rng) -> 
         let has_moved = || world.home() == Some(home);
         world.until("the standby takes over", has_moved).await?;
     }
-    stays_home(world, home).await
+    let result = stays_home(world, home).await;
+    // A site that is not needed may have become the standby in sync just before its loss.
+    let in_sync = world
+        .status(home)
+        .and_then(|status| status.failover.in_sync);
+    let has_lost_standby = in_sync.is_some_and(|site| !needed.contains(&site_named(&site)));
+    if result.is_err() && setup.mode == Mode::Wait && has_lost_standby {
+        return names_the_way_out(world, home).await;
+    }
+    result
+}
+
+/// Checks the status of a home whose new hub must wait for a lost standby (decision 0018).
+async fn names_the_way_out(world: &World, home: usize) -> Checked {
+    let advises = |problem: &Problem| problem.text.contains("on_standby_loss=continue");
+    let has_advice = |status: SiteStatus| status.problems.iter().any(advises);
+    world
+        .until_site(home, "names the way out", has_advice)
+        .await
+}
+
+#[test]
+fn new_hub_that_waits_for_the_lost_standby_in_sync_names_the_way_out() {
+    let setup = Setup {
+        sites: 3,
+        mode: Mode::Wait,
+        has_arbiter: true,
+        ..SMALL
+    };
+    scenario(setup, async |world| {
+        let in_sync = world.status(US).and_then(|status| status.failover.in_sync);
+        let lost = site_named(&in_sync.ok_or("no standby is in sync")?);
+        let _down = Fault::CrashSite.inject(world, lost).await;
+        drop(world.hub(US).crash());
+        names_the_way_out(world, US).await
+    });
 }
 
 async fn lose_minority(world: &World, region: usize, random: &mut Rng) -> Heal {
