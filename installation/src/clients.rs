@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::keys::PublicKey;
+
 /// With up to 250 bytes for each certificate or revocation, this keeps the record below etcd's request limit.
 const ENTRIES_MAX: usize = 2_000;
 const NAME_BYTES_MAX: usize = 192;
@@ -33,6 +35,9 @@ pub struct ClientCertificate {
     pub(crate) ca: String,
     /// The time of the name's last revocation that its issuer knew.
     pub(crate) after: i64,
+    /// The certificate itself, if regions without a site are to get it. It is dropped when it has expired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pem: Option<String>,
 }
 
 /// The last revocation of a name.
@@ -80,6 +85,11 @@ impl Clients {
                 }
                 Some(_) | None => true,
             });
+        for certificate in self.certificates.values_mut() {
+            if certificate.expires <= now {
+                certificate.pem = None;
+            }
+        }
         // Not earlier, because a clock that is ahead would end revocations.
         if self.len() > ENTRIES_MAX {
             self.certificates.retain(|_, it| it.expires > now);
@@ -93,6 +103,15 @@ impl Clients {
              share a certificate, or use your own CA for them (docs/security.md)"
         );
         Ok(())
+    }
+
+    /// Returns the certificate for `key` that lasts longest, among those that have a [`ClientCertificate::pem`].
+    pub fn newest_for(&self, key: &PublicKey) -> Option<&ClientCertificate> {
+        let has_key = |pem: &String| PublicKey::of_pem(pem).is_ok_and(|found| found == *key);
+        self.certificates
+            .values()
+            .filter(|certificate| certificate.pem.iter().any(has_key))
+            .max_by_key(|certificate| certificate.expires)
     }
 
     /// Returns the names and expiries of the clients whose last certificate expires soon, or has just expired.
@@ -123,6 +142,7 @@ mod tests {
             days,
             ca: String::new(),
             after,
+            pem: None,
         };
         Clients {
             certificates: [(format!("{name}-{days}"), certificate)].into(),

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_delegate::{link::member_line, route::Router};
-use meridian_runtime::{tls::Identity, unix_ms};
+use meridian_runtime::{address::HostPort, tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
 use serde::{Deserialize, Serialize};
 
@@ -285,6 +285,20 @@ impl Directory {
         self.stored_record()?.set_address(&me.key, &address)?;
         self.write(ADDRESS, serde_json::to_vec(&address)?)?;
         self.store(&self.stored_record()?)
+    }
+
+    /// Changes where other regions reach this machine. Its node may be running, and then announces that by itself.
+    pub fn set_site_address(&self, site_address: HostPort) -> Result<()> {
+        let (_, mut me) = self.record()?;
+        me.site_address = Some(site_address);
+        let address = Address::of(&me);
+        self.stored_record()?.set_address(&me.key, &address)?;
+        self.write(ADDRESS, serde_json::to_vec(&address)?)
+    }
+
+    /// Returns the site address of this machine that the hubs have stored.
+    pub fn announced_site_address(&self) -> Result<Option<HostPort>> {
+        Ok(self.own_entry(&self.stored_record()?)?.site_address.clone())
     }
 
     /// Returns what [`Self::set_address`] has stored.

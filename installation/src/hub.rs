@@ -10,6 +10,7 @@ use meridian_keyspace::Revision;
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::{Comparison, LostWrites, Outlook};
+use tokio_util::sync::DropGuard;
 
 use crate::etcd::{Access, Launch, api::View, external::RepairCommand};
 
@@ -54,6 +55,9 @@ pub(crate) trait Hub: Send + Sync {
 
     /// Gives the hub the members of its site's cluster, or `None` while this machine runs none.
     fn observe_members(&self, cluster: Option<(&Access, &View)>);
+
+    /// Keeps the writes of clients away from this machine's member until the result is dropped, or for a few seconds.
+    async fn prepare_member_restart(&self) -> DropGuard;
 
     /// Returns the signed record in the home's etcd, and its mod revision. It has no timeout.
     async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>>;

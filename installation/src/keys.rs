@@ -153,7 +153,8 @@ impl Key {
         Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
-    pub(crate) fn from_pem(pem: &str) -> Result<Self> {
+    /// Parses what [`Self::to_pem`] has returned.
+    pub fn from_pem(pem: &str) -> Result<Self> {
         let pair = KeyPair::from_pem(pem)?;
         ensure!(
             pair.is_compatible(&PKCS_ECDSA_P256_SHA256),

@@ -197,7 +197,10 @@ impl LocalRecord {
         let Some(source) = source.map(|ip| ip.to_canonical()) else {
             return false;
         };
-        if !self.get().source_can_prove(&self.me, host) {
+        // The site's address can change while the node runs.
+        let record = self.get();
+        let mut entries = record.machine(&self.me.key).into_iter().chain([&self.me]);
+        if !entries.all(|me| record.source_can_prove(me, host)) {
             return false;
         }
         let addresses = self.network.resolve(host).await;

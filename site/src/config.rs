@@ -64,12 +64,21 @@ impl SiteConfig {
 
     /// Whether this site can work with this many of its hubs. Each runs a member of a managed etcd.
     pub(crate) fn can_work_with(&self, hubs: usize) -> bool {
-        let all = self.sites.get(&self.region).map_or(1, Vec::len);
         if self.is_managed {
-            hubs * 2 > all
+            hubs * 2 > self.hub_count()
         } else {
             hubs > 0
         }
+    }
+
+    /// Whether this site can work while one of its hubs is down.
+    pub(crate) fn can_spare_a_hub(&self) -> bool {
+        self.can_work_with(self.hub_count().saturating_sub(1))
+    }
+
+    /// The number of this site's hubs.
+    pub(crate) fn hub_count(&self) -> usize {
+        self.sites.get(&self.region).map_or(1, Vec::len)
     }
 
     /// The regions of the other sites.
@@ -84,7 +93,7 @@ pub(crate) fn is_on_trial(is_managed: bool, epoch: Epoch) -> bool {
     !is_managed && epoch == Epoch::FIRST
 }
 
-/// The newest version of a site's configuration. It changes only while no driver runs.
+/// The newest version of a site's configuration. While a driver runs, only the addresses of the hubs change.
 ///
 /// Earlier versions are kept, so that readers need no lock. There is one for each hub that was added or removed.
 #[derive(Clone)]

@@ -67,6 +67,7 @@ pub use site::{
     CommandHandler, FORWARDED, Site, StartError,
     handover::Remaining,
     limits::{DiskCheck, MEMORY_FULL_PERCENT},
+    turns::StopPurpose,
 };
 pub use status::{ElectionRole, ElectionStatus, RecordStatus, SiteStatus};
 pub use tenure::context::Divergence;

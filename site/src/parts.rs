@@ -87,7 +87,7 @@ pub(crate) struct Parts {
     /// The recovery that the process has started with.
     pub(crate) initial_recovery: Option<crate::config::Recovery>,
     /// The current members of the arbiter. `clusters` has those at the start.
-    pub(crate) arbiter: Mutex<Vec<Cluster>>,
+    pub(crate) arbiter: Arc<Mutex<Vec<Cluster>>>,
     pub(crate) clusters: Clusters,
     pub(crate) threads: Threads,
     pub(crate) host: Arc<Host>,
@@ -175,7 +175,7 @@ impl Parts {
             config,
             next_config: Mutex::default(),
             kept_history: Mutex::default(),
-            arbiter: Mutex::new(clusters.arbiter.clone()),
+            arbiter: Arc::new(Mutex::new(clusters.arbiter.clone())),
             clusters,
             threads,
             host,

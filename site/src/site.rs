@@ -4,8 +4,10 @@ mod data;
 pub(crate) mod handover;
 pub(crate) mod limits;
 mod logins;
+pub(crate) mod turns;
 
 use std::{
+    collections::BTreeMap,
     fs::{File, TryLockError},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock, Weak},
@@ -21,7 +23,7 @@ use meridian_delegate::{
 use meridian_home::{
     Home,
     authority::Authority,
-    cluster::{AuthVersion, Users},
+    cluster::{AuthVersion, Cluster, Users},
 };
 use meridian_macros::async_trait;
 use meridian_revlog::{Epoch, Log, Position, topology::KEY};
@@ -47,7 +49,7 @@ use crate::{
     role::{shared_state::StateDir, state::StateError},
     serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
-    tenure::progress::MoveProgress,
+    tenure::{context::Input, progress::MoveProgress},
 };
 
 /// Time for the driver to stop, and for the hub to leave its release token.
@@ -93,6 +95,7 @@ pub struct Site {
     /// Held while this hub hands its site's roles over.
     releasing: tokio::sync::Mutex<()>,
     limits: limits::State,
+    turn: turns::State,
 }
 
 impl Site {
@@ -124,6 +127,7 @@ impl Site {
             election_tasks: threads.authority.child("election"),
             releasing: Default::default(),
             limits: limits::State::default(),
+            turn: turns::State::default(),
             parts: parts.clone(),
         });
         host.attach_site(Arc::downgrade(&site) as Weak<dyn SiteService>);
@@ -170,8 +174,34 @@ impl Site {
     }
 
     /// Replaces the list of sites and the arbiter's members. Calls wait while the elected hub restarts its driver.
-    pub fn reconfigure(&self, config: SiteConfig, arbiter: Vec<meridian_home::cluster::Cluster>) {
+    pub fn reconfigure(&self, config: SiteConfig, arbiter: Vec<Cluster>) {
         *self.parts.next_config.lock() = Some((config, arbiter));
+    }
+
+    /// Replaces the addresses of the hubs, without interrupting anything. `sites` must have the same regions as before.
+    pub fn set_hubs(&self, sites: BTreeMap<String, Vec<String>>) {
+        let mut next = self.parts.next_config.lock();
+        if let Some((config, _)) = &mut *next {
+            config.sites = sites;
+            return;
+        }
+        self.parts.config.replace(SiteConfig {
+            sites,
+            ..self.config().clone()
+        });
+        self.siblings.connect_new();
+        if let Some(driver) = self.driver() {
+            // A driver that is busy finds the change at its next periodic check.
+            let _ = driver.cx.inputs.try_send(Input::HubsChanged);
+        }
+    }
+
+    /// Replaces the members of the arbiter, without interrupting anything. They must belong to the same cluster as before.
+    pub fn set_arbiter_members(&self, members: Vec<Cluster>) {
+        match &mut *self.parts.next_config.lock() {
+            Some((_, next)) => *next = members,
+            None => *self.parts.arbiter.lock() = members,
+        }
     }
 
     /// The threads on which the arbiter's clients must run.

@@ -18,8 +18,14 @@ never_found_twice
 restore_only_when_asked
 install_regions
 manage_secrets
+under_load "a wrong address, and the balancer's own" change_address
 under_load "new settings" change_settings
 under_load "an upgrade" upgrade_regions
+for ordinal in 0 1 2; do
+    under_load "an upgrade while pod $ordinal is dead" upgrade_with_dead_pod $ordinal
+done
+under_load "an upgrade together with new settings" upgrade_with_new_settings
+under_load "scaling down while a pod is dead" scale_down_with_dead_pod
 under_load "a bad image" roll_out_bad_image
 under_load "a drained node" drain_node
 under_load "a lost volume" lose_volume

@@ -71,7 +71,7 @@ enum Command {
     Setup(setup::Command),
     /// Run a node
     Run(run::Options),
-    /// Run a site's node in a pod of the Helm chart
+    /// Run a node in a pod of the Helm chart
     Pod(pod::Options),
     /// Run three sites with automatic failover in one process, to try things out
     Dev(dev::Options),

@@ -1,13 +1,13 @@
 //! `meridian run`: runs a node until a signal arrives or a task fails.
 
 use std::{
-    env, fs::File, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc,
-    time::Duration,
+    cell::Cell, env, fs::File, os::unix::process::CommandExt, path::Path, process::Command,
+    sync::Arc, time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Arg, Args};
-use futures_util::future::{BoxFuture, FutureExt, OptionFuture, ready};
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use meridian_installation::{Departure, Directory, Driver, Editor, Layout, LocalRecord, OpenError};
 use meridian_node::{
     ConfiguredNode, Node, NodeSpec, Ports, StopReason, Witness, installation, systemd,
@@ -85,21 +85,21 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
                 show_startup_plan(spec, tasks).await
             } else {
                 reload_on_hangup(&file, tasks)?;
-                run(&file, spec, None, ready(None).boxed()).await?.finish()
+                run(&file, spec, None, None).await?.finish()
             }
         });
     };
-    block_on(async |tasks| run_machine(&file, &path, ready(None).boxed(), tasks).await)?.finish()
+    block_on(async |tasks| run_machine(&file, &path, None, tasks).await)?.finish()
 }
 
-/// Awaited when a signal stops the node. Its result, if there is one, replaces `site.size`.
-pub(crate) type SiteSize<'a> = BoxFuture<'a, Option<u64>>;
+/// Awaited after a signal. The node keeps running until it returns.
+pub(crate) type BeforeStop = Box<dyn for<'a> FnOnce(&'a Node) -> LocalBoxFuture<'a, ()>>;
 
 /// Runs the node that has its configuration in `file`, and its part of an installation in the directory `path`.
 pub(crate) async fn run_machine(
     file: &Path,
     path: &Path,
-    size: SiteSize<'_>,
+    before_stop: Option<BeforeStop>,
     tasks: &TaskGroup,
 ) -> Result<End> {
     // The errors of a configuration come before the log is set up, and must not delay the return to other settings.
@@ -109,7 +109,7 @@ pub(crate) async fn run_machine(
     let lock = lock(&dir).await?;
     let editor = Editor::new(dir.clone(), ConfiguredNode::stopped(file));
     editor.prepare_start().await?;
-    let result = start_installed(file, path, size).await;
+    let result = start_installed(file, path, before_stop).await;
     let failure = match &result {
         Ok(End::Exit(Exit::InvalidConfig)) => {
             "the configuration is invalid. See the node's log".to_owned()
@@ -186,7 +186,7 @@ async fn lock(dir: &Directory) -> Result<File> {
     }
 }
 
-async fn start_installed(file: &Path, dir: &Path, size: SiteSize<'_>) -> Result<End> {
+async fn start_installed(file: &Path, dir: &Path, before_stop: Option<BeforeStop>) -> Result<End> {
     let invalid = Ok(End::Exit(Exit::InvalidConfig));
     let Some(log) = read_config(file).map(|spec| spec.conf.log) else {
         return invalid;
@@ -200,7 +200,7 @@ async fn start_installed(file: &Path, dir: &Path, size: SiteSize<'_>) -> Result<
                 if local.get().has_ended {
                     return run_after_end(&spec, local).await;
                 }
-                run(file, &spec, Some(local), size).await
+                run(file, &spec, Some(local), before_stop).await
             }
             None => invalid,
         },
@@ -217,7 +217,7 @@ async fn run(
     file: &Path,
     spec: &NodeSpec,
     local: Option<Arc<LocalRecord>>,
-    size: SiteSize<'_>,
+    before_stop: Option<BeforeStop>,
 ) -> Result<End> {
     let conf = &spec.conf;
     let mut signals = Signals::listen()?;
@@ -238,10 +238,21 @@ async fn run(
 
     let following = driver.map(|driver| follow(driver, file, spec, node.as_ref(), &root));
     let mut reason = StopReason::Ended;
-    let end = tokio::select! {
+    let has_signal = Cell::new(false);
+    let signalled = async {
+        let signal = signals.next().await;
+        tracing::info!(signal, "shutting down; a second signal stops at once");
+        has_signal.set(true);
+        if let Some((before_stop, node)) = before_stop.zip(node.as_ref()) {
+            tokio::select! {
+                () = before_stop(node) => {}
+                _ = signals.next() => {}
+            }
+        }
+    };
+    let mut end = tokio::select! {
         Some(end) = OptionFuture::from(following) => end,
-        signal = signals.next() => {
-            tracing::info!(signal, "shutting down; a second signal stops at once");
+        () = signalled => {
             reason = StopReason::Signal;
             End::Exit(Exit::Success)
         }
@@ -251,6 +262,11 @@ async fn run(
         }
         never = systemd::report_readiness(|| node.as_ref().map_or_else(|| witness.as_ref()?.not_ready(), Node::not_ready)) => match never {},
     };
+    // A new process would not know of the signal.
+    if has_signal.get() && matches!(end, End::Restart) {
+        reason = StopReason::Signal;
+        end = End::Exit(Exit::Success);
+    }
     let has_ended = driver.is_some_and(|driver| driver.record().has_ended);
     if has_ended {
         reason = StopReason::Ended;
@@ -258,12 +274,6 @@ async fn run(
         reason = StopReason::Restart;
     }
     let stop = async {
-        if reason == StopReason::Signal
-            && let Some(node) = &node
-            && let Some(size) = size.await
-        {
-            node.set_site_size(size);
-        }
         let is_clean = OptionFuture::from(node.map(|node| node.stop(reason))).await;
         OptionFuture::from(driver.map(|driver| driver.stop())).await;
         OptionFuture::from(witness.map(Witness::stop)).await;
@@ -313,7 +323,12 @@ async fn follow(
     tasks: &TaskGroup,
 ) -> End {
     let removed = driver.run(installation::follower(driver, &spec.layout, node), tasks);
-    let outdated = driver.follow_settings(ConfiguredNode::running(file, &spec.conf, node), tasks);
+    let outdated = async {
+        let configured = ConfiguredNode::running(file, &spec.conf, node);
+        driver.follow_settings(configured, tasks).await?;
+        OptionFuture::from(node.map(Node::wait_for_turn_to_restart)).await;
+        anyhow::Ok(())
+    };
     let result = tokio::select! {
         result = removed => result.map(|()| End::Exit(Exit::Success)),
         result = outdated => result.map(|()| End::Restart),

@@ -23,7 +23,7 @@ use serde_json::json;
 
 pub(crate) use self::{
     archive::ArchiveInUse,
-    machine::{PORT, Prepared, Start, found},
+    machine::{PORT, Prepared, Start, found, hub_address},
     service::check_archive_lasts,
     token::record_at_home,
 };

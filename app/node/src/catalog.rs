@@ -138,6 +138,7 @@ mod tests {
             state_dir: "site".into(),
             member: None,
             arbiter: parse(arbiter).home,
+            arbiter_generation: 0,
             recovery: None,
         };
         let protected = protected_addresses(&NodeSpec {

@@ -128,9 +128,8 @@ impl RecordFollower for LayoutUpdater {
         }
         if let Some(site) = node.upstream.site()
             && let Some((old, new)) = self.applied.site().zip(layout.site())
-            && let Some(config) = new.changed_config(old, site.config())
         {
-            site.reconfigure(config, site::connect_arbiter(new, site.threads())?);
+            new.apply_to(site, old, || site::connect_arbiter(new, site.threads()))?;
         }
         self.applied = layout;
         Ok(())

@@ -59,6 +59,7 @@ use meridian_runtime::{
     telemetry::Metrics,
     tls::{self, TlsError},
 };
+pub use meridian_site::StopPurpose;
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
 pub use protocols::{PROTOCOLS, key_names, register_protocols};
@@ -402,6 +403,27 @@ impl Node {
         self.admin.address()
     }
 
+    /// See [`Site::try_turn_to_stop`](meridian_site::Site::try_turn_to_stop). A node without a hub always gets it.
+    pub async fn try_turn_to_stop(&self, purpose: StopPurpose) -> bool {
+        match self.components.upstream.site() {
+            Some(site) => site.try_turn_to_stop(purpose).await,
+            None => true,
+        }
+    }
+
+    /// Waits until a restart costs the site no majority, unless the node does not serve anyway.
+    ///
+    /// The hubs have already agreed to the restart, but another machine may have received a signal since.
+    pub async fn wait_for_turn_to_restart(&self) {
+        let is_serving = || self.components.not_serving().is_none();
+        let mut has_waited = false;
+        while !self.try_turn_to_stop(StopPurpose::Restart).await && is_serving() {
+            if !std::mem::replace(&mut has_waited, true) {
+                tracing::warn!("the restart waits until the site's other machines have a majority");
+            }
+        }
+    }
+
     /// Overrides `site.size` for a [stop](Self::stop) that follows at once.
     pub fn set_site_size(&self, size: u64) {
         *self.components.site_size.lock() = Some(size);
@@ -420,6 +442,9 @@ impl Node {
             shutdown::withdraw(&components).await;
         }
         components.is_stopping.store(true, Ordering::Relaxed);
+        if let Some(links) = &components.upstream.links {
+            links.host().note_stopping();
+        }
         let mut is_clean = shutdown::hand_over_and_drain(&components, reason, drain).await;
         for (name, tasks) in groups {
             is_clean &= all_ended(name, &tasks.stop(COMPONENT_STOP_TIMEOUT).await);

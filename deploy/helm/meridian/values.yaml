@@ -3,8 +3,8 @@
 # Required. It cannot change.
 region: ""
 
-# The DNS name or IP address of this region's load balancer. A site or witness needs it once there are other regions.
-# A witness's can change only together with its entry in `invite`, its Secret and its volume.
+# Where other regions reach this site or witness, as HOST or HOST:PORT. Default: the address of its load balancer.
+# A site follows a change without a restart. A witness keeps the address with which it has joined, until its volume is replaced.
 address: ""
 
 image:
@@ -23,7 +23,7 @@ joinSecret: ""
 # and so does deleting that Secret. Machines that have joined stay.
 # A release that invites never founds an installation, so add this after the first install.
 #   eu: {site: true}                    # a site admits its own gateways
-#   ap: {witness: ap.example.org}       # its `address`
+#   ap: {witness: true}                 # or the full DNS name of its pod, if its release has another name or namespace
 #   sa: {gateways: true, hosts: []}     # the names that their clients use. Default: those of this release's Service
 invite: {}
 
@@ -38,7 +38,8 @@ settings: {}
 ownsSettings: null
 
 # Clients whose credentials the site keeps in a Secret. These are the defaults:
-#   app: {secret: RELEASE-client-app, namespace: THIS, days: 90}
+#   app: {secret: RELEASE-client-app, namespace: THIS, days: 90, keepKey: false}
+# In a region without a site, this lists the copies of such Secrets that the gateways renew. That needs keepKey at the site.
 clients: {}
 
 site:
@@ -66,6 +67,7 @@ site:
   resources:
     requests: {cpu: 500m, memory: 2Gi}
     limits: {memory: 2Gi}
+  podLabels: {}
   podAnnotations: {}
   # Further fields of the pods, such as nodeSelector, tolerations or priorityClassName.
   podSpec: {}
@@ -76,7 +78,9 @@ witness:
     size: 5Gi
     className: ""
   resources:
-    requests: {cpu: 100m, memory: 256Mi}
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 512Mi}
+  podLabels: {}
   podAnnotations: {}
   podSpec: {}
 
@@ -89,6 +93,7 @@ gateways:
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 1Gi}
+  podLabels: {}
   podAnnotations: {}
   podSpec: {}
 
@@ -101,7 +106,13 @@ service:
 
 # The Service through which other regions reach TCP port 7379.
 balancer:
+  # With another type, set `address`.
   type: LoadBalancer
+  # Asks AWS, Google Cloud and Azure for a private address, which needs peered networks. Set it to false for a public one.
+  # Elsewhere, add the annotation of your provider, or the address may be public.
+  internal: true
+  # With the type NodePort, the port in `address`. Default: any free port.
+  nodePort: null
   annotations: {}
   # Further fields, such as loadBalancerClass or loadBalancerSourceRanges.
   spec: {}

@@ -198,6 +198,7 @@ impl Directory {
             days,
             ca: ca.public().id(),
             after: revoked.get(name).map_or(0, |last| last.time),
+            pem: None,
         };
         let id = fingerprint(&CertificateDer::from_pem_slice(pem.as_bytes())?);
         let clients = Clients {

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
 use meridian_delegate::route::{Router, Service};
 use meridian_runtime::tls::Identity;
-use meridian_site::{FailoverConfig, Recovery, SiteConfig};
+use meridian_site::{FailoverConfig, Recovery, Site, SiteConfig};
 
 use super::{Directory, ETCD_CRL, LINK_MEMBERS, LINK_ROOTS};
 use crate::{
@@ -70,6 +70,8 @@ pub struct SiteLayout {
     pub member: Option<SiteMember>,
     /// Without an arbiter, only an operator starts a failover.
     pub arbiter: Option<Cluster>,
+    /// Changes when another cluster replaces the arbiter.
+    pub arbiter_generation: i64,
     /// The last `meridian recover`.
     pub recovery: Option<Recovery>,
 }
@@ -125,21 +127,43 @@ impl Layout {
 }
 
 impl SiteLayout {
-    /// Returns what replaces the `config` of a hub that has run with the `old` layout, unless it can continue as it is.
-    pub fn changed_config(&self, old: &Self, config: &SiteConfig) -> Option<SiteConfig> {
-        let has_changed = old.links.hubs != self.links.hubs
-            || old.arbiter != self.arbiter
-            || config.recovery != self.recovery;
-        has_changed.then(|| SiteConfig {
-            sites: self.links.hubs.clone(),
-            first_home: self.first_home.clone(),
-            recovery: self.recovery.clone(),
-            failover: FailoverConfig {
-                has_arbiter: self.arbiter.is_some(),
-                ..config.failover
-            },
-            ..config.clone()
-        })
+    /// Applies this layout to a `site` that has run with the `old` one. `connect_arbiter` returns clients of the arbiter's members.
+    ///
+    /// The elected hub restarts its driver only for a change of who may become the home, or of who decides that. Machines
+    /// that join or leave an existing site interrupt nothing.
+    pub fn apply_to(
+        &self,
+        site: &Site,
+        old: &Self,
+        connect_arbiter: impl FnOnce() -> Result<Vec<meridian_home::cluster::Cluster>>,
+    ) -> Result<()> {
+        let config = site.config();
+        let arbiter_in_use =
+            |layout: &Self| layout.arbiter.as_ref().and(Some(layout.arbiter_generation));
+        if !old.links.hubs.keys().eq(self.links.hubs.keys())
+            || arbiter_in_use(old) != arbiter_in_use(self)
+            || config.recovery != self.recovery
+        {
+            let config = SiteConfig {
+                sites: self.links.hubs.clone(),
+                first_home: self.first_home.clone(),
+                recovery: self.recovery.clone(),
+                failover: FailoverConfig {
+                    has_arbiter: self.arbiter.is_some(),
+                    ..config.failover
+                },
+                ..config.clone()
+            };
+            site.reconfigure(config, connect_arbiter()?);
+            return Ok(());
+        }
+        if old.arbiter != self.arbiter {
+            site.set_arbiter_members(connect_arbiter()?);
+        }
+        if old.links.hubs != self.links.hubs {
+            site.set_hubs(self.links.hubs.clone());
+        }
+        Ok(())
     }
 }
 
@@ -166,6 +190,7 @@ impl Directory {
                     state_dir: self.path("site"),
                     member: me.in_site_cluster().then_some(member),
                     arbiter: self.arbiter(record)?,
+                    arbiter_generation: record.arbiter_generation,
                     recovery: record.recovery.clone(),
                 }))
             }

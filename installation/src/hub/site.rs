@@ -172,6 +172,10 @@ impl Hub for SiteHub {
         newest.claimable_epoch(highest, &config.region)
     }
 
+    async fn prepare_member_restart(&self) -> DropGuard {
+        self.site.prepare_member_restart().await
+    }
+
     fn observe_epoch(&self, epoch: Epoch) {
         self.site.observe_epoch(epoch);
     }

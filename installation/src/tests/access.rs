@@ -198,6 +198,22 @@ pub(super) fn remove_and_watch_the_restarts() -> Result<()> {
     })
 }
 
+#[test]
+fn removal_does_not_wait_for_a_standby_that_is_down() -> Result<()> {
+    simulate(Shape(&[3, 1], true), 1, async |world| {
+        world.lose(&[3]);
+        sleep(secs(20)).await;
+        world.remove(0, 2).await?;
+        sleep(secs(35)).await;
+        let (record, _) = dir(world, 0).record()?;
+        for host in [0, 1, 4] {
+            let driver = world.lock().driver(host).context("it does not run")?;
+            ensure!(driver.enforces(&record), "machine {host} still waits");
+        }
+        Ok(())
+    })
+}
+
 struct Client {
     /// The certificate and the key.
     pem: String,
@@ -262,6 +278,33 @@ impl Client {
         }
         Ok(true)
     }
+}
+
+#[test]
+fn other_machines_find_the_newest_published_certificate_of_a_key() -> Result<()> {
+    simulate(TWO_SITES, 1, async |world| {
+        let key = Key::generate()?.public();
+        let other = Key::generate()?.public();
+        let mut issued = Vec::new();
+        for (key, days, is_published) in [
+            (&key, 1, true),
+            (&key, 2, true),
+            (&key, 3, false),
+            (&other, 4, true),
+        ] {
+            let (pem, mut entry) = dir(world, 0).certify_client(key, "app", days)?;
+            for certificate in entry.certificates.values_mut() {
+                certificate.pem = is_published.then(|| pem.clone());
+            }
+            world.request(0, HubRequest::AddClients(entry)).await?;
+            issued.push(pem);
+        }
+        sleep(secs(5)).await;
+        let (record, _) = dir(world, 2).record()?;
+        let newest = record.clients.newest_for(&key).context("there is none")?;
+        ensure!(newest.pem.as_ref() == Some(&issued[1]));
+        Ok(())
+    })
 }
 
 #[test]

@@ -332,6 +332,10 @@ impl Env {
 
 #[async_trait]
 impl Hub for Env {
+    async fn prepare_member_restart(&self) -> tokio_util::sync::DropGuard {
+        tokio_util::sync::CancellationToken::new().drop_guard()
+    }
+
     fn linked_nodes(&self) -> Vec<String> {
         self.state.lock().tunnels.clone()
     }

@@ -111,6 +111,7 @@ impl Driver {
                 _ = record_checks.tick() => {
                     self.refresh_signature();
                     self.forget_removed_sites();
+                    self.update_hubs();
                 }
             }
         }
@@ -171,6 +172,14 @@ impl Driver {
         }
     }
 
+    /// The home writes the hubs' addresses into its record. That fails during a move, so it is repeated.
+    fn update_hubs(&mut self) {
+        let sites = &self.cx.parts.config.sites;
+        if self.machine.lacks_hubs(sites) {
+            self.apply(Event::HubsChanged(sites.clone()));
+        }
+    }
+
     fn handle(&mut self, input: Input) {
         match input {
             Input::Event(event) => self.apply(event),
@@ -193,6 +202,7 @@ impl Driver {
             }
             Input::Drain(..) => {}
             Input::Start(checked) => self.start_move(checked),
+            Input::HubsChanged => self.update_hubs(),
         }
     }
 
@@ -357,7 +367,8 @@ impl Driver {
             let cluster = &cx.local.cluster;
             let config = &cx.parts.config;
             let sign = async {
-                let (trust, region) = (&config.trust, &config.region);
+                let trust = &config.trust;
+                let region = &config.region;
                 let signed = record::sign(cluster, trust, region, record, expect, takes_over).await;
                 // A slow etcd confirms the election only now and then, which must not end the move away from it.
                 while deadline.is_some() && !cx.tenure.may_send(config.timeouts.send_grace) {

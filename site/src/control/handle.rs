@@ -82,7 +82,7 @@ impl SiteHandle {
         tasks: &TaskGroup,
     ) -> Result<Self, StateError> {
         let config = &parts.config;
-        let arbiter = parts.arbiter.lock().clone();
+        let arbiter = parts.arbiter.clone();
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
         // The driver's own writes stop with the tenure, as those of clients do.

@@ -103,6 +103,8 @@ pub(crate) struct Siblings {
     pub(crate) host_probe: OnceLock<HostProbe>,
     /// Whether another hub should be elected, because this machine is slow and the site is not.
     pub(crate) prefers_others: AtomicBool,
+    /// Whether another hub should be elected, because this machine's etcd member is restarting.
+    pub(crate) is_member_restarting: AtomicBool,
     /// Asks this hub to resign once.
     pub(crate) must_resign: AtomicBool,
     /// See [`Self::gone_hub`].
@@ -124,6 +126,7 @@ impl Siblings {
             stopping: Mutex::default(),
             host_probe: OnceLock::new(),
             prefers_others: AtomicBool::new(false),
+            is_member_restarting: AtomicBool::new(false),
             must_resign: AtomicBool::new(false),
             gone_hub: Mutex::default(),
             state: StateDir::new(config),

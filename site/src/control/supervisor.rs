@@ -81,8 +81,9 @@ impl Supervisor {
                 self.resign().await;
             }
             let others = self.siblings.instances();
-            let goes_last =
-                self.siblings.is_stopping() || self.siblings.prefers_others.load(Relaxed);
+            let goes_last = self.siblings.is_stopping()
+                || self.siblings.prefers_others.load(Relaxed)
+                || self.siblings.is_member_restarting.load(Relaxed);
             let candidacy = Candidacy {
                 delay: if goes_last {
                     // A hub that stays, and has a fast disk, goes first.
@@ -150,7 +151,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops the driver if the sites have changed. This hub stays elected, and the next step starts a new driver.
+    /// Stops the driver if a site or the arbiter was added or removed. This hub stays elected, and the next step starts a new driver.
     async fn apply_next_config(&mut self) {
         if self.parts.next_config.lock().is_none() {
             return;
@@ -165,15 +166,17 @@ impl Supervisor {
             self.pause = Some((pause, limit));
             return;
         }
-        let Some((config, arbiter)) = self.parts.next_config.lock().take() else {
-            return;
-        };
         let history = self
             .driver
             .as_ref()
             .and_then(|(tenure, ..)| tenure.read(|it| it.history));
         self.drain_driver().await;
         *self.parts.kept_history.lock() = history;
+        // The lock is held to the end, so that this cannot overwrite a later change of addresses.
+        let mut next = self.parts.next_config.lock();
+        let Some((config, arbiter)) = next.take() else {
+            return;
+        };
         tracing::info!(
             sites = config.sites.len(),
             arbiter_members = arbiter.len(),

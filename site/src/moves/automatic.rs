@@ -60,7 +60,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
         join_all(heartbeats),
         cx.arbiter.run_requests(|| cx.tenure.is_exclusive()),
         cx.arbiter.watch_members(),
-        cx.arbiter.watch_home(&cx.parts.config.sites, |home, hub| cx
+        cx.arbiter.watch_home(&cx.parts.config, |home, hub| cx
             .parts
             .hub
             .is_running(home, hub)),

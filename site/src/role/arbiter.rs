@@ -4,8 +4,11 @@ mod machine;
 mod round_trip;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicBool, Ordering},
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -20,7 +23,7 @@ use self::{
     round_trip::RoundTrips,
 };
 use crate::{
-    config::{ARBITER_PREFIX, FailoverConfig, SiteConfig, Timeouts, with_drift},
+    config::{ARBITER_PREFIX, CurrentConfig, FailoverConfig, SiteConfig, Timeouts, with_drift},
     load::ClusterLoad,
     role::problem::{Origin, Problem},
     role::{
@@ -101,7 +104,8 @@ struct State {
 pub(crate) struct ArbiterClient {
     config: FailoverConfig,
     has_standbys: bool,
-    members: Vec<Cluster>,
+    /// They change when a seat moves to another machine.
+    members: Arc<Mutex<Vec<Cluster>>>,
     lacks_member: AtomicBool,
     round_trips: Mutex<RoundTrips>,
     state: Mutex<State>,
@@ -112,7 +116,11 @@ pub(crate) struct ArbiterClient {
 }
 
 impl ArbiterClient {
-    pub(crate) fn new(site: &SiteConfig, members: Vec<Cluster>, tenure: TenureHandle) -> Self {
+    pub(crate) fn new(
+        site: &SiteConfig,
+        members: Arc<Mutex<Vec<Cluster>>>,
+        tenure: TenureHandle,
+    ) -> Self {
         let config = site.failover;
         let timeouts = site.timeouts;
         let others = site.others().cloned().collect();
@@ -126,7 +134,7 @@ impl ArbiterClient {
         Self {
             config,
             has_standbys: site.others().next().is_some(),
-            round_trips: Mutex::new(RoundTrips::new(members.len())),
+            round_trips: Mutex::default(),
             members,
             lacks_member: AtomicBool::new(false),
             timeouts,
@@ -265,7 +273,9 @@ impl ArbiterClient {
         };
         let mut was_complete = false;
         loop {
-            let statuses = join_all(self.members.iter().enumerate().map(&check)).await;
+            let members = self.members.lock().clone();
+            self.round_trips.lock().resize(members.len());
+            let statuses = join_all(members.iter().enumerate().map(&check)).await;
             let working = (statuses.iter().flatten())
                 .filter(|status| status.leader.is_some() && !status.is_learner);
             // Only the members of an installation's arbiter are known to be in three regions.
@@ -290,8 +300,11 @@ impl ArbiterClient {
         member: Option<usize>,
     ) -> Result<(usize, Response), String> {
         let known = self.state.lock().machine.site_epoch();
+        let members = self.members.lock().clone();
+        let members = members.as_slice();
+        let member = member.filter(|index| *index < members.len());
         let call = |index: usize| async move {
-            match call(&self.members[index], key, request, known).await? {
+            match call(&members[index], key, request, known).await? {
                 // The conflict may be with the first copy, whose response is still to come.
                 Response::Failed if member.is_some_and(|first| first != index) => {
                     Err("the record has changed".to_owned())
@@ -299,7 +312,7 @@ impl ArbiterClient {
                 response => Ok(response),
             }
         };
-        first_response(self.members.len(), member, call).await
+        first_response(members.len(), member, call).await
     }
 
     fn log_changes(&self, result: Result<&Response, &String>) {
@@ -364,10 +377,10 @@ impl ArbiterClient {
         }
     }
 
-    /// While the home sends no heartbeats, finds out which of its hubs in `sites` are running. Never returns.
+    /// While the home sends no heartbeats, finds out which of its hubs are running. Never returns.
     pub(crate) async fn watch_home<'a, F: Future<Output = bool>>(
         &self,
-        sites: &'a BTreeMap<String, Vec<String>>,
+        config: &'a CurrentConfig,
         is_running: impl Fn(&'a str, &'a str) -> F,
     ) {
         let mut attempts = FuturesUnordered::new();
@@ -376,7 +389,7 @@ impl ArbiterClient {
             tokio::select! {
                 _ = ticks.tick() => {
                     let home = self.state.lock().machine.quiet_home(Instant::now()).map(str::to_owned);
-                    if let Some((home, hubs)) = home.and_then(|home| sites.get_key_value(&home)) {
+                    if let Some((home, hubs)) = home.and_then(|home| config.sites.get_key_value(&home)) {
                         attempts.push(self.call_hubs(hubs.iter().map(|hub| is_running(home, hub))));
                     }
                 }

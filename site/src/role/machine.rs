@@ -77,6 +77,8 @@ pub(crate) enum Event {
     CertificateChanged,
     /// The arbiter can no longer record a removed site as in sync.
     SitesLeft,
+    /// The same sites as before have these hubs.
+    HubsChanged(BTreeMap<String, Vec<String>>),
     WriteFinished(WriteOutcome),
     /// The state file has this epoch.
     Persisted(Epoch),
@@ -284,6 +286,19 @@ impl Machine {
         Some(self.record().or(self.newest_known.as_ref())?.cluster_id)
     }
 
+    /// Returns whether [`Event::HubsChanged`] with these `sites` would change anything.
+    pub(crate) fn lacks_hubs(&self, sites: &BTreeMap<String, Vec<String>>) -> bool {
+        self.config.sites != *sites || self.has_outdated_hubs()
+    }
+
+    fn has_outdated_hubs(&self) -> bool {
+        let sites = &self.config.sites;
+        self.state == State::Leading
+            && self.record().is_some_and(|record| {
+                record.sites != *sites && record.sites.keys().eq(sites.keys())
+            })
+    }
+
     /// Returns whether clients are waiting for a fence to be written.
     pub(crate) fn is_fencing(&self) -> bool {
         matches!(&self.state, State::Writing(record, Purpose::Switchover) if !self.is_own_hand_over(record))
@@ -296,6 +311,7 @@ impl Machine {
             Event::Persisted(epoch) => self.persisted_epoch = self.persisted_epoch.max(*epoch),
             Event::Promoted => self.is_promoted = true,
             Event::Recovered(epoch) => self.epoch = self.epoch.max(*epoch),
+            Event::HubsChanged(sites) => self.config.sites.clone_from(sites),
             _ => {}
         }
         match (self.state.clone(), event) {
@@ -327,6 +343,9 @@ impl Machine {
             (State::Leading, Event::SitesLeft) => {
                 let record = self.home_record().with_leaving_sites(Default::default());
                 self.write(record.with_phase(Phase::Open), Purpose::Other)
+            }
+            (State::Leading, Event::HubsChanged(_)) if self.has_outdated_hubs() => {
+                self.reopen(&self.home_record())
             }
             (State::Leading, Event::Switchover { to, id }) if to != self.config.region => {
                 let phase = Phase::Fenced { to, id };

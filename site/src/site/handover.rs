@@ -3,7 +3,10 @@
 //! A hub notes that it is stopping, and only then asks its siblings whether they stay. Of two hubs that stop at once, at
 //! least one therefore counts the other as gone.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::{
     StreamExt,
@@ -13,6 +16,7 @@ use futures_util::{
 use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{RESIGN_TIMEOUT, Site};
 use crate::{
@@ -37,6 +41,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// etcd gives up a transfer of its leadership after an election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// How long writes wait at the hub while its etcd member restarts. Afterwards they wait as in any other outage of etcd.
+const MEMBER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The result of an attempt to make the installation independent of a site.
 #[derive(Serialize, Deserialize)]
 enum Outcome {
@@ -47,9 +54,13 @@ enum Outcome {
 }
 
 /// Whether a hub stays, and how its etcd is doing.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Intention {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Intention {
     Stays,
+    /// Its etcd works. It has received a signal, and stays until it has claimed a turn.
+    WaitsForTurn,
+    /// Its etcd works. It has claimed the turn to stop, or is doing so.
+    ClaimsTurn,
     /// Its etcd has not responded in time, but has not failed either.
     StaysButIsSlow,
     StaysWithoutQuorum,
@@ -87,6 +98,42 @@ impl Site {
         self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
     }
 
+    /// Keeps the writes of clients away from this machine's etcd member until the result is dropped, so that a restart of
+    /// the member fails none. They go to another hub if the site can do without the member, and otherwise they wait.
+    pub async fn prepare_member_restart(&self) -> DropGuard {
+        let pause = self.parts.gate.pause_writes();
+        pause
+            .drained(Instant::now() + self.config().timeouts.max_pause)
+            .await;
+        self.transfer_leadership().await;
+        let siblings = self.siblings.clone();
+        siblings.is_member_restarting.store(true, Relaxed);
+        let restarted = CancellationToken::new();
+        let guard = restarted.clone().drop_guard();
+        let tasks = &self.parts.threads.replication;
+        tasks.spawn("member-restart", async move {
+            let _ = timeout(MEMBER_RESTART_TIMEOUT, restarted.cancelled()).await;
+            siblings.is_member_restarting.store(false, Relaxed);
+            drop(pause);
+        });
+        if self.config().can_spare_a_hub() && self.driver().is_some() {
+            self.resign().await;
+        }
+        guard
+    }
+
+    /// Gives up the election once, and waits until the driver has stopped.
+    pub(super) async fn resign(&self) {
+        let timeouts = self.config().timeouts;
+        self.siblings.must_resign.store(true, Relaxed);
+        let resigned = async {
+            while self.driver().is_some() {
+                sleep(timeouts.arbiter_retry).await;
+            }
+        };
+        let _ = timeout(timeouts.max_pause, resigned).await;
+    }
+
     /// If the site cannot work without this hub, moves the home away from it, and waits until writes no longer need it as
     /// a standby. The hub keeps working meanwhile and afterwards.
     ///
@@ -111,9 +158,10 @@ impl Site {
         let retry_until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let answers = self.ask_siblings().await;
-            // A busy etcd is no reason to move the home.
-            let stays =
-                |it: &&Intention| matches!(it, Intention::Stays | Intention::StaysButIsSlow);
+            // A busy etcd is no reason to move the home. A hub that stops later asks for itself.
+            let stays = |answer: &&Intention| {
+                !matches!(answer, Intention::StaysWithoutQuorum | Intention::Stops)
+            };
             let staying = answers.iter().filter(stays).count();
             if self.config().can_work_with(staying) {
                 return Ok(false);
@@ -136,11 +184,16 @@ impl Site {
             .is_some_and(|record| record.next_home() == self.config().region)
     }
 
-    /// Notes that this hub is stopping, and returns for each other hub that responds whether it stays. It dials them anew,
-    /// because the link to one that has just restarted may not be back yet.
+    /// Notes that this hub is stopping, and returns the [`Self::intentions`] of the others.
     async fn ask_siblings(&self) -> Vec<Intention> {
         self.siblings.note_stopping();
         self.parts.node.mirror_advanced();
+        self.intentions().await
+    }
+
+    /// Returns for each other hub that responds whether it stays. It dials them anew, because the link to a hub that has
+    /// just restarted may not be back yet.
+    pub(super) async fn intentions(&self) -> Vec<Intention> {
         let config = self.config();
         let hub = &self.parts.hub;
         let addresses = config.sites.get(&config.region).into_iter().flatten();
@@ -265,11 +318,11 @@ impl Site {
         })
     }
 
-    async fn intention(&self) -> Intention {
+    pub(super) async fn intention(&self) -> Intention {
         let read = self.parts.clusters.authority.cluster.get(&[0]);
         match timeout(PROBE_TIMEOUT / 2, read).await {
             _ if self.siblings.is_stopping() => Intention::Stops,
-            Ok(Ok(_)) => Intention::Stays,
+            Ok(Ok(_)) => self.turn.intention(),
             Err(_) if self.siblings.election_problem.lock().is_none() => Intention::StaysButIsSlow,
             Ok(Err(_)) | Err(_) => Intention::StaysWithoutQuorum,
         }

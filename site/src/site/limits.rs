@@ -11,7 +11,7 @@ use std::{
 use meridian_keyspace::Keyspace;
 use meridian_runtime::{Backoff, tick};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::Site;
 use crate::{control::siblings::Limits, role::machine::Stage};
@@ -114,13 +114,7 @@ impl Site {
                 let pause = self.parts.gate.pause_writes();
                 pause.drained(Instant::now() + timeouts.max_pause).await;
                 self.transfer_leadership().await;
-                self.siblings.must_resign.store(true, Relaxed);
-                let resigned = async {
-                    while self.driver().is_some() {
-                        sleep(timeouts.arbiter_retry).await;
-                    }
-                };
-                let _ = timeout(timeouts.max_pause, resigned).await;
+                self.resign().await;
             } else {
                 self.transfer_leadership().await;
             }

@@ -69,6 +69,8 @@ pub(crate) enum Input {
     Drain(u64, DrainEvent),
     /// A move has passed its checks.
     Start(Move),
+    /// The configuration has other addresses of hubs.
+    HubsChanged,
 }
 
 impl From<Event> for Input {

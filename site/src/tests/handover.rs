@@ -1,17 +1,21 @@
 //! Machines that stop in order, or crash, while a client writes.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use futures_util::future::{join, join_all};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout},
+};
 
 use super::{
     SMALL, ms,
-    network::Heal,
+    network::{Heal, address},
     node::Node,
     scenario,
-    world::{EU, Mode, SA, Setup, US, World},
+    world::{EU, Mode, REGIONS, SA, Setup, US, World},
 };
+use crate::StopPurpose;
 
 const AUTOMATIC: Setup = Setup {
     mode: Mode::Continue,
@@ -218,6 +222,130 @@ fn hub_whose_member_lags_fails_no_write_and_is_replaced_only_if_that_lasts() {
         let (has_stayed, _) = write_during(world, lag(ms(6_000))).await;
         assert!(!has_stayed);
         assert_eq!(world.home(), Some(US));
+        Ok(())
+    });
+}
+
+const THREE_HUBS: Setup = Setup {
+    hubs: 3,
+    ..AUTOMATIC
+};
+
+/// Returns when `hub` has its turn to stop.
+async fn wait_for_turn(hub: &Node, purpose: StopPurpose) {
+    let site = hub.site().unwrap();
+    let (done, waited) = oneshot::channel::<()>();
+    let wait = async move {
+        while !site.try_turn_to_stop(purpose).await {}
+        drop(done);
+    };
+    hub.enter(|tasks| tasks.spawn("turn", wait));
+    let _ = waited.await;
+}
+
+#[test]
+fn hub_does_not_get_its_turn_while_a_sibling_is_down() {
+    let purposes = [
+        StopPurpose::Restart,
+        StopPurpose::Replacement,
+        StopPurpose::Departure,
+    ];
+    for purpose in purposes {
+        scenario(THREE_HUBS, async |world| {
+            let hubs = hubs_of(world, US);
+            let crashed = hubs[2].crash();
+            let mut turn = pin!(wait_for_turn(hubs[0], purpose));
+            let (waited, writes) = write_during(world, timeout(ms(20_000), &mut turn)).await;
+            assert!(waited.is_err(), "{purpose:?}");
+            assert_eq!(writes.failed, 0);
+            drop(crashed);
+            timeout(ms(10_000), turn).await.unwrap();
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn hubs_that_want_to_stop_at_once_take_turns() {
+    for purpose in [StopPurpose::Restart, StopPurpose::Replacement] {
+        scenario(THREE_HUBS, async |world| {
+            let hubs = hubs_of(world, US);
+            let is_one_down = Cell::new(false);
+            let restart = async |hub: &Arc<Node>, purpose| {
+                wait_for_turn(hub, purpose).await;
+                assert!(!is_one_down.replace(true));
+                let _stopped = hub.hand_over().await;
+                sleep(ms(4_000)).await;
+                is_one_down.set(false);
+            };
+            let both = join(
+                restart(hubs[0], purpose),
+                restart(hubs[1], StopPurpose::Replacement),
+            );
+            let (finished, writes) = write_during(world, timeout(ms(40_000), both)).await;
+            assert!(finished.is_ok() && writes.failed == 0, "{writes:?}");
+            assert_eq!(world.home(), Some(US));
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn hubs_stop_waiting_if_the_whole_site_stops_or_has_no_quorum() {
+    scenario(THREE_HUBS, async |world| {
+        let hubs = hubs_of(world, EU);
+        let turns = hubs
+            .iter()
+            .map(|hub| wait_for_turn(hub, StopPurpose::Replacement));
+        timeout(ms(5_000), join_all(turns)).await.unwrap();
+        Ok(())
+    });
+    scenario(THREE_HUBS, async |world| {
+        let _down = world.etcd[EU].crash();
+        let turn = wait_for_turn(world.hub(EU), StopPurpose::Replacement);
+        timeout(ms(15_000), turn).await.unwrap();
+        Ok(())
+    });
+}
+
+#[test]
+fn new_hub_in_one_site_interrupts_no_other_hub() {
+    scenario(AUTOMATIC, async |world| {
+        let drivers = || [US, EU].map(|site| Arc::as_ptr(&world.hub(site).driver().unwrap().cx));
+        let _kept = [US, EU].map(|site| world.hub(site).driver());
+        let before = drivers();
+        let mut sites = world.hub(US).site().unwrap().config().sites.clone();
+        let added = format!("{}:7700", address(EU, 2));
+        sites.get_mut(REGIONS[EU]).unwrap().push(added);
+        let add = async {
+            for hub in [US, EU].map(|site| world.hub(site)) {
+                let site = hub.site().unwrap();
+                hub.enter(|_| site.set_hubs(sites.clone()));
+            }
+        };
+        let ((), writes) = write_during(world, add).await;
+        assert!(writes.failed == 0 && writes.longest < ms(300), "{writes:?}");
+        assert_eq!(drivers(), before);
+        let site = world.hub(EU).site().unwrap();
+        assert_eq!(site.host().topology().as_ref().unwrap().sites, sites);
+        Ok(())
+    });
+}
+
+#[test]
+fn restart_of_the_homes_only_member_fails_no_write() {
+    scenario(AUTOMATIC, async |world| {
+        let site = world.hub(US).site().unwrap();
+        let restarts = async {
+            for round in 0..5 {
+                sleep(ms(3_000 + round * 17)).await;
+                let _restarting = site.prepare_member_restart().await;
+                let _down = world.etcd[US].crash();
+                sleep(ms(1_000)).await;
+            }
+        };
+        let ((), writes) = write_during(world, restarts).await;
+        assert!(writes.failed == 0 && world.home() == Some(US), "{writes:?}");
         Ok(())
     });
 }

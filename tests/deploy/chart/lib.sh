@@ -56,6 +56,7 @@ field() { k "$1" get "$2" --output "jsonpath={$3}"; }
 upgrade() { helm --kube-context "$1" upgrade meridian "$chart" --reset-then-reuse-values "${@:2}" >/dev/null; }
 has_event() { prints "$2" k "$1" events --types Warning; }
 has_pods() { same "$(k "$1" get pods --selector $site --output 'jsonpath={..containerStatuses[0].ready}')" "$2"; }
+site_uids() { k "$1" get pods --selector $site --output 'jsonpath={.items[*].metadata.uid}'; }
 
 at() { k "$1" exec meridian-0 -- meridian "${@:2}"; }
 is_home() { same "$(at "$1" status --json | jq -r .overview.home)" "$1"; }

@@ -9,11 +9,18 @@ check_manifests() {
     for values in us.yaml,invite.yaml ap.yaml "eu.yaml,settings.yaml,$repo/tests/deploy/chart/all-values.yaml"; do
         render "$values" | k us create --dry-run=server --warnings-as-errors --filename - >/dev/null
     done
+    mkdir unpacked
+    tar -xf "$chart" -C unpacked
+    for values in unpacked/meridian/clouds/{eks,gke,aks,k3s}.yaml,{us,ap}.yaml; do
+        render "$values" | k us create --dry-run=server --warnings-as-errors --filename - >/dev/null
+    done
+    prints 'azure-load-balancer-internal' render us.yaml
+    omits 'internal' render us.yaml --set balancer.internal=false --show-only templates/services.yaml
     render us.yaml --set monitoring.rules=true,monitoring.serviceMonitor=true,monitoring.docsUrl=https://git.example.org >monitoring.yaml
     grep -q 'runbook_url: https://git.example.org/docs/runbook.md' monitoring.yaml
     prints 'site.replicas' render us.yaml --set site.replicas=2
     prints 'replica.* not allowed' render us.yaml --set gateways.replica=2
-    prints 'address: other regions need it' render eu.yaml --set address=
+    prints 'address: other regions need it' render eu.yaml --set balancer.type=NodePort
     prints 'key_file is missing' render us.yaml --set settings.archive.url=s3://archive
 }
 

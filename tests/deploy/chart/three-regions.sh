@@ -5,8 +5,6 @@ install_regions() {
     documented "Install the first region"
     documented "Add regions"
     documented "Connect clients"
-    # As after a renewal.
-    documented "Connect clients"
     for region in us eu ap; do start_client $region; done
     wait_until_protected
     connect() { client ap timeout 3 bash -c "</dev/tcp/us.example.org/$1" 2>/dev/null; }
@@ -33,6 +31,81 @@ manage_secrets() {
     eventually omits ' sa ' at eu token --list
     prints ^no k eu auth can-i create secret/meridian-client-other --namespace kube-public --as system:serviceaccount:default:meridian
     prints ^no k eu auth can-i get secret/bucket --as system:serviceaccount:default:meridian
+
+    step "a region without a site gets renewed certificates, and the page's login needs no shell"
+    copy_lasts() { field ap secret/meridian-client-app '.data.tls\.crt' | base64 --decode | openssl x509 -checkend $((200 * 86400)); }
+    not copy_lasts >/dev/null
+    upgrade us --set clients.app.days=365
+    eventually copy_lasts
+    prints ^no k ap auth can-i get secret/meridian-join-ap --as system:serviceaccount:default:meridian-gateways
+    prints ^no k ap auth can-i get secret/meridian-client-app --as system:serviceaccount:default:meridian-witness
+    prints '^[0-9a-f]{64}$' at us status --print-token
+}
+
+change_address() {
+    local pods balancer
+    has_address() { same "$(at us status --json | jq -r '[.machines[] | select(.region == "us").site_address] | unique | join(" ")')" "$1:7379"; }
+    pods=$(site_uids us)
+    upgrade us --set address=wrong.example.org
+    eventually has_event us 'wrong.example.org:7379 does not lead to this site'
+    has_address us.example.org
+    balancer=$(field us service/meridian-balancer '.status.loadBalancer.ingress[0].ip')
+    upgrade us --set address=
+    eventually has_address "$balancer"
+    upgrade us --set address=us.example.org
+    eventually has_address us.example.org
+    same "$(site_uids us)" "$pods"
+}
+
+# Takes a pod of the home down, and keeps all new pods from starting until `uncordon_nodes`.
+kill_pod() {
+    k us cordon --selector kubernetes.io/os >/dev/null
+    k us delete "pod/meridian-$1" >/dev/null
+}
+uncordon_nodes() { k us uncordon --selector kubernetes.io/os >/dev/null; }
+
+# upgrade_with_dead_pod ORDINAL
+upgrade_with_dead_pod() {
+    local running
+    running_uids() { k us get pods --selector $site --field-selector status.phase=Running --output 'jsonpath={.items[*].metadata.uid}'; }
+    kill_pod "$1"
+    running=$(running_uids)
+    upgrade us --set-string "site.podLabels.round=$1"
+    if [ "$1" = 2 ]; then
+        eventually prints ^2 field us pod/meridian-2 .metadata.labels.round
+    else
+        eventually prints WaitsToStop k us get events --field-selector "involvedObject.uid=$(field us pod/meridian-2 .metadata.uid)"
+    fi
+    client us etcdctl put "dead/$1" value >/dev/null
+    same "$(running_uids)" "$running"
+    uncordon_nodes
+    k us rollout status statefulset/meridian --timeout 3m >/dev/null
+    wait_until_protected
+}
+
+upgrade_with_new_settings() {
+    local epoch
+    epoch=$(at us status --json | jq .overview.epoch)
+    upgrade us --set-string site.podLabels.round=both --set settings.regions.us.log.level=info --wait
+    eventually prints 'log.level +region us' at us config show
+    eventually omits 'restart|not confirmed|cannot use' at us config show
+    wait_until_protected
+    # A site without a majority would have given the home away.
+    same "$(at us status --json | jq .overview.epoch)" "$epoch"
+}
+
+scale_down_with_dead_pod() {
+    kill_pod 1
+    upgrade us --set site.replicas=1
+    eventually has_event us 'cannot leave its site while another pod is down'
+    omits 'meridian recover' at us status
+    client us etcdctl put dead/surplus value >/dev/null
+    uncordon_nodes
+    upgrade us --set site.replicas=3
+    eventually has_pods us "true true true"
+    eventually omits Terminating k us get pods
+    eventually has_pods us "true true true"
+    wait_until_protected
 }
 
 change_settings() {
@@ -58,7 +131,7 @@ roll_out_bad_image() {
     local untouched
     untouched=$(field us pod/meridian-1 .metadata.uid)
     upgrade us --set image.tag=bad
-    responds() { client us curl -sS --max-time 2 "http://meridian-2.meridian-us:19380/$1"; }
+    responds() { client us curl -sS --max-time 2 "http://$(field us pod/meridian-2 .status.podIP):19380/$1"; }
     eventually prints :bad field us pod/meridian-2 '.spec.containers[0].image'
     eventually prints ^serving responds serving
     prints 'its etcd member' responds available

@@ -132,7 +132,9 @@ class Container:
         while not Path(f"/proc/{self.pid()}/root{self.pod.ROOT_MARK}").exists():
             await asyncio.sleep(0.05)
         await self.report(state={"running": {"startedAt": now()}})
+        failed = "startupProbe"
         if await anext(self.results("startupProbe")):
+            failed = "livenessProbe"
             async with asyncio.TaskGroup() as tasks:
                 readiness = tasks.create_task(self.follow_readiness())
                 async for is_alive in self.results("livenessProbe"):
@@ -140,7 +142,7 @@ class Container:
                         break
                 readiness.cancel()
         print(f"{self.pod.name} has failed a probe")
-        await self.stop(self.pod.spec["terminationGracePeriodSeconds"])
+        await self.stop(self.spec[failed].get("terminationGracePeriodSeconds", self.pod.spec["terminationGracePeriodSeconds"]))
 
     async def follow_readiness(self):
         async for is_ready in self.results("readinessProbe"):

@@ -140,6 +140,22 @@ impl Api {
         Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
     }
 
+    /// Returns the IP addresses and DNS names that the cloud has given the load balancer of a Service.
+    pub(super) async fn balancer_hosts(&self, name: &str) -> Result<Vec<String>> {
+        let path = format!("/api/v1/namespaces/{}/services/{name}", self.namespace);
+        let service = self.get(&path).await?.unwrap_or_default();
+        let entries = service["status"]["loadBalancer"]["ingress"].as_array();
+        let host = |entry: &Value| {
+            Some(
+                entry["hostname"]
+                    .as_str()
+                    .or(entry["ip"].as_str())?
+                    .to_owned(),
+            )
+        };
+        Ok(entries.into_iter().flatten().filter_map(host).collect())
+    }
+
     pub(super) async fn create_event(&self, event: Value) -> Result<()> {
         let path = format!("/api/v1/namespaces/{}/events", self.namespace);
         self.send(Method::POST, &path, Some(event)).await.map(drop)

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use clap::{Args, Command};
+use clap::{Args, Command, ValueEnum};
 use futures_util::future::join_all;
 use meridian_admin::client::DEFAULT_DIR;
 use meridian_installation::Directory;
@@ -29,6 +29,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Args)]
 #[group(skip)]
 pub(crate) struct Options {
+    /// The part of the release to which the pod belongs
+    #[arg(long)]
+    component: Component,
     /// The pod's name
     #[arg(long)]
     name: String,
@@ -40,9 +43,16 @@ pub(crate) struct Options {
     values: PathBuf,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Component {
+    Site,
+    Witness,
+    Gateways,
+}
+
 pub(super) struct Pod {
     options: Options,
-    /// The name of the release, and of its StatefulSet.
+    /// The name of its StatefulSet, which for a site is that of the release. A gateway has its own name here.
     pub(super) release: String,
     pub(super) ordinal: u64,
     pub(super) dir: Directory,
@@ -51,15 +61,24 @@ pub(super) struct Pod {
 impl Pod {
     pub(super) fn new(options: Options) -> Result<Self> {
         let parts = options.name.rsplit_once('-');
-        let (release, ordinal) = parts
-            .and_then(|(release, ordinal)| Some((release.to_owned(), ordinal.parse::<u64>().ok()?)))
-            .context("--name must be that of a StatefulSet's pod, such as meridian-0")?;
+        let (release, ordinal) = match options.component {
+            Component::Gateways => (options.name.clone(), 0),
+            Component::Site | Component::Witness => parts
+                .and_then(|(release, ordinal)| {
+                    Some((release.to_owned(), ordinal.parse::<u64>().ok()?))
+                })
+                .context("--name must be that of a StatefulSet's pod, such as meridian-0")?,
+        };
         Ok(Self {
             options,
             release,
             ordinal,
             dir: Directory::new(DEFAULT_DIR.as_ref())?,
         })
+    }
+
+    pub(super) fn component(&self) -> Component {
+        self.options.component
     }
 
     pub(super) fn values(&self) -> Result<Values> {
@@ -105,17 +124,12 @@ impl Pod {
         results.iter().any(|result| matches!(result, Ok(Ok(_))))
     }
 
-    /// Returns the size of the site, if it is scaled down and goes on without this pod. The file of values changes too late for that.
-    pub(super) async fn size_if_surplus(&self) -> Option<u64> {
-        if self.ordinal == 0 {
-            return None;
-        }
-        let replicas = async { Api::new()?.replicas(&self.release).await };
-        match replicas.await {
-            Ok(size) => (1..=self.ordinal).contains(&size).then_some(size),
-            Err(error) => {
-                tracing::warn!("cannot read the site's size, so this pod stays in it: {error:#}");
-                None
+    /// Logs a problem that lasts, and adds it to `kubectl events`, as often as `limit` allows.
+    pub(super) async fn warn(&self, limit: &mut ReportLimit, reason: &str, problem: &str) {
+        if limit.allows(problem) {
+            tracing::warn!(reason, "{problem}");
+            if let Err(error) = self.report(reason, problem).await {
+                tracing::warn!("cannot report that as an event: {error:#}");
             }
         }
     }

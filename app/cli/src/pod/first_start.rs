@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use meridian_installation::{Directory, Key, Role, Token};
 
 use super::{
+    address,
     api::Api,
     context::{Pod, ReportLimit},
     settings,
@@ -67,7 +68,10 @@ fn attempt(pod: &Pod) -> Result<()> {
         });
         return Ok(());
     }
-    let options = pod.parse_options(&values, &values.init_options)?;
+    // Until there are other regions, a site can do without an address.
+    let mut options = Vec::from_iter(block_on(async |_| address::option(&values).await)?);
+    options.extend_from_slice(&values.init_options);
+    let options = pod.parse_options(&values, &options)?;
     let founded = found(&pod.dir, &options, || Ok(()));
     // Another attempt would succeed as soon as that installation pauses.
     if !values.restore.is_empty()
@@ -125,7 +129,17 @@ async fn give_up_restore(pod: &Pod, values: &Values) -> Result<()> {
 
 /// Tries the site's own token, which names the current hubs, and then the one from another region.
 fn join(pod: &Pod, values: &Values) -> Result<()> {
-    let start: Start = pod.parse_options(values, &values.join_options)?;
+    let mut options = values.join_options.clone();
+    // Otherwise the pod gets the address of the site's running pods, which have checked it.
+    if !block_on(async |_| Ok(pod.finds_node(values, 0..SITE_PODS_MAX).await))? {
+        let address = block_on(async |_| address::option(values).await)?;
+        ensure!(
+            address.is_some() || !values.joins(),
+            address::missing(values)
+        );
+        options.extend(address);
+    }
+    let start: Start = pod.parse_options(values, &options)?;
     let join_with = |name: &str| {
         let secret = block_on(async |_| Api::new()?.secret(name).await)?;
         let token: Token = secret

@@ -8,6 +8,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep};
 
 use super::{
+    address,
     api::{Api, Secret},
     clients,
     context::{Pod, ReportLimit},
@@ -45,12 +46,7 @@ pub(super) async fn run(pod: Arc<Pod>) {
             let _ = kill_process(getpid(), Signal::TERM);
         }
         let problem = format!("{error:#}");
-        if limit.allows(&problem) {
-            tracing::warn!(problem, "the release's values are not applied");
-            if let Err(error) = pod.report("ValuesNotApplied", &problem).await {
-                tracing::warn!("cannot report that as an event: {error:#}");
-            }
-        }
+        pod.warn(&mut limit, "ValuesNotApplied", &problem).await;
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -73,10 +69,12 @@ async fn reconcile_if_due(pod: &Pod, last: &mut Option<Pass>) -> Result<()> {
         "the value `region` cannot change. Run `helm upgrade` with region={}",
         me.region
     );
+    let mut results = vec![address::reconcile(&pod.dir, &values).await];
     // Two pods may act at once, for example without DNS. One of them then fails to store its result.
     if !pod.finds_node(&values, 0..pod.ordinal).await {
-        reconcile(pod, &api, state, &values, &record).await?;
+        results.push(reconcile(pod, &api, state, &values, &record).await);
     }
+    join_errors(results)?;
     *last = Some(Pass {
         values,
         record_version: record.version,
@@ -111,6 +109,10 @@ async fn reconcile(
         let stored = clients::reconcile(dir, api, client).await;
         results.push(stored.with_context(|| format!("cannot provide clients.{}", client.name)));
     }
+    join_errors(results)
+}
+
+fn join_errors(results: Vec<Result<()>>) -> Result<()> {
     let errors = results.into_iter().filter_map(Result::err);
     let problems: Vec<_> = errors.map(|error| format!("{error:#}")).collect();
     ensure!(problems.is_empty(), "{}", problems.join("; "));

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use meridian_installation::{Directory, HubRequest, Invitation, Record, Role, Token};
 
 use super::{
+    address,
     api::{Api, Secret},
     values::{Values, WantedToken},
 };
@@ -21,6 +22,11 @@ pub(super) async fn reconcile(
     values: &Values,
     state: &mut Secret,
 ) -> Result<()> {
+    // A machine that joined now would learn of no way back to this site.
+    ensure!(
+        !values.invites() || dir.announced_site_address()?.is_some(),
+        address::missing(values)
+    );
     let mut ids = Vec::new();
     for (name, tokens) in &values.tokens {
         let mut secret = api.secret(name).await?;

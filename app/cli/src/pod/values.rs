@@ -15,6 +15,10 @@ pub(super) struct Values {
     pub(super) domain: String,
     /// The names under which clients reach the pods.
     pub(super) hosts: Vec<String>,
+    /// Where other regions reach the site or witness, as `HOST[:PORT]`. If it is empty, that is the address of `balancer`.
+    pub(super) address: String,
+    /// The name of the Service for other regions.
+    pub(super) balancer: String,
     /// The options that `init` and `join` share, and their own.
     pub(super) machine_options: Vec<String>,
     pub(super) init_options: Vec<String>,
@@ -40,11 +44,14 @@ pub(super) struct WantedToken {
 }
 
 #[derive(PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct WantedClient {
     pub(super) name: String,
     pub(super) namespace: String,
     pub(super) secret: String,
     pub(super) days: u32,
+    /// Whether a renewal keeps the key and publishes the certificate, so that copies of the Secret can follow.
+    pub(super) keep_key: bool,
 }
 
 impl Values {

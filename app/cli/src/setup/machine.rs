@@ -123,7 +123,7 @@ fn host(text: &str) -> Result<Host, String> {
     text.parse().map_err(|_| expected.to_owned())
 }
 
-fn hub_address(text: &str) -> Result<HostPort, String> {
+pub(crate) fn hub_address(text: &str) -> Result<HostPort, String> {
     let forms = [
         text.to_owned(),
         format!("{text}:{PORT}"),

@@ -32,9 +32,8 @@ selector:
     {{- $selector | nindent 4 }}
 template:
   metadata:
-    labels:
-      {{- $selector | nindent 6 }}
-      meridian/serves-clients: {{ ne (last .) "witness" | quote }}
+    {{- $labels := set (fromYaml $selector) "meridian/serves-clients" (ne (last .) "witness" | toString) }}
+    labels: {{ merge $labels $values.podLabels | toJson }}
     annotations: {{ merge dict ($own.annotations | default dict) $values.podAnnotations | toJson }}
   spec:
     {{- omit $fields "volumes" "containers" | toYaml | nindent 4 }}
@@ -62,11 +61,13 @@ template:
           httpGet: {path: /healthz, port: metrics}
           periodSeconds: 1
           failureThreshold: 86400
+          terminationGracePeriodSeconds: 90
         # A node closes this port while it restarts itself for new settings.
         livenessProbe:
           httpGet: {path: /healthz, port: metrics}
           timeoutSeconds: 5
           failureThreshold: 12
+          terminationGracePeriodSeconds: 90
         readinessProbe:
           httpGet: {path: /available, port: metrics}
           periodSeconds: 2
@@ -125,7 +126,7 @@ topologySpreadConstraints:
 {{- $root := first . }}
 {{- $storage := (get $root.Values (last .)).storage -}}
 serviceName: {{ $root.Release.Name }}-{{ $root.Values.region }}
-# After an outage no pod becomes ready without the others. Updates still replace one at a time.
+# After an outage no pod becomes ready without the others. With this policy, an update deletes a pod even if another is down.
 podManagementPolicy: Parallel
 {{ include "meridian.pods" . }}
 volumeClaimTemplates:
@@ -150,4 +151,21 @@ spec:
   selector:
     matchLabels:
       {{- include "meridian.selector" . | nindent 6 }}
+{{- end }}
+
+{{/* The parts of a pod that runs `meridian pod`, as YAML. Takes (list $ COMPONENT). */}}
+{{- define "meridian.followsValues" }}
+{{- $root := first . -}}
+args: [pod, --component={{ last . }}, --name=$(POD), --uid=$(POD_UID), --values=/etc/meridian-values/values.json]
+volumeMount: {name: values, mountPath: /etc/meridian-values, readOnly: true}
+volume: {name: values, secret: {secretName: {{ $root.Release.Name }}-values, defaultMode: 0440}}
+{{- end }}
+
+{{/* The annotations that ask for a private address which other regions can reach. Each cloud ignores those of the others. */}}
+{{- define "meridian.internalBalancer" -}}
+service.beta.kubernetes.io/aws-load-balancer-scheme: internal
+service.beta.kubernetes.io/aws-load-balancer-internal: "true"
+service.beta.kubernetes.io/azure-load-balancer-internal: "true"
+networking.gke.io/load-balancer-type: Internal
+networking.gke.io/internal-load-balancer-allow-global-access: "true"
 {{- end }}

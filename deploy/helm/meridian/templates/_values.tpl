@@ -42,8 +42,13 @@ gateway-{{ toJson .Values.service.hosts | sha256sum | trunc 8 }}
 {{- end }}
 {{- end }}
 
-{{/* The file of a site's pods, as YAML. app/cli/src/pod/values.rs describes it. */}}
-{{- define "meridian.siteValues" }}
+{{/* "true" if the gateways renew copies of clients' Secrets, or else empty. */}}
+{{- define "meridian.renewsCopies" }}
+{{- if and (not (int .Values.site.replicas)) (include "meridian.podValues" . | fromYaml).clients }}true{{ end }}
+{{- end }}
+
+{{/* The file that `meridian pod` follows, as YAML. app/cli/src/pod/values.rs describes it. */}}
+{{- define "meridian.podValues" }}
 {{- $release := .Release.Name }}
 {{- $region := quote .Values.region }}
 {{- $names := include "meridian.serviceNames" . | fromJsonArray }}
@@ -53,9 +58,11 @@ gateway-{{ toJson .Values.service.hosts | sha256sum | trunc 8 }}
 region: {{ $region }}
 domain: {{ $release }}-{{ .Values.region }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 hosts: {{ $hosts }}
+address: {{ .Values.address | default "" | quote }}
+balancer: {{ $release }}-balancer
 machineOptions: [
   {{- $etcd := .Values.site.etcd }}
-  {{- $options := dict "site-address" .Values.address "endpoints" (join "," $etcd.endpoints) "cacert" $etcd.ca "cert" $etcd.cert "key" $etcd.key }}
+  {{- $options := dict "endpoints" (join "," $etcd.endpoints) "cacert" $etcd.ca "cert" $etcd.cert "key" $etcd.key }}
   {{- include "meridian.options" $options }}]
 initOptions: [
   {{- $archive := $settings.archive | default dict }}
@@ -76,7 +83,8 @@ tokens:
     site: {role: site, region: {{ quote $name }}, hosts: []}
     {{- end }}
     {{- with .witness }}
-    witness: {role: witness, region: {{ quote $name }}, hosts: [{{ quote . }}]}
+    {{- $pod := printf "%s-witness-0.%s-%s.%s.svc.%s" $release $release $name $.Release.Namespace $.Values.clusterDomain }}
+    witness: {role: witness, region: {{ quote $name }}, hosts: {{ kindIs "string" . | ternary (list $pod .) (list $pod) | uniq | toJson }}}
     {{- end }}
     {{- if .gateways }}
     gateway: {role: gateway, region: {{ quote $name }}, hosts: {{ .hosts | default $names | toJson }}}
@@ -86,8 +94,8 @@ tokens:
 clients: [
   {{- range $name, $client := .Values.clients }}
   {{- if kindIs "map" $client }}
-  {{- $defaults := dict "secret" (print $release "-client-" $name) "namespace" $.Release.Namespace "days" 90 }}
-  {{- merge (dict "name" $name) $client $defaults | toJson }},
+  {{- $defaults := dict "secret" (print $release "-client-" $name) "namespace" $.Release.Namespace "days" 90 "keepKey" false }}
+  {{- mergeOverwrite $defaults $client (dict "name" $name) | toJson }},
   {{- end }}
   {{- end }}]
 regionsWithSettings: [{{ range $name, $own := $regions }}{{ if $own }}{{ quote $name }}, {{ end }}{{ end }}]
@@ -95,7 +103,7 @@ settings:
   {{- if include "meridian.ownsSettings" . }}
   "": {{ omit $settings "regions" | toJson }}
   {{- end }}
-  {{ $region }}: {{ get $regions .Values.region | default dict | toJson }}
+  {{ $region }}: {{ empty (int .Values.site.replicas) | ternary dict (get $regions .Values.region | default dict) | toJson }}
   {{- /* Only a site may change settings. */}}
   {{- range $name, $invited := .Values.invite }}
   {{- if and $invited (not $invited.site) }}

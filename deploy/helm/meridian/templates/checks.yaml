@@ -8,11 +8,14 @@
 {{- if not (or $hasSite .join) }}
 {{- fail "join: a region without a site needs the address of one" }}
 {{- end }}
-{{- if and (not $hasSite) (or .invite .clients .restore .ownsSettings .service.hosts) }}
-{{- fail "invite, clients, restore, ownsSettings and service.hosts need a site. Use the values of the release that invites this one" }}
+{{- if and (not $hasSite) (or .invite .restore .ownsSettings .service.hosts) }}
+{{- fail "invite, restore, ownsSettings and service.hosts need a site. Use the values of the release that invites this one" }}
 {{- end }}
-{{- if and (or $hasSite .witness.enabled) (or .join .invite) (not .address) }}
-{{- fail (printf "address: other regions need it. Set it to the name or IP address of the Service %s-balancer" $.Release.Name) }}
+{{- if and (include "meridian.renewsCopies" $) (not (int .gateways.replicas)) }}
+{{- fail "clients: a region without a site needs gateways to renew their certificates" }}
+{{- end }}
+{{- if and (or $hasSite .witness.enabled) (or .join .invite) (not .address) (ne .balancer.type "LoadBalancer") }}
+{{- fail (printf "address: other regions need it, and only a LoadBalancer has its own. Set it to a HOST:PORT that leads to the Service %s-balancer" $.Release.Name) }}
 {{- end }}
 {{- range $name, $invited := .invite }}
 {{- if eq $name $.Values.region }}

@@ -1,5 +1,15 @@
-{{- define "meridian.gateways" -}}
+{{- define "meridian.gateways" }}
+{{- $follows := include "meridian.followsValues" (list . "gateways") | fromYaml }}
+{{- $renewsCopies := include "meridian.renewsCopies" . }}
+{{- if $renewsCopies }}
+args: {{ toJson $follows.args }}
+spec:
+  serviceAccountName: {{ .Release.Name }}-gateways
+  automountServiceAccountToken: true
+volumeMounts: [{{ toJson $follows.volumeMount }}]
+{{- else }}
 args: [run, {{ include "meridian.options" (dict "name" "$(POD)" "address" "$(POD_IP)" "hub" (join "," .Values.join)) }}]
+{{- end }}
 env:
   - name: MERIDIAN_TOKEN
     {{- if int .Values.site.replicas }}
@@ -9,6 +19,9 @@ env:
     {{- end }}
 volumes:
   - {name: data, emptyDir: {}}
+  {{- if $renewsCopies }}
+  - {{ toJson $follows.volume }}
+  {{- end }}
 {{- end }}
 
 {{- with .Values.gateways }}

@@ -1,6 +1,52 @@
-{{- /* A site's pods get only the Secrets that the values name. Gateways and witnesses have no access. */}}
+{{- /* Pods get only the Secrets that the values name. A witness gets none, and gateways only the copies that they renew. */}}
+{{- $values := include "meridian.podValues" . | fromYaml }}
+{{- $events := dict "apiGroups" (list "") "resources" (list "events") "verbs" (list "create") }}
+{{- $balancer := dict "apiGroups" (list "") "resources" (list "services") "resourceNames" (list $values.balancer) "verbs" (list "get") }}
+
+{{- /* Gives the pods of a component their rules in one namespace. Takes (list $ COMPONENT NAMESPACE RULES). */}}
+{{- define "meridian.role" }}
+{{- $root := first . }}
+{{- $metadata := set (include "meridian.metadata" (list $root (print (index . 1) "-" $root.Release.Namespace)) | fromYaml) "namespace" (index . 2) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ toJson $metadata }}
+rules: {{ toJson (last .) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ toJson $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $metadata.name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $root.Release.Name }}-{{ index . 1 }}, namespace: {{ quote $root.Release.Namespace }}}
+{{- end }}
+
+{{- if .Values.witness.enabled }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "meridian.metadata" (list $ "witness") | nindent 2 }}
+{{- include "meridian.role" (list $ "witness" .Release.Namespace (list $events $balancer)) }}
+{{- end }}
+
+{{- if include "meridian.renewsCopies" . }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "meridian.metadata" (list $ "gateways") | nindent 2 }}
+{{- $rules := dict .Release.Namespace (list $events) }}
+{{- range $values.clients }}
+{{- $rule := dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (list .secret) "verbs" (list "get" "update") }}
+{{- $_ := set $rules .namespace (append (get $rules .namespace | default list) $rule) }}
+{{- end }}
+{{- range $namespace, $list := $rules }}
+{{- include "meridian.role" (list $ "gateways" $namespace $list) }}
+{{- end }}
+{{- end }}
+
 {{- if int .Values.site.replicas }}
-{{- $values := include "meridian.siteValues" . | fromYaml }}
 {{- $secrets := dict .Release.Namespace (append (keys $values.tokens) (print .Release.Name "-state")) }}
 {{- range $values.clients }}
 {{- $others := get $secrets .namespace | default list }}
@@ -9,6 +55,7 @@
 {{- end }}
 {{- $_ := set $secrets .namespace (append $others .secret) }}
 {{- end }}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -24,7 +71,8 @@ rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: {{ sortAlpha $names | toJson }}, verbs: [get, update]}
   {{- if eq $namespace $.Release.Namespace }}
   - {apiGroups: [""], resources: [secrets], resourceNames: {{ sortAlpha $names | toJson }}, verbs: [create, patch]}
-  - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {{ toJson $events }}
+  - {{ toJson $balancer }}
   - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $.Release.Name }}], verbs: [get]}
   {{- with $values.joinSecret }}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [get]}

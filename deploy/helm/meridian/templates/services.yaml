@@ -11,6 +11,13 @@ spec:
     {{- include "meridian.selector" (list $) | nindent 4 }}
   ports:
     - {name: metrics, port: 19380}
+    # A service mesh passes only the ports that a Service lists. The prefix keeps it from looking into the connections.
+    - {name: tcp-hub, port: 7379}
+    - {name: tcp-relay, port: 7380}
+    - {name: tcp-etcd, port: 7381}
+    - {name: tcp-etcd-peer, port: 7382}
+    - {name: tcp-arbiter, port: 7383}
+    - {name: tcp-arbiter-peer, port: 7384}
 {{- if or (int .Values.site.replicas) (int .Values.gateways.replicas) }}
 ---
 apiVersion: v1
@@ -32,7 +39,11 @@ apiVersion: v1
 kind: Service
 metadata:
   {{- include "meridian.metadata" (list $ "balancer") | nindent 2 }}
-  annotations: {{ toJson .Values.balancer.annotations }}
+  {{- $internal := dict }}
+  {{- if and .Values.balancer.internal (eq .Values.balancer.type "LoadBalancer") }}
+  {{- $internal = include "meridian.internalBalancer" . | fromYaml }}
+  {{- end }}
+  annotations: {{ mergeOverwrite $internal (.Values.balancer.annotations | default dict) | toJson }}
 spec:
   type: {{ .Values.balancer.type }}
   {{- with .Values.balancer.spec }}
@@ -43,5 +54,9 @@ spec:
   selector:
     {{- include "meridian.selector" (list $ (ternary "witness" "site" .Values.witness.enabled)) | nindent 4 }}
   ports:
-    - {name: tcp-regions, port: 7379}
+    - name: tcp-regions
+      port: 7379
+      {{- with .Values.balancer.nodePort }}
+      nodePort: {{ int . }}
+      {{- end }}
 {{- end }}

@@ -1,12 +1,15 @@
 {{- define "meridian.site" }}
-{{- $values := include "meridian.siteValues" . | fromYaml -}}
-args: [pod, --name=$(POD), --uid=$(POD_UID), --values=/etc/meridian-values/values.json]
+{{- $values := include "meridian.podValues" . | fromYaml }}
+{{- $follows := include "meridian.followsValues" (list . "site") | fromYaml -}}
+args: {{ toJson $follows.args }}
 annotations:
   # The other values apply without a restart.
   meridian/addresses: {{ pick $values "hosts" "machineOptions" | toJson | sha256sum | quote }}
 spec:
   serviceAccountName: {{ .Release.Name }}
   automountServiceAccountToken: true
+  # A deleted pod keeps running while its site's majority depends on it. This is 30 days.
+  terminationGracePeriodSeconds: 2592000
   affinity:
     podAntiAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
@@ -24,26 +27,18 @@ env:
   {{- end }}
   {{- end }}
 volumeMounts:
-  - {name: values, mountPath: /etc/meridian-values, readOnly: true}
+  - {{ toJson $follows.volumeMount }}
   {{- range $index, $name := .Values.site.secrets }}
   - {name: secret-{{ $index }}, mountPath: /secrets/{{ $name }}, readOnly: true}
   {{- end }}
 volumes:
-  - {name: values, secret: {secretName: {{ .Release.Name }}-values, defaultMode: 0440}}
+  - {{ toJson $follows.volume }}
   {{- range $index, $name := .Values.site.secrets }}
   - {name: secret-{{ $index }}, secret: {secretName: {{ quote $name }}, defaultMode: 0440}}
   {{- end }}
 {{- end }}
 
 {{- if int .Values.site.replicas }}
-# Settings can be secret.
-apiVersion: v1
-kind: Secret
-metadata:
-  {{- include "meridian.metadata" (list $ "values") | nindent 2 }}
-data:
-  values.json: {{ include "meridian.siteValues" . | fromYaml | toJson | b64enc }}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,5 +1,11 @@
-{{- define "meridian.witness" -}}
-args: [run, {{ include "meridian.options" (dict "name" "$(POD)" "address" .Values.address "hub" (join "," .Values.join)) }}]
+{{- define "meridian.witness" }}
+{{- $follows := include "meridian.followsValues" (list . "witness") | fromYaml -}}
+args: {{ toJson $follows.args }}
+spec:
+  serviceAccountName: {{ .Release.Name }}-witness
+  automountServiceAccountToken: true
+volumeMounts: [{{ toJson $follows.volumeMount }}]
+volumes: [{{ toJson $follows.volume }}]
 env:
   - name: MERIDIAN_TOKEN
     valueFrom: {secretKeyRef: {name: {{ include "meridian.joinSecret" . | quote }}, key: witness}}

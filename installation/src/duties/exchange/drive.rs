@@ -18,7 +18,7 @@ use crate::{
     duties::rollout::turn::Reports,
     local::{AdoptError, Clock, LocalRecord, OUTLOOK_TIMEOUT, RETRY_DELAY_MAX},
     protocol::{HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, SyncRequest},
-    record::{Machine, Record, Role, Rotations, removal::Departure},
+    record::{Address, Machine, Record, Role, Rotations, removal::Departure},
     settings::{SharedSettings, progress::MachineReport},
 };
 
@@ -341,12 +341,38 @@ impl LocalRecord {
 
     /// Sends every hub the address that the operator has given this machine, if any.
     pub(crate) async fn announce_address(&self) -> Infallible {
-        if let Some((address, (record, _))) = self.dir.address().zip(self.dir.record().ok()) {
+        loop {
+            let address = self.dir.address();
+            tokio::select! {
+                biased;
+                never = self.announce_to_all(address.clone()) => match never {},
+                () = self.wait_for_other_address(address) => {}
+            }
+        }
+    }
+
+    async fn announce_to_all(&self, address: Option<Address>) -> Infallible {
+        if let Some((address, (record, _))) = address.zip(self.dir.record().ok()) {
             let request = HubRequest::Move(address);
             let hubs = record.hubs().into_iter();
             join_all(hubs.map(|hub| self.announce(hub, &request))).await;
         }
         pending().await
+    }
+
+    /// Returns when this hub has been given another address that needs no restart, unlike a new host.
+    async fn wait_for_other_address(&self, announced: Option<Address>) {
+        const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+        if self.me.role != Role::Site {
+            return pending().await;
+        }
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let stored = blocking(|| self.dir.address());
+            if stored != announced && stored.is_some_and(|new| new.host == self.me.host) {
+                return;
+            }
+        }
     }
 
     async fn announce(&self, hub: &Machine, request: &HubRequest) {

@@ -9,6 +9,7 @@ use meridian_macros::async_trait;
 use meridian_runtime::address::HostPort;
 use meridian_site::Origin as ProblemOrigin;
 use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::DropGuard;
 
 use super::plan::{
     ELECTION_TIME, Facts, Planner, ProcessState, Program, RESTART_TIMEOUT, Replacement, Step,
@@ -31,6 +32,8 @@ pub(crate) struct Member {
     running: Option<Running>,
     /// When the planner has last stopped the process.
     stopped: Option<Instant>,
+    /// Keeps the writes of clients away from the member until it votes again.
+    restart: Option<DropGuard>,
     configs: watch::Receiver<Members>,
     requests: watch::Receiver<Option<ReplacementRequest>>,
 }
@@ -99,8 +102,10 @@ impl Duty for Member {
             }
             (Some(running), _) => running.examine(&*etcd).await?,
         };
-        if matches!(process, ProcessState::Ended(_)) {
-            self.running = None;
+        match process {
+            ProcessState::Ended(_) => self.running = None,
+            ProcessState::Voting(..) => self.restart = None,
+            _ => {}
         }
         self.publish_process(config.as_ref(), &process);
         let mut files = Contents::default();
@@ -245,11 +250,13 @@ impl Duty for Member {
                 Ok(())
             }
             Step::Stop(limit) => {
+                self.prepare_restart(facts).await;
                 self.stop(limit).await;
                 self.stopped = Some(Instant::now());
                 Ok(())
             }
             Step::Restart => {
+                self.prepare_restart(facts).await;
                 self.stop(RESTART_TIMEOUT).await;
                 self.stopped = Some(Instant::now());
                 self.spawn(config, Start::Resume).await
@@ -286,6 +293,7 @@ impl Member {
             planner: Planner::default(),
             running: None,
             stopped: None,
+            restart: None,
         }
     }
 
@@ -294,6 +302,18 @@ impl Member {
         match self.running.take().map(|running| running.process) {
             Some(mut process) => process.stop(limit).await,
             None => false,
+        }
+    }
+
+    /// Lets the hub finish the writes that a working member of the site would otherwise drop when it stops.
+    async fn prepare_restart(&mut self, facts: &Facts) {
+        let is_serving =
+            matches!(facts.process, ProcessState::Voting(..)) && facts.config.is_some();
+        if self.kind == Kind::Site
+            && is_serving
+            && let Some(hub) = self.driver.hub.get()
+        {
+            self.restart = Some(hub.prepare_member_restart().await);
         }
     }
 

@@ -174,6 +174,8 @@ pub(crate) struct Planner {
     due_since: Option<Instant>,
     /// Since when all other voters have worked while that is so.
     complete_since: Option<Instant>,
+    /// Since when another voter has not worked while that is so.
+    incomplete_since: Option<Instant>,
     hand_overs: HandOvers,
 }
 
@@ -277,6 +279,7 @@ impl Planner {
     fn has_turn(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> bool {
         planted!(KeepsConnectionsOfARemovedMachine, return false);
         let complete_since = self.complete_since.take().unwrap_or(now);
+        let incomplete_since = self.incomplete_since.take().unwrap_or(now);
         self.due_since = facts.must_restart.then(|| self.due_since.unwrap_or(now));
         match (self.due_since, &facts.process) {
             (None, _) => false,
@@ -294,14 +297,17 @@ impl Planner {
                     id == view.member_id
                         || facts.quorum.iter().any(|(_, other)| other.member_id == id)
                 };
-                self.complete_since = view
-                    .voters()
-                    .all(|one| works(one.id))
-                    .then_some(complete_since);
+                if !view.voters().all(|one| works(one.id)) {
+                    self.incomplete_since = Some(incomplete_since);
+                    // A member of the arbiter has almost no data, so a longer absence is no restart. Writes only wait
+                    // while the arbiter has no quorum.
+                    return config.launch.kind == Kind::Arbiter
+                        && now - incomplete_since > ELECTION_TIME;
+                }
+                self.complete_since = Some(complete_since);
                 let earlier = view.voters().filter(|one| one.id < view.member_id);
                 let delay: Duration = earlier.map(|_| TURN_TIME).sum();
-                self.complete_since
-                    .is_some_and(|since| now - since >= delay)
+                now - complete_since >= delay
             }
             _ => self
                 .waiting_since

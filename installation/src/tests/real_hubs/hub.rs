@@ -131,10 +131,7 @@ impl Env {
         site.node()
             .add_hubs(layout.uplink_hubs(&site.config().region))
             .await;
-        if let Some(config) = new.changed_config(&old, site.config()) {
-            site.reconfigure(config, self.arbiter_clients(record));
-        }
-        Ok(())
+        new.apply_to(site, &old, || Ok(self.arbiter_clients(record)))
     }
 
     fn arbiter_clients(&self, record: &Record) -> Vec<Cluster> {
@@ -209,6 +206,10 @@ impl Hub for RealHub {
         let head = self.env.lock()?.clusters[*cluster].head;
         self.env
             .create_cluster(member.context("it has no member")?, head, &dir.join(DATA))
+    }
+
+    async fn prepare_member_restart(&self) -> tokio_util::sync::DropGuard {
+        self.inner.prepare_member_restart().await
     }
 
     fn is_home(&self) -> bool {

@@ -9,11 +9,13 @@ const SAMPLES: usize = 8;
 const SAMPLES_MIN: usize = 2;
 
 /// The last durations, for each member.
+#[derive(Default)]
 pub(super) struct RoundTrips(Vec<VecDeque<Duration>>);
 
 impl RoundTrips {
-    pub(super) fn new(members: usize) -> Self {
-        Self(vec![VecDeque::new(); members])
+    /// Sets the number of members. The durations of a member that was replaced are gone after [`SAMPLES`] more.
+    pub(super) fn resize(&mut self, members: usize) {
+        self.0.resize_with(members, VecDeque::new);
     }
 
     /// Notes the duration of a request that `member` has served without the other members.
