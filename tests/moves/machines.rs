@@ -180,6 +180,36 @@ async fn machines_above_the_size_leave_when_they_stop_and_can_return() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn growth_and_removal_at_the_standby_fail_no_write() -> Result<()> {
+    let groups = [
+        Group::site("us", 1),
+        Group::site("eu", 1),
+        Group::witness("ap"),
+        Group::gateways("sa", 1),
+    ];
+    with_machines(&groups, async |sites| {
+        sites.wait_for_protection(GATEWAY).await?;
+        let client = sites.client(GATEWAY)?;
+        let change = async {
+            for _ in 0..2 {
+                let id = sites.join(HOME[0], Role::Site, "eu").await?;
+                sites.machine_mut(&id).process.fully_ready().await?;
+            }
+            wait_for_members(sites.machine(STANDBY), 3).await?;
+            sites.machine_mut("eu/eu-3").kill().await?;
+            sites.machine(HOME[0]).run(&["remove", "eu/eu-3"]).await?;
+            sites.wait_for_protection(GATEWAY).await
+        };
+        let ((), writes) = write_during(&client, "probe", change).await?;
+        println!("{writes:?}");
+        ensure!(writes.errors.is_empty(), "{writes:?}");
+        ensure!(sites.machine(STANDBY).site_status().await?["home"] == "us");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollout_warns_if_the_home_does_not_return() -> Result<()> {
     let groups = [Group::site("us", 1), Group::site("eu", 1)];
     with_machines(&groups, async |sites| {

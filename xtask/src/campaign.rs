@@ -43,7 +43,7 @@ pub(crate) enum Campaign {
     },
     /// Destroy the installation of `faults` under load, restore it from an S3 server, and print the times.
     Restore(Workload),
-    /// Restart, kill and wipe every machine of the installation of `faults` in turn. Needs root.
+    /// Shrink and grow the sites of the installation of `faults`, then restart, kill and wipe every machine. Needs root.
     Machines(Workload),
     /// Kill, freeze, partition and restart the hubs, gateways and etcd members of a home without standbys.
     RelayFaults(Options),

@@ -1,6 +1,7 @@
-//! `cargo xtask campaign machines`: every machine is restarted, killed and wiped in turn, under load.
+//! `cargo xtask campaign machines`: the sites shrink and grow, and a dead machine is removed. Then every machine is
+//! restarted, killed and wiped in turn, under load.
 //!
-//! The operator has only the start command and `/readyz`.
+//! To bring a machine back, the operator has only the start command and `/readyz`.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -31,10 +32,33 @@ async fn every_machine_is_restarted_killed_and_wiped() -> Result<()> {
     Runner::new(deployment).run(Machines::start).await
 }
 
+/// What a round does.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    /// These machines run `meridian leave`, one after the other.
+    Shrink(&'static [usize]),
+    /// These machines join with an empty disk, one after the other.
+    Grow(&'static [usize]),
+    /// This machine dies before the round, and is removed.
+    Remove(usize),
+    /// An index into [`ACTIONS`], and the machine that it strikes.
+    Strike(usize, usize),
+}
+
+/// The home has the machines 0 to 2, and the standby 3 to 5.
+const RESIZES: [Change; 6] = [
+    Change::Shrink(&[1, 2]),
+    Change::Shrink(&[4, 5]),
+    Change::Grow(&[1, 2]),
+    Change::Grow(&[4, 5]),
+    Change::Remove(5),
+    Change::Grow(&[5]),
+];
+
 struct Machines {
     workload: Workload,
-    /// The rounds that have yet to run: an index into [`ACTIONS`], and a machine.
-    turns: VecDeque<(usize, usize)>,
+    /// The rounds that have yet to run.
+    changes: VecDeque<Change>,
     /// The last machine, which is only a gateway.
     gateway: usize,
     /// Writes through another machine during the round.
@@ -46,10 +70,11 @@ impl Machines {
         let workload = Workload::start(runner).await?;
         runner.world.installation.use_start_commands().await?;
         let count = runner.world.ports.len();
-        let turns = |action| (0..count).map(move |machine| (action, machine));
+        let strikes = |action| (0..count).map(move |machine| Change::Strike(action, machine));
+        let strikes = (0..ACTIONS.len()).flat_map(strikes);
         Ok(Self {
             workload,
-            turns: (0..ACTIONS.len()).flat_map(turns).collect(),
+            changes: RESIZES.into_iter().chain(strikes).collect(),
             gateway: count - 1,
             probe: None,
         })
@@ -57,65 +82,118 @@ impl Machines {
 }
 
 impl Preset<Deployment> for Machines {
-    type Plan = (usize, usize);
+    type Plan = Change;
 
-    async fn next_round(&mut self, runner: &mut Runner) -> Result<Option<Round<Self::Plan>>> {
-        Ok(self.turns.pop_front().map(|(action, machine)| {
-            let id = &runner.world.machine(machine).id;
-            let name = format!("{:?} {id}", ACTIONS[action]);
-            let fault = Fault::new(ACTIONS[action], Target::Machine, [machine]);
-            Round::new(name, [fault], (action, machine))
-                .holding(DOWN_MS)
-                .ending(End::HealAndWait)
+    async fn next_round(&mut self, runner: &mut Runner) -> Result<Option<Round<Change>>> {
+        if !runner.has_rounds_left(usize::MAX) {
+            return Ok(None);
+        }
+        let ids = |machines: &[usize]| runner.world.ids(machines).join(" and ");
+        Ok(self.changes.pop_front().map(|change| match change {
+            Change::Shrink(machines) => Round::new(format!("Leave {}", ids(machines)), [], change),
+            Change::Grow(machines) => Round::new(format!("Join {}", ids(machines)), [], change),
+            Change::Remove(machine) => {
+                Round::new(format!("Remove {}", ids(&[machine])), [], change)
+            }
+            Change::Strike(action, machine) => {
+                let name = format!("{:?} {}", ACTIONS[action], ids(&[machine]));
+                let fault = Fault::new(ACTIONS[action], Target::Machine, [machine]);
+                Round::new(name, [fault], change)
+                    .holding(DOWN_MS)
+                    .ending(End::HealAndWait)
+            }
         }))
     }
 
-    async fn before_faults(
-        &mut self,
-        runner: &mut Runner,
-        round: &Round<Self::Plan>,
-    ) -> Result<()> {
-        let (action, machine) = round.plan;
-        if machine == 0 {
-            let workload = &mut self.workload;
-            workload
-                .start_clients(runner, action + 1, self.gateway)
-                .await?;
+    async fn before_faults(&mut self, runner: &mut Runner, round: &Round<Change>) -> Result<()> {
+        let mut writer = self.gateway;
+        match round.plan {
+            Change::Strike(action, 0) => {
+                let workload = &mut self.workload;
+                workload
+                    .start_clients(runner, action + 1, self.gateway)
+                    .await?;
+            }
+            Change::Strike(_, machine) if machine == self.gateway => writer = 0,
+            Change::Remove(machine) => {
+                runner.world.machine_mut(machine).kill().await?;
+                runner.world.lost.insert(machine);
+                runner.hold(DOWN_MS).await;
+                self.workload.settle(runner).await?;
+            }
+            Change::Shrink(_) | Change::Grow(_) | Change::Strike(..) => {}
         }
-        let other = if machine == self.gateway {
-            0
-        } else {
-            self.gateway
-        };
-        let client = runner.world.ports[other].root()?;
+        let client = runner.world.ports[writer].root()?;
         self.probe = Some(WriteProbe::start(client, "local/probe").await);
         Ok(())
     }
 
-    async fn after_healing(
-        &mut self,
-        runner: &mut Runner,
-        round: &Round<Self::Plan>,
-    ) -> Result<()> {
-        let (action, machine) = (ACTIONS[round.plan.0], round.plan.1);
+    async fn during_faults(&mut self, runner: &mut Runner, round: &Round<Change>) -> Result<()> {
+        let world = &mut runner.world;
+        match round.plan {
+            Change::Shrink(machines) => {
+                for &machine in machines {
+                    world.machine(machine).run(&["leave"]).await?;
+                    world.machine_mut(machine).wait_exit().await?;
+                    world.lost.insert(machine);
+                }
+            }
+            Change::Grow(machines) => {
+                for &number in machines {
+                    let machine = world.machine_mut(number);
+                    machine.wipe().await?;
+                    machine.start()?;
+                    machine.process.fully_ready().await?;
+                    world.lost.remove(&number);
+                    world.reopen_ports(number).await?;
+                }
+            }
+            Change::Remove(machine) => {
+                let id = &world.machine(machine).id;
+                world.machine(0).run(&["remove", id]).await?;
+                // etcd has a new root, and so every machine has a new certificate.
+                for member in world.members() {
+                    world.reopen_ports(member).await?;
+                }
+            }
+            Change::Strike(..) => return Ok(()),
+        }
+        self.workload.settle(runner).await
+    }
+
+    async fn after_healing(&mut self, runner: &mut Runner, round: &Round<Change>) -> Result<()> {
+        let (kind, is_planned) = match round.plan {
+            Change::Shrink(_) => ("Leave".to_owned(), true),
+            Change::Grow(_) => ("Join".to_owned(), true),
+            Change::Remove(_) => ("Remove".to_owned(), true),
+            Change::Strike(action, _) => {
+                let action = ACTIONS[action];
+                (format!("{action:?}"), action == Action::Terminate)
+            }
+        };
         let writes = self.probe.take().context("no probe runs")?.stop().await?;
-        let (failed, pause) = (writes.errors.len(), writes.longest_pause);
+        let failed = writes.errors.len();
+        let pause = writes.longest_pause;
         runner.note(format!(
             "  ready, with {failed} failed writes and a pause of {pause:.2?}"
         ));
         let summary = &mut runner.summary;
-        summary.add_time(format!("longest pause of writes, {action:?}"), pause);
-        let label = format!("failed writes, {action:?}");
-        summary.results.add(label, failed);
+        summary.add_time(format!("longest pause of writes, {kind}"), pause);
+        summary
+            .results
+            .add(format!("failed writes, {kind}"), failed);
         match writes.errors.first() {
-            Some(error) if action == Action::Terminate => {
-                let violation = format!("a restart has failed writes: {error}");
+            Some(error) if is_planned => {
+                let violation = format!("a planned change has failed writes: {error}");
                 runner.report(violation).await?;
             }
             Some(error) => runner.note(format!("  {error}")),
             None => {}
         }
-        if action == Action::Wipe {
+        let Change::Strike(action, machine) = round.plan else {
+            return Ok(());
+        };
+        if ACTIONS[action] == Action::Wipe {
             runner.world.reopen_ports(machine).await?;
         }
         if machine == self.gateway {
