@@ -23,7 +23,7 @@ use meridian_keyspace::{KeySpan, Revision};
 use meridian_runtime::{limits::Resource, tick};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::metadata::MetadataMap;
+use tonic::{Code, metadata::MetadataMap};
 
 use crate::{
     admission::{ReadRequest, admit},
@@ -131,15 +131,37 @@ pub(crate) async fn admit_historical(
             result => result,
         }
     });
+    let engine = &call.frontend().engine;
+    let before = engine.replica();
     let (checked, admission) = join(checking, admit(call, request)).await;
     let admission = admission?;
+    // A check of a rebuilt replica says nothing about the older revisions that the previous one has.
+    let is_same_replica = before
+        .zip(engine.replica())
+        .is_some_and(|(before, after)| Arc::ptr_eq(&before, &after));
     Ok(match checked {
         _ if !is_linearizable => (admission, None),
+        _ if !is_same_replica => (Admission::Forward, None),
         Ok(Ok(Some(confirmed))) => (admission, Some(confirmed)),
         // The home would refuse the read too, as for a user that this gateway may not act for.
-        Ok(Err(error)) if !error.is_transient() => (admission, None),
+        Ok(Err(error)) if is_refusal(&error) => (admission, None),
         Ok(Ok(None) | Err(_)) | Err(_) => (Admission::Forward, None),
     })
+}
+
+/// Whether the home has refused the caller. Any other failure leaves it open whether the revision is compacted.
+fn is_refusal(error: &CallError) -> bool {
+    !matches!(
+        error.code,
+        Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::Internal
+            | Code::Aborted
+            | Code::ResourceExhausted
+            | Code::OutOfRange
+    )
 }
 
 /// Runs the periodic check, if it is due, before each watch that starts in the past.
@@ -212,6 +234,8 @@ async fn check(
             Ok(None)
         }
         Ok(Ok(confirmed)) => Ok(confirmed),
+        // The home has compacted, and only the revision is unknown. A linearizable read must not use the replica then.
+        Ok(Err(WatchError::Call(_))) if lookup.is_some() && !serializable => Ok(None),
         Ok(Err(WatchError::Call(error))) => Err(error),
         Ok(Err(WatchError::Compacted { .. })) | Err(_) => Ok(None),
     };
