@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::join};
-use meridian_engine::{Admission, Level};
+use meridian_engine::{Admission, Level, auth::Credential};
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{CompactionRequest, RangeRequest, WatchRequest, watch_request::RequestUnion},
@@ -23,7 +23,7 @@ use meridian_keyspace::{KeySpan, Revision};
 use meridian_runtime::{limits::Resource, tick};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, metadata::MetadataMap};
+use tonic::metadata::MetadataMap;
 
 use crate::{
     admission::{ReadRequest, admit},
@@ -139,29 +139,15 @@ pub(crate) async fn admit_historical(
     let is_same_replica = before
         .zip(engine.replica())
         .is_some_and(|(before, after)| Arc::ptr_eq(&before, &after));
+    let has_only_certificate = matches!(call.credential(), Some(Credential::CommonName(_)));
     Ok(match checked {
         _ if !is_linearizable => (admission, None),
         _ if !is_same_replica => (Admission::Forward, None),
         Ok(Ok(Some(confirmed))) => (admission, Some(confirmed)),
-        // The home would refuse the read too, as for a user that this gateway may not act for.
-        Ok(Err(error)) if is_refusal(&error) => (admission, None),
+        // A gateway that may not act for a certificate's user can forward neither the check nor the read.
+        Ok(Err(error)) if has_only_certificate && error.is_auth_required() => (admission, None),
         Ok(Ok(None) | Err(_)) | Err(_) => (Admission::Forward, None),
     })
-}
-
-/// Whether the home has refused the caller. Any other failure leaves it open whether the revision is compacted.
-fn is_refusal(error: &CallError) -> bool {
-    !matches!(
-        error.code,
-        Code::Unavailable
-            | Code::DeadlineExceeded
-            | Code::Cancelled
-            | Code::Unknown
-            | Code::Internal
-            | Code::Aborted
-            | Code::ResourceExhausted
-            | Code::OutOfRange
-    )
 }
 
 /// Runs the periodic check, if it is due, before each watch that starts in the past.

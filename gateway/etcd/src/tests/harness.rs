@@ -71,6 +71,10 @@ impl TestGateway {
             txn_error: parking_lot::Mutex::new(None),
             has_range_stream: AtomicBool::new(true),
             after_next_range: parking_lot::Mutex::new(None),
+            next_range_error: parking_lot::Mutex::new(None),
+            watch_error: parking_lot::Mutex::new(None),
+            read_indexes: watch::Sender::new(0),
+            log_ended: watch::Sender::new(()),
         });
         let home: Arc<dyn Home> = upstream.clone();
         let mut config = EngineConfig::new(NODE, "test");
@@ -170,6 +174,13 @@ pub(super) struct FaultyHome {
     pub(super) has_range_stream: AtomicBool,
     /// Runs after the home has executed the next linearizable `Range`, and before the gateway gets the response.
     pub(super) after_next_range: parking_lot::Mutex<Option<BoxFuture<'static, ()>>>,
+    /// The next linearizable `Range` fails with this error.
+    pub(super) next_range_error: parking_lot::Mutex<Option<CallError>>,
+    /// While `Some`, the watches that the gateway starts for itself fail with this error.
+    pub(super) watch_error: parking_lot::Mutex<Option<CallError>>,
+    /// How many read indexes the home has returned.
+    pub(super) read_indexes: watch::Sender<usize>,
+    log_ended: watch::Sender<()>,
 }
 
 impl FaultyHome {
@@ -204,6 +215,12 @@ impl FaultyHome {
     /// From now on the log delivers nothing, while calls still work.
     pub(super) fn stall_log(&self) {
         self.log_stalled.store(true, Ordering::SeqCst);
+    }
+
+    /// Ends the open streams of the log, and lets new ones deliver.
+    pub(super) fn restart_log(&self) {
+        self.log_ended.send_replace(());
+        self.log_stalled.store(false, Ordering::SeqCst);
     }
 
     /// From now on, serializable reads reach `member`.
@@ -289,6 +306,9 @@ impl Home for FaultyHome {
         }
         let is_linearizable_range = call.method == Method::KvRange
             && RangeRequest::decode(&call.message[..]).is_ok_and(|range| !range.serializable);
+        if is_linearizable_range && let Some(error) = self.next_range_error.lock().take() {
+            return Err(error);
+        }
         let member = self.member_for(call.method, &call.message);
         let result = member.unary(call).await;
         let hook = self
@@ -321,7 +341,9 @@ impl Home for FaultyHome {
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.check()?;
-        self.home.read_index(kind).await
+        let index = self.home.read_index(kind).await;
+        self.read_indexes.send_modify(|count| *count += 1);
+        index
     }
 
     async fn watch_range(
@@ -330,6 +352,9 @@ impl Home for FaultyHome {
         from: Revision,
     ) -> Result<RangeChanges, WatchError> {
         self.check()?;
+        if let Some(error) = self.watch_error.lock().clone() {
+            return Err(error.into());
+        }
         self.home.watch_range(range, from).await
     }
 
@@ -375,6 +400,8 @@ impl Log for FaultyHome {
             }
             batch
         });
+        let mut ended = self.log_ended.subscribe();
+        let commits = commits.take_until(async move { ended.changed().await });
         Ok(Box::pin(StreamExt::filter(commits, move |_| {
             std::future::ready(!stalled.load(Ordering::SeqCst))
         })))

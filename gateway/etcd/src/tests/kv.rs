@@ -36,7 +36,7 @@ fn serializable(request: RangeRequest) -> RangeRequest {
     }
 }
 
-fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
+pub(super) fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
     let status = result.err().unwrap();
     assert_eq!(
         (status.code(), status.message()),
@@ -402,7 +402,7 @@ async fn reads_older_than_local_history_are_forwarded() {
 }
 
 /// Merges the chunks of a `RangeStream`.
-async fn merged_stream(
+pub(super) async fn merged_stream(
     kv: &mut KvClient<Channel>,
     request: RangeRequest,
 ) -> Result<RangeResponse, Status> {
@@ -460,43 +460,6 @@ async fn range_stream_equals_range_for_every_option_revision_and_home() {
                     );
                 }
             }
-        }
-    }
-    gateway.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_that_overlaps_a_compaction_reports_no_revision_from_after_it() {
-    let gateway = TestGateway::start().await;
-    let mut kv = gateway.kv().await;
-    for method in ["range", "stream", "txn"] {
-        let old = gateway.upstream.put("k", "old".into()).await;
-        let compacted = gateway.upstream.put("k", "new".into()).await;
-        // The compaction comes just after the gateway's check, and the replica then gets a later revision.
-        let home = gateway.upstream.clone();
-        let engine = gateway.engine.clone();
-        let compacting = async move {
-            home.compact(compacted).await;
-            let later = home.put("k", "newer".into()).await;
-            engine.acknowledge(later, None).await;
-        };
-        *gateway.upstream.after_next_range.lock() = Some(Box::pin(compacting));
-        let read = RangeRequest {
-            revision: old.get(),
-            ..get("k")
-        };
-        let txn = TxnRequest {
-            success: vec![Request::RequestRange(read.clone()).into()],
-            ..Default::default()
-        };
-        let header = match method {
-            "range" => kv.range(read).await.map(|it| it.into_inner().header),
-            "stream" => merged_stream(&mut kv, read).await.map(|it| it.header),
-            _ => kv.txn(txn).await.map(|it| it.into_inner().header),
-        };
-        match header {
-            Ok(header) => assert_eq!(header.unwrap().revision, compacted.get(), "{method}"),
-            error => assert_error(error, EtcdError::COMPACTED),
         }
     }
     gateway.stop().await;
