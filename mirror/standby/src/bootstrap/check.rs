@@ -8,7 +8,7 @@ use meridian_home::{
     cluster::{Cluster, RangePage, RangeRead, is_compacted},
 };
 use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     clusters::{REBUILD_ADVICE, SAVE_ADVICE, Side, Source, Standby},
@@ -30,8 +30,14 @@ const GAP_BOUND_BYTES_MAX: usize = 4 << 10;
 /// After this many bisections with an empty upper half, search for a common prefix instead.
 const MISSES_MAX: u32 = 2;
 
-/// Keys compared at once. This takes at most 24 MiB of memory with values of 1.5 MiB.
-const CONCURRENT_READS: usize = 8;
+/// etcd visits every key that it counts, so a brief sample ends after counts of this many keys in total.
+const BRIEF_SAMPLE_COUNTED_MAX: i64 = 500_000;
+
+/// Keys read from the standby at once. This takes at most 12 MiB of memory with values of 1.5 MiB.
+const CONCURRENT_STANDBY_READS: usize = 8;
+
+/// The size of the standby's records whose copies at the home are read at once. Most samples need one round trip.
+const COMPARED_BYTES_MAX: u32 = 6 << 20;
 const SHOWN_BYTES_MAX: usize = 48;
 
 /// A standby that has passed [`check`].
@@ -86,14 +92,33 @@ impl CheckError {
     }
 }
 
+/// How much work the standby may spend on choosing the keys to compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sample {
+    /// As much as it takes to spread the keys evenly.
+    Full,
+    /// A fraction of a second, because clients may be waiting. A large keyspace gets fewer keys.
+    Brief,
+}
+
 /// Compares both clusters at the standby's revision. Writes nothing.
 pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby, CheckError> {
+    check_with(source, standby, Sample::Full).await
+}
+
+/// Like [`check`]. In synchronous mode clients wait for it, so it makes only three round trips to the home.
+pub(crate) async fn check_with(
+    source: &Source,
+    standby: &Standby,
+    sample: Sample,
+) -> Result<CheckedStandby, CheckError> {
     let home = &source.home;
     let standby = &standby.cluster;
     // Read the standby first, so that a concurrent replay cannot make it look ahead of the home.
     let (standby_header, _) = with_side(Side::Standby, standby.get(GUARD).await)?;
-    let (home_header, _) = with_side(Side::Home, home.get(GUARD).await)?;
-    check_distinct(home, home_header, standby_header).await?;
+    let (read, members) = tokio::join!(home.get(GUARD), member_ids(home));
+    let (home_header, _) = with_side(Side::Home, read)?;
+    check_distinct(home_header, with_side(Side::Home, members)?, standby_header)?;
     let at = standby_header.revision;
     let current = home_header.revision;
     if at > current {
@@ -102,14 +127,17 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
             standby: at,
         });
     }
-    let home_keys = count_user_keys(home, at).await;
+    let (home_keys, standby_keys, keys) = tokio::join!(
+        count_user_keys(home, at),
+        count_user_keys(standby, at),
+        sample_keys(standby, at, sample),
+    );
     if home_keys.as_ref().is_err_and(is_compacted) {
         return Err(CheckError::Compacted {
             home: current,
             standby: at,
         });
     }
-    let standby_keys = count_user_keys(standby, at).await;
     match (
         with_side(Side::Home, home_keys)?,
         with_side(Side::Standby, standby_keys)?,
@@ -117,13 +145,10 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
         (home, standby) if home != standby => return Err(CheckError::Count { at, home, standby }),
         _ => {}
     }
-    let mut keys = with_side(Side::Standby, sample_keys(standby, at).await)?;
+    let mut keys = with_side(Side::Standby, keys)?;
     keys.retain(|key| !key.starts_with(reserved::PREFIX));
     let sampled = keys.len();
-    stream::iter(keys)
-        .map(Ok)
-        .try_for_each_concurrent(CONCURRENT_READS, |key| compare_key(home, standby, at, key))
-        .await?;
+    compare_keys(home, standby, at, keys).await?;
     Ok(CheckedStandby {
         revision: at,
         home: home_header,
@@ -131,20 +156,26 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
     })
 }
 
+/// Returns `None` for an embedded home, because a standby that is restored from one has the same ids.
+async fn member_ids(home: &Cluster) -> Result<Option<Vec<u64>>, CallError> {
+    if home.home().describe().kind != "etcd" {
+        return Ok(None);
+    }
+    let members = home.members().await?;
+    Ok(Some(members.iter().map(|member| member.id).collect()))
+}
+
 /// Fails if the standby is the home itself. Compares member ids, because after a move the new home
 /// reports the former home's cluster id.
-async fn check_distinct(
-    home: &Cluster,
-    home_header: ResponseHeader,
+fn check_distinct(
+    home: ResponseHeader,
+    members: Option<Vec<u64>>,
     standby: ResponseHeader,
 ) -> Result<(), CheckError> {
-    // A standby that is restored from an embedded home has the same ids as that home.
-    if home.home().describe().kind != "etcd" {
+    let Some(members) = members else {
         return Ok(());
-    }
-    let members = with_side(Side::Home, home.members().await)?;
-    let mut ids = members.iter().map(|member| member.id);
-    if standby.member_id == home_header.member_id || ids.any(|id| id == standby.member_id) {
+    };
+    if standby.member_id == home.member_id || members.contains(&standby.member_id) {
         return Err(CheckError::SameCluster {
             cluster_id: standby.cluster_id,
             member_id: standby.member_id,
@@ -156,27 +187,57 @@ async fn check_distinct(
 async fn count_user_keys(cluster: &Cluster, at: Revision) -> Result<i64, CallError> {
     let all = KeyRange::all();
     let reserved = KeyRange::prefix(reserved::PREFIX);
-    Ok(cluster.count(&all, Some(at)).await? - cluster.count(&reserved, Some(at)).await?)
+    let (all, reserved) = tokio::try_join!(
+        cluster.count(&all, Some(at)),
+        cluster.count(&reserved, Some(at))
+    )?;
+    Ok(all - reserved)
 }
 
-async fn compare_key(
+async fn compare_keys(
     home: &Cluster,
     standby: &Cluster,
     at: Revision,
-    key: Vec<u8>,
+    keys: Vec<Vec<u8>>,
 ) -> Result<(), CheckError> {
+    let memory = &Semaphore::new(COMPARED_BYTES_MAX as usize);
+    let read_standby = |key: Vec<u8>| async move {
+        let record = with_side(Side::Standby, get_key(standby, at, &key).await)?;
+        let bytes = record.as_ref().map_or(0, |record| record.encoded().len());
+        let bytes = bytes.min(COMPARED_BYTES_MAX as usize) as u32;
+        let reserved = memory.acquire_many(bytes).await;
+        Ok((key, record, reserved))
+    };
+    stream::iter(keys)
+        .map(read_standby)
+        .buffer_unordered(CONCURRENT_STANDBY_READS)
+        .try_for_each_concurrent(None, |(key, standby, reserved)| async move {
+            let _reserved = reserved;
+            let home = with_side(Side::Home, get_key(home, at, &key).await)?;
+            compare_records(&key, at, home, standby)
+        })
+        .await
+}
+
+async fn get_key(cluster: &Cluster, at: Revision, key: &[u8]) -> Result<Option<Record>, CallError> {
     let read = RangeRead {
         at: Some(at),
         serializable: true,
-        ..RangeRead::of(KeyRange::single(&key))
+        ..RangeRead::of(KeyRange::single(key))
     };
-    let (home, standby) = tokio::join!(home.range(read.clone()), standby.range(read));
-    let home = with_side(Side::Home, home)?;
-    let standby = with_side(Side::Standby, standby)?;
-    if home.records == standby.records {
+    Ok(cluster.range(read).await?.records.pop())
+}
+
+fn compare_records(
+    key: &[u8],
+    at: Revision,
+    home: Option<Record>,
+    standby: Option<Record>,
+) -> Result<(), CheckError> {
+    if home == standby {
         return Ok(());
     }
-    let [home, standby] = [home, standby].map(|page| describe(page.records.first()));
+    let [home, standby] = [home, standby].map(|record| describe(record.as_ref()));
     let key = key.escape_ascii();
     let difference = format!("key \"{key}\" is {home} on the home and {standby} on the standby");
     Err(CheckError::Differs { at, difference })
@@ -221,11 +282,19 @@ struct Gap {
 /// Returns keys that are spread over the keyspace, including the first and the last.
 ///
 /// etcd cannot return its n-th key, but it counts ranges cheaply. So this bisects the keyspace.
-async fn sample_keys(cluster: &Cluster, at: Revision) -> Result<Vec<Vec<u8>>, CallError> {
+async fn sample_keys(
+    cluster: &Cluster,
+    at: Revision,
+    sample: Sample,
+) -> Result<Vec<Vec<u8>>, CallError> {
     let mut sampler = Sampler {
         cluster,
         at,
         requests_left: SAMPLE_REQUESTS_MAX,
+        counted_left: match sample {
+            Sample::Full => i64::MAX,
+            Sample::Brief => BRIEF_SAMPLE_COUNTED_MAX,
+        },
         deadline: Instant::now() + SAMPLE_TIME_MAX,
     };
     let (keys, first) = sampler.count_and_first(&[0], None).await?;
@@ -260,12 +329,14 @@ struct Sampler<'a> {
     cluster: &'a Cluster,
     at: Revision,
     requests_left: usize,
+    /// How many more keys etcd may count.
+    counted_left: i64,
     deadline: Instant,
 }
 
 impl Sampler<'_> {
     fn may_continue(&self) -> bool {
-        self.requests_left > 0 && Instant::now() < self.deadline
+        self.requests_left > 0 && self.counted_left > 0 && Instant::now() < self.deadline
     }
 
     async fn count_and_first(
@@ -282,6 +353,7 @@ impl Sampler<'_> {
             ..RangeRead::of(KeyRange::from_wire(from, high.unwrap_or(&[0])))
         };
         let RangePage { count, records, .. } = self.cluster.range(read).await?;
+        self.counted_left -= count;
         Ok((count, records.first().map(|record| record.key().to_vec())))
     }
 

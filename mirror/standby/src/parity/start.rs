@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::guard::StandbyState;
 use crate::{
-    bootstrap::check::{CheckError, check},
+    bootstrap::check::{CheckError, Sample, check, check_with},
     clusters::{
         EMPTY_REVISION, REBUILD_ADVICE, SAVE_ADVICE, Source, Standby, commit_at, get_at,
         user_records,
@@ -130,6 +130,9 @@ pub(super) async fn check_standby(
             .filter(|result| !matches!(result, Err(CheckError::Call { .. })))
     } else {
         check_guard(&source.home, cluster, &state).await?;
+        if state.is_mirrored() && continues_the_home(source, standby, state.revision).await? {
+            return Ok(state);
+        }
         Some(check(source, standby).await)
     };
     let same_commit = has_same_commit(source, cluster, state.revision);
@@ -168,6 +171,28 @@ pub(super) async fn check_standby(
         Some(Err(error)) => return Err(explain_mismatch(&source.home, cluster, error).await?),
     }
     Ok(state)
+}
+
+/// Whether a standby that a mirror has written to has the home's commit at `at`, and passes a brief check.
+///
+/// That mirror has compared a full sample, and since then only the home can have changed its history, which the last
+/// commit shows best. In synchronous mode, clients wait for this whenever a mirror restarts.
+async fn continues_the_home(
+    source: &Source,
+    standby: &Standby,
+    at: Revision,
+) -> Result<bool, Stop> {
+    let passes_check = async {
+        check_with(source, standby, Sample::Brief)
+            .await
+            .map_err(drop)
+    };
+    let same_commit = async { Ok(has_same_commit(source, &standby.cluster, at).await) };
+    match tokio::try_join!(passes_check, same_commit) {
+        Ok((_, is_same)) => is_same,
+        // The full check then reports the reason.
+        Err(()) => Ok(false),
+    }
 }
 
 /// Detects foreign writes, which advance the standby's revision without writing the guard.

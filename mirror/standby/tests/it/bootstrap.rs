@@ -25,8 +25,12 @@ use meridian_standby::{
 };
 use meridian_testkit::{Etcd, EtcdConfig, Release};
 use parking_lot::Mutex;
-use tokio::{process::Command, time::timeout};
+use tokio::{
+    process::Command,
+    time::{Instant, timeout},
+};
 
+use crate::faults::slow;
 use crate::support::{TestCluster, connect, newest, releases};
 
 const HOLD: Duration = Duration::from_secs(1800);
@@ -319,6 +323,24 @@ async fn no_member_of_the_home_is_accepted_as_its_standby() {
             assert!(matches!(error, CheckError::SameCluster { .. }), "{error}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_of_a_standby_takes_three_round_trips() {
+    const ROUND_TRIP: Duration = Duration::from_millis(300);
+    let home = TestCluster::embedded();
+    for number in 0..200 {
+        home.put(format!("key/{number}"), "value").await;
+    }
+    let standby = TestCluster::embedded_on(home.backup());
+    let source = Source {
+        home: slow(home.home(), ROUND_TRIP),
+        ..home.as_source()
+    };
+    let started = Instant::now();
+    let checked = check(&source, &standby.as_standby()).await.unwrap();
+    assert_eq!(checked.sampled, 64);
+    assert_eq!(started.elapsed().as_millis() / ROUND_TRIP.as_millis(), 3);
 }
 
 /// A home that reports another cluster's id.
