@@ -340,7 +340,11 @@ impl Directory {
                 .machines
                 .retain(|one| Some(one.id().to_string().as_str()) != suspect);
         }
-        let hubs = record.hubs_for(&me, &self.missed(&record).removals);
+        let mut hubs = record.hubs_for(&me, &self.missed(&record).removals);
+        if matches!(request, HubRequest::Leave) {
+            // Only the machine's own hub can hand its roles over first.
+            hubs.sort_by_key(|(_, key)| key.as_ref() != Some(&me.key));
+        }
         self.call_hubs(&hubs, request, limit).await
     }
 

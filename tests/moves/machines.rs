@@ -335,6 +335,47 @@ async fn only_machine_of_the_home_waits_for_its_successor_and_steps_down_before_
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn elected_hub_hands_its_roles_over_before_it_leaves() -> Result<()> {
+    let groups = [
+        Group::site("us", 3),
+        Group::site("eu", 3),
+        Group::gateways("sa", 1),
+    ];
+    with_machines(&groups, async |sites| {
+        let client = sites.client(GATEWAY)?;
+        for region in ["eu", "us"] {
+            let mut staying: Vec<_> = (1..=3).map(|n| format!("{region}/{region}-{n}")).collect();
+            while staying.len() > 1 {
+                let leaving = poll("a hub is elected", || async {
+                    let status = sites.machine(&staying[0]).site_status().await?;
+                    let name = status["election"]["elected"].as_str();
+                    Ok(format!("{region}/{}", name.context("none is")?))
+                })
+                .await?;
+                staying.retain(|id| *id != leaving);
+                let leave = async {
+                    sites.machine(&leaving).run(&["leave"]).await?;
+                    wait_for_members(sites.machine(&staying[0]), staying.len()).await
+                };
+                let ((), writes) = write_during(&client, "probe", leave).await?;
+                println!("{leaving}: {writes:?}");
+                ensure!(writes.errors.is_empty(), "{leaving}: {writes:?}");
+                let log = sites.machine(&leaving).log();
+                let (before, _) = log
+                    .split_once("this machine was removed")
+                    .context("it has not noticed its removal")?;
+                ensure!(
+                    before.rfind("hub resigned") > before.rfind("hub elected"),
+                    "{leaving} was removed while it was elected"
+                );
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Makes `path` an etcd that runs, or one that only reports its version.
 fn install_etcd(path: &Path, is_broken: bool) -> Result<()> {
     let fails = if is_broken {

@@ -176,6 +176,10 @@ impl Hub for SiteHub {
         self.site.prepare_member_restart().await
     }
 
+    async fn prepare_departure(&self) -> Option<DropGuard> {
+        self.site.prepare_departure().await
+    }
+
     fn observe_epoch(&self, epoch: Epoch) {
         self.site.observe_epoch(epoch);
     }

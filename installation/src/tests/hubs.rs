@@ -336,6 +336,10 @@ impl Hub for Env {
         tokio_util::sync::CancellationToken::new().drop_guard()
     }
 
+    async fn prepare_departure(&self) -> Option<tokio_util::sync::DropGuard> {
+        None
+    }
+
     fn linked_nodes(&self) -> Vec<String> {
         self.state.lock().tunnels.clone()
     }

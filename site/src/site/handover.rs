@@ -122,6 +122,19 @@ impl Site {
         guard
     }
 
+    /// Like [`Self::prepare_member_restart`], before this machine is taken out of its site. The other hubs need not do
+    /// without it meanwhile, so even one of them can take over. Returns `None` if there is no other.
+    pub async fn prepare_departure(&self) -> Option<DropGuard> {
+        if self.config().hub_count() == 1 {
+            return None;
+        }
+        let guard = self.prepare_member_restart().await;
+        if self.driver().is_some() {
+            self.resign().await;
+        }
+        Some(guard)
+    }
+
     /// Gives up the election once, and waits until the driver has stopped.
     pub(super) async fn resign(&self) {
         let timeouts = self.config().timeouts;

@@ -38,6 +38,12 @@ impl HubMachine {
         if commit == Commit::DryRun {
             return Ok(planned);
         }
+        // A hub that is removed while it is elected can hand nothing over, and its site would stall until the next election.
+        let _stepped_aside = if leaving.key == self.local.me.key {
+            self.hub.prepare_departure().await
+        } else {
+            None
+        };
         let removed = self.remove_deciding_members(leaving, &known).await;
         removed.map_err(Refusal::unavailable)?;
         self.local.change(&*self.hub, commit, leave).await

@@ -212,6 +212,10 @@ impl Hub for RealHub {
         self.inner.prepare_member_restart().await
     }
 
+    async fn prepare_departure(&self) -> Option<tokio_util::sync::DropGuard> {
+        self.inner.prepare_departure().await
+    }
+
     fn is_home(&self) -> bool {
         self.inner.is_home()
     }
