@@ -122,6 +122,7 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends \
               curl jq openssl mmdebstrap systemd-container skopeo umoci dnsmasq-base qemu-user-static nftables \
+              containerd runc containernetworking-plugins iptables \
               patroni python3-etcd python3-idna postgresql
           # The test of the chart installs Kubernetes, and the test of the API server example runs after it.
           echo "$PWD/.meridian/tools/kubernetes/bin" >>"$GITHUB_PATH"

@@ -30,12 +30,13 @@ under_load "a bad image" roll_out_bad_image
 under_load "a drained node" drain_node
 under_load "a lost volume" lose_volume
 under_load "scaling from one pod to three and back" scale_site
-under_load "new addresses for all pods of the home at once" replace_all_pods
+IS_OUTAGE=1 under_load "new addresses for all pods of the home at once" replace_all_pods
 make_home us
-CLIENTS="eu ap" under_load "the loss of the home's cluster" lose_home
+IS_OUTAGE=1 CLIENTS="eu ap" under_load "the loss of the home's cluster" lose_home
 CLIENTS="eu ap" under_load "rebuilding that region" rebuild_region
 restore_backup
 remove_region
 
 not grep '^meridian' ./*/stand-ins.log
 step "every pod of the chart passed its probes and stopped within its grace period"
+check_routine_changes

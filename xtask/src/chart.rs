@@ -5,9 +5,10 @@ use anyhow::{Result, ensure};
 use crate::{build, long_test::Binary, process, setup, workspace::Workspace};
 
 /// The directory, a program and the conda-forge package of each tool besides Kubernetes.
-const TOOLS: [(&str, &str, &str); 3] = [
+const TOOLS: [(&str, &str, &str); 4] = [
     ("helm", "helm", "kubernetes-helm=3"),
     ("aiohttp", "python3", "aiohttp=3"),
+    ("coredns", "coredns", "coredns=1"),
     ("seaweedfs", "weed", setup::SEAWEEDFS),
 ];
 

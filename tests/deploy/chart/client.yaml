@@ -9,6 +9,7 @@ spec:
   containers:
     - name: client
       image: tools
+      imagePullPolicy: IfNotPresent
       env:
         - {name: ETCDCTL_ENDPOINTS, value: "https://meridian.default.svc:2379"}
         - {name: ETCDCTL_CACERT, value: /credentials/ca.crt}

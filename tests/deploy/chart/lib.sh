@@ -26,10 +26,15 @@ prepare_test() {
     printf '#!/usr/bin/bash\n[ "$1" = --version ] && echo "%s"\n' "$(etcd --version)" >"images/$repository:bad/rootfs/usr/bin/etcd"
     chmod +x "images/$repository:bad/rootfs/usr/bin/etcd"
     build_image tools '["sleep", "infinity"]' bash curl rm sleep test timeout touch etcdctl load
-    awk '/^```/ {file = ""} /^# [a-z]+\.yaml/ {file = $2; sub(":", "", file)} file {print >file}' "$page"
+    write_documented_files
     openssl rand -hex 32 >archive.key
     start_bucket
     for region in us eu ap; do restrict_cluster $region; done
+}
+
+# Creates the files of values that the page shows.
+write_documented_files() {
+    awk '/^```/ {file = ""} /^# [a-z]+\.yaml/ {file = $2; sub(":", "", file)} file {print >file}' "$page"
 }
 
 restrict_cluster() {
@@ -79,6 +84,7 @@ start_client() {
 client() { k "$1" exec client -- "${@:2}"; }
 
 # under_load TITLE COMMAND...: runs the command while load.go runs in the regions in CLIENTS.
+# Unless IS_OUTAGE is set, the change is a routine one, and `check_routine_changes` reports it if a write fails.
 under_load() {
     step "$1"
     local name
@@ -94,5 +100,16 @@ under_load() {
         client "$name" touch /tmp/stop
         wait "${loads[$name]}"
         echo "  $name: $(<"load-$name")"
+        if [ ! -v IS_OUTAGE ] && ! grep -q ', 0 failed' "load-$name"; then
+            failed_changes+=("$1, in $name")
+        fi
     done
+}
+
+failed_changes=()
+
+# This comes last, so that one run measures all changes.
+check_routine_changes() {
+    ((${#failed_changes[@]} == 0)) || fail "routine changes have failed writes: $(printf '%s; ' "${failed_changes[@]}")"
+    step "no routine change has failed a write"
 }

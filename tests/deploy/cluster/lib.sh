@@ -16,7 +16,7 @@ prepare_clusters() {
     unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 }
 
-# start_cluster NAME: NAME/kubeconfig has a context with that name.
+# start_cluster NAME [SCRIPT]: NAME/kubeconfig has a context with that name. The script replaces run.sh.
 start_cluster() {
     mkdir "$1"
     touch "$1/pid"
@@ -33,7 +33,7 @@ EOF
     ip netns add "cluster-$number"
     ip link add "wan-$number" up master wan type veth peer wan netns "cluster-$number"
     nsenter --net="/run/netns/cluster-$number" --wd="$1" unshare --pid --fork --kill-child --mount-proc \
-        bash "$repo/tests/deploy/cluster/run.sh" "$repo" "$address" &>"$1/stand-ins.log" &
+        bash "$repo/tests/deploy/cluster/${2:-run.sh}" "$repo" "$address" &>"$1/stand-ins.log" &
     echo $! >"$1/pid"
     disown
 }

@@ -27,17 +27,9 @@ table ip cluster {
 }
 EOF
 
-etcd --listen-client-urls http://127.0.0.1:4001 --advertise-client-urls http://127.0.0.1:4001 --data-dir etcd &>etcd.out &
+source "$repo/tests/deploy/cluster/control-plane.sh"
 # Without the translation, `kubectl exec` reaches the kubelet as a WebSocket and not as SPDY.
-kube-apiserver --etcd-servers http://127.0.0.1:4001 --advertise-address "$address" --service-cluster-ip-range 10.96.0.0/16 \
-    --{tls-cert,client-ca,service-account-key}-file=../admin.crt --{tls-private,service-account-signing}-key-file=../admin.key \
-    --service-account-issuer https://kubernetes.default.svc --authorization-mode RBAC \
-    --feature-gates TranslateStreamCloseWebsocketRequests=false &>apiserver.out &
-# `wait_for_cluster` has the deadline.
-until curl -fs --cacert ../admin.crt https://127.0.0.1:6443/readyz >/dev/null; do sleep 1; done
-options=(--kubeconfig kubeconfig --leader-elect=false --secure-port 0)
-kube-controller-manager "${options[@]}" --root-ca-file ../admin.crt &>controller-manager.out &
-kube-scheduler "${options[@]}" &>scheduler.out &
+start_control_plane "$address" --feature-gates TranslateStreamCloseWebsocketRequests=false
 "$repo/.meridian/tools/aiohttp/bin/python3" -B -u "$repo/tests/deploy/cluster/main.py" "$address" &
 # The cluster ends with its first component, so that no failure goes unnoticed.
 wait -n

@@ -8,12 +8,13 @@ use super::release::{VERSION, output_dir};
 use crate::{build, chart, process, workspace::Workspace};
 
 /// The scripts in `tests/deploy`.
-const SUITES: [&str; 7] = [
+const SUITES: [&str; 8] = [
     "archive",
     "deb",
     "rpm",
     "image",
     "chart",
+    "kubelet",
     "kubernetes",
     "patroni",
 ];
@@ -62,7 +63,7 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
         if ["deb", "rpm"].contains(&suite.as_str()) {
             script.env("PREVIOUS", options.previous.binary(workspace)?);
         }
-        if suite == "chart" {
+        if ["chart", "kubelet"].contains(&suite.as_str()) {
             chart::install_tools(workspace)?;
         }
         process::run(&mut script)?;

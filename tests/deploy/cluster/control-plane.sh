@@ -1,0 +1,13 @@
+# start_control_plane ADDRESS OPTION...: starts a cluster's etcd, API server, controllers and scheduler in its directory.
+# The options are for the API server.
+start_control_plane() {
+    etcd --listen-client-urls http://127.0.0.1:4001 --advertise-client-urls http://127.0.0.1:4001 --data-dir etcd &>etcd.out &
+    kube-apiserver --etcd-servers http://127.0.0.1:4001 --advertise-address "$1" --service-cluster-ip-range 10.96.0.0/16 \
+        --{tls-cert,client-ca,service-account-key}-file=../admin.crt --{tls-private,service-account-signing}-key-file=../admin.key \
+        --service-account-issuer https://kubernetes.default.svc --authorization-mode RBAC "${@:2}" &>apiserver.out &
+    # `wait_for_cluster` has the deadline.
+    until curl -fs --cacert ../admin.crt https://127.0.0.1:6443/readyz >/dev/null; do sleep 1; done
+    local options=(--kubeconfig kubeconfig --leader-elect=false --secure-port 0)
+    kube-controller-manager "${options[@]}" --root-ca-file ../admin.crt &>controller-manager.out &
+    kube-scheduler "${options[@]}" &>scheduler.out &
+}
