@@ -59,8 +59,8 @@ pub(crate) trait Hub: Send + Sync {
     /// Keeps the writes of clients away from this machine's member until the result is dropped, or for a few seconds.
     async fn prepare_member_restart(&self) -> DropGuard;
 
-    /// Leaves etcd's leadership and the election to the site's other hubs, if it has any, until the result is dropped.
-    async fn prepare_departure(&self) -> Option<DropGuard>;
+    /// Hands this machine's roles over, so that its removal stalls no write. That lasts until shortly after the result is dropped.
+    async fn prepare_departure(&self) -> DropGuard;
 
     /// Returns the signed record in the home's etcd, and its mod revision. It has no timeout.
     async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>>;

@@ -376,6 +376,38 @@ async fn elected_hub_hands_its_roles_over_before_it_leaves() -> Result<()> {
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machine_cannot_take_the_arbiters_majority_with_it() -> Result<()> {
+    with_machines(&COMPLETE, async |sites| {
+        sites.wait_for_protection(HOME[0]).await?;
+        sites.machine_mut(WITNESS).kill().await?;
+        for (machine, command) in [
+            (HOME[0], &["leave"][..]),
+            (STANDBY, &["leave"]),
+            (HOME[1], &["remove", HOME[0]]),
+        ] {
+            let refused = sites.machine(machine).attempt(command).await?;
+            ensure!(
+                !refused.success
+                    && refused
+                        .output
+                        .contains("run `meridian remove ap/ap-1` first"),
+                "{command:?} on {machine}: {}",
+                refused.output
+            );
+        }
+        sites.machine(HOME[1]).run(&["remove", WITNESS]).await?;
+        sites.machine(HOME[0]).run(&["leave"]).await?;
+        poll("the home renews its lease at the arbiter", || async {
+            let status = sites.machine(HOME[1]).site_status().await?;
+            ensure!(status["failover"]["arbiter_reachable"] == true, "{status}");
+            Ok(())
+        })
+        .await
+    })
+    .await
+}
+
 /// Makes `path` an etcd that runs, or one that only reports its version.
 fn install_etcd(path: &Path, is_broken: bool) -> Result<()> {
     let fails = if is_broken {

@@ -176,7 +176,7 @@ impl Hub for SiteHub {
         self.site.prepare_member_restart().await
     }
 
-    async fn prepare_departure(&self) -> Option<DropGuard> {
+    async fn prepare_departure(&self) -> DropGuard {
         self.site.prepare_departure().await
     }
 

@@ -336,8 +336,8 @@ impl Hub for Env {
         tokio_util::sync::CancellationToken::new().drop_guard()
     }
 
-    async fn prepare_departure(&self) -> Option<tokio_util::sync::DropGuard> {
-        None
+    async fn prepare_departure(&self) -> tokio_util::sync::DropGuard {
+        tokio_util::sync::CancellationToken::new().drop_guard()
     }
 
     fn linked_nodes(&self) -> Vec<String> {

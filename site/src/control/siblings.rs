@@ -3,7 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -105,6 +108,8 @@ pub(crate) struct Siblings {
     pub(crate) prefers_others: AtomicBool,
     /// Whether another hub should be elected, because this machine's etcd member is restarting.
     pub(crate) is_member_restarting: AtomicBool,
+    /// How many attempts to take this machine, the site's only one, out of the installation are in progress.
+    pub(crate) departures: AtomicUsize,
     /// Asks this hub to resign once.
     pub(crate) must_resign: AtomicBool,
     /// See [`Self::gone_hub`].
@@ -127,6 +132,7 @@ impl Siblings {
             host_probe: OnceLock::new(),
             prefers_others: AtomicBool::new(false),
             is_member_restarting: AtomicBool::new(false),
+            departures: AtomicUsize::new(0),
             must_resign: AtomicBool::new(false),
             gone_hub: Mutex::default(),
             state: StateDir::new(config),
@@ -199,6 +205,9 @@ impl Siblings {
 
     /// Whether hubs are stopping, or have stopped, without which the site cannot work.
     pub(crate) fn is_site_stopping(&self) -> bool {
+        if self.departures.load(Relaxed) > 0 {
+            return true;
+        }
         let is_stopping = self.is_stopping();
         if !is_stopping && self.stopping.lock().is_empty() {
             return false;

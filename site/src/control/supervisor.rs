@@ -1,6 +1,7 @@
 //! Takes part in the hub election, and runs the site's driver while this hub is elected.
 
 use std::{
+    convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -113,6 +114,7 @@ impl Supervisor {
                     self.resign().await;
                     continue;
                 }
+                never = forward_once_another_is_elected(&self.parts, &self.siblings) => match never {},
                 result = self.election.step(candidacy, || siblings.gone_hub()) => result,
             };
             if result.is_ok() {
@@ -170,7 +172,7 @@ impl Supervisor {
             .driver
             .as_ref()
             .and_then(|(tenure, ..)| tenure.read(|it| it.history));
-        self.drain_driver().await;
+        let was_elected = self.drain_driver().await;
         *self.parts.kept_history.lock() = history;
         // The lock is held to the end, so that this cannot overwrite a later change of addresses.
         let mut next = self.parts.next_config.lock();
@@ -182,6 +184,11 @@ impl Supervisor {
             arbiter_members = arbiter.len(),
             "sites changed"
         );
+        if was_elected {
+            let known = &self.parts.config.sites;
+            let added = config.others().filter(|site| !known.contains_key(*site));
+            self.parts.standbys.note_added(added.cloned().collect());
+        }
         self.parts.config.replace(config);
         *self.parts.arbiter.lock() = arbiter;
         self.siblings.connect_new();
@@ -303,6 +310,19 @@ impl Supervisor {
         }
         self.parts.standbys.restart(None);
     }
+}
+
+/// Lets a hub that has just started forward calls before its own etcd responds, which takes seconds on a new machine.
+async fn forward_once_another_is_elected(parts: &Parts, siblings: &Siblings) -> Infallible {
+    let authority = &parts.authority;
+    while authority.read(|facts| matches!(facts.election, Elected::Undecided)) {
+        if siblings.elected().is_some() {
+            authority.update(|facts| facts.election = Elected::Waiting);
+        } else {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Completes when this hub cannot reach etcd and another hub may have replaced it.

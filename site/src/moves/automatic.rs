@@ -36,7 +36,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
         planted!(RenewsAfterDataLoss, return true);
         cx.continuity.lock().blocking.is_none()
     };
-    let stopping = || cx.parts.standbys.stopping();
+    let stopping = || cx.parts.standbys.dispensable();
     let members = &cx.local.members;
     let load = &cx.parts.gate.load;
     let probes = cx

@@ -599,7 +599,7 @@ impl ArbiterClient {
                 "the arbiter is unavailable, so writes stop if a site fails. Start its machines, or repair the network path to them ({error})"
             )),
             None => status.arbiter_lacks_member.then(|| {
-                "the arbiter has fewer than three working members, so it would fail with a region. Start its machines, or replace them".to_owned()
+                "the arbiter has fewer than three working members, so it would fail with a region. Start its machines, or join a site or a witness in a third region".to_owned()
             }),
         };
         let has_record = self.state.lock().machine.record().is_some();

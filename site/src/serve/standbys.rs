@@ -107,6 +107,8 @@ struct State {
     trail_connections: u64,
     large_revisions: LargeRevisions,
     reports: BTreeMap<String, PositionReport>,
+    /// When this hub last added sites, and those of them that have not reported a usable copy since.
+    added: Option<(Instant, BTreeSet<String>)>,
     /// The end of the released log.
     released: Revision,
     stalled_since: Option<Instant>,
@@ -274,6 +276,11 @@ impl Standbys {
         ) else {
             return;
         };
+        if position.is_usable
+            && let Some((_, added)) = &mut state.added
+        {
+            added.remove(region);
+        }
         let at = Position::from(position.at);
         let previous = state
             .reports
@@ -425,6 +432,23 @@ impl Standbys {
     /// The standbys that are about to stop, or have stopped in order.
     pub(crate) fn stopping(&self) -> BTreeSet<String> {
         self.regions(|report| report.is_stopping)
+    }
+
+    /// Notes that these sites have just been added. They have no copy yet, so waiting for them would protect no write.
+    pub(crate) fn note_added(&self, regions: BTreeSet<String>) {
+        self.state.lock().added = Some((Instant::now(), regions));
+    }
+
+    /// The standbys that the home does without before they lag: those that are stopping, and those that have no copy yet.
+    pub(crate) fn dispensable(&self) -> BTreeSet<String> {
+        let mut regions = self.stopping();
+        // By the end of this time, a site that still has no copy counts as lagging.
+        if let Some((at, added)) = &self.state.lock().added
+            && at.elapsed() < self.timeouts.standby_timeout * 2
+        {
+            regions.extend(added.iter().cloned());
+        }
+        regions
     }
 
     fn regions(&self, selects: impl Fn(&PositionReport) -> bool) -> BTreeSet<String> {

@@ -44,6 +44,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long writes wait at the hub while its etcd member restarts. Afterwards they wait as in any other outage of etcd.
 const MEMBER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a machine that was removed takes to learn that, and to stop.
+const DEPARTURE_TIME: Duration = Duration::from_secs(3);
+
 /// The result of an attempt to make the installation independent of a site.
 #[derive(Serialize, Deserialize)]
 enum Outcome {
@@ -122,17 +125,40 @@ impl Site {
         guard
     }
 
-    /// Like [`Self::prepare_member_restart`], before this machine is taken out of its site. The other hubs need not do
-    /// without it meanwhile, so even one of them can take over. Returns `None` if there is no other.
-    pub async fn prepare_departure(&self) -> Option<DropGuard> {
+    /// Hands this machine's roles over before it is taken out of its site. It takes them on again if it is still there a
+    /// few seconds after the result is dropped.
+    pub async fn prepare_departure(&self) -> DropGuard {
         if self.config().hub_count() == 1 {
-            return None;
+            return self.leave_synchronous_mode().await;
         }
         let guard = self.prepare_member_restart().await;
+        // The site need not do without this machine yet, so even a single other hub can take over.
         if self.driver().is_some() {
             self.resign().await;
         }
-        Some(guard)
+        guard
+    }
+
+    /// Reports this site as stopping until shortly after the result is dropped, and waits until the home does without it.
+    async fn leave_synchronous_mode(&self) -> DropGuard {
+        let siblings = self.siblings.clone();
+        siblings.departures.fetch_add(1, Relaxed);
+        self.parts.node.mirror_advanced();
+        let ended = CancellationToken::new();
+        let guard = ended.clone().drop_guard();
+        let tasks = &self.parts.threads.replication;
+        let stop = tasks.token();
+        tasks.spawn("departure", async move {
+            stop.run_until_cancelled(ended.cancelled()).await;
+            stop.run_until_cancelled(sleep(DEPARTURE_TIME)).await;
+            siblings.departures.fetch_sub(1, Relaxed);
+        });
+        if let Some(driver) = self.driver()
+            && driver.stage() == Stage::Following
+        {
+            wait_until_dispensable(&driver.cx).await;
+        }
+        guard
     }
 
     /// Gives up the election once, and waits until the driver has stopped.

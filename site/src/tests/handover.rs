@@ -349,3 +349,82 @@ fn restart_of_the_homes_only_member_fails_no_write() {
         Ok(())
     });
 }
+
+#[test]
+fn site_that_departs_or_is_added_does_not_hold_writes_back() {
+    let setup = Setup {
+        sites: 2,
+        has_arbiter: false,
+        ..AUTOMATIC
+    };
+    scenario(setup, async |world| {
+        let (home, standby) = (world.hub(US), world.hub(EU));
+        let site = home.site().unwrap();
+        let with_standby = site.config().clone();
+        let mut alone = with_standby.clone();
+        alone.sites.remove(REGIONS[EU]);
+
+        let depart = async {
+            let _stepped_aside = standby.site().unwrap().prepare_departure().await;
+            Heal::from_iter([standby.crash(), world.etcd[EU].crash()])
+        };
+        let (_down, writes) = write_during(world, depart).await;
+        assert!(
+            writes.failed == 0 && writes.longest < PAUSE_MAX,
+            "{writes:?}"
+        );
+
+        // The site that is added has not started yet.
+        for config in [alone, with_standby] {
+            let change = async { site.reconfigure(config, Vec::new()) };
+            let ((), writes) = write_during(world, change).await;
+            assert!(
+                writes.failed == 0 && writes.longest < PAUSE_MAX,
+                "{writes:?}"
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn standby_that_does_not_depart_after_all_is_in_sync_again() {
+    scenario(
+        Setup {
+            sites: 2,
+            ..AUTOMATIC
+        },
+        async |world| {
+            let in_sync = || world.status(US).and_then(|site| site.failover.in_sync);
+            let standby = world.hub(EU).site().unwrap();
+            let stepped_aside = standby.prepare_departure().await;
+            world
+                .until("it is out of sync", || in_sync().is_none())
+                .await?;
+            drop(stepped_aside);
+            world.until("it is in sync", || in_sync().is_some()).await
+        },
+    );
+}
+
+#[test]
+fn hub_whose_member_has_not_started_forwards_writes() {
+    scenario(THREE_HUBS, async |world| {
+        let joining = hubs_of(world, US)[2];
+        let crashed = joining.crash();
+        let (hub, etcd) = (joining.ip, world.etcd[US].address);
+        let _no_member = world
+            .network
+            .cut(move |from, to| from.ip() == hub && to == etcd);
+        sleep(ms(5_000)).await;
+        drop(crashed);
+        world
+            .until("it accepts clients", || joining.engine().is_some())
+            .await?;
+        let started = Instant::now();
+        let result = world.client(joining).put("key").await;
+        let waited = started.elapsed();
+        assert!(result.is_ok() && waited < PAUSE_MAX, "{waited:?}");
+        Ok(())
+    });
+}

@@ -40,7 +40,7 @@ impl HubMachine {
         }
         // A hub that is removed while it is elected can hand nothing over, and its site would stall until the next election.
         let _stepped_aside = if leaving.key == self.local.me.key {
-            self.hub.prepare_departure().await
+            Some(self.hub.prepare_departure().await)
         } else {
             None
         };
@@ -203,7 +203,8 @@ impl HubMachine {
             .map_err(Refusal::rejected)
     }
 
-    /// Refuses a removal after which the home would get its lease neither from the arbiter nor from all other sites.
+    /// Refuses a removal after which the home would get its lease neither from the arbiter nor from all other sites, or
+    /// which leaves the arbiter one voter and one silent member: without a quorum, it could replace neither.
     /// With `can_wait`, also delays that of the arbiter's only voter until the next holder of a seat has joined it.
     async fn check_arbiter_without(
         &self,
@@ -223,6 +224,10 @@ impl HubMachine {
                 probes.push(async move { (hub, self.outlook_of(hub).await) });
             }
             leaving.check_standbys(&join_all(probes).await)?;
+            if let Some(missing) = leaving.missing_voter(&silent) {
+                let responds = missing.role == Role::Site && self.local.responds(missing).await;
+                return Err(leaving.needs_vote_of(missing, responds).into());
+            }
             if can_wait {
                 leaving.check_other_voter(&silent)?;
             }

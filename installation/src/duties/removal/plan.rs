@@ -32,6 +32,15 @@ pub(super) enum Obstacle {
         down: String,
     },
     #[error(
+        "without {id} the arbiter would have no majority, and could admit no other member, because that of {silent} does not work. \
+         Start that machine, or run `meridian remove {silent}` first"
+    )]
+    NoArbiterMajority { id: String, silent: String },
+    #[error(
+        "without {id} the arbiter would have no majority. Wait until {silent} has joined it, or run `meridian remove {silent}` first"
+    )]
+    SeatIsEmpty { id: String, silent: String },
+    #[error(
         "{id} has the arbiter's only working member. Wait until {next} has joined it, or run `meridian remove {next}` first"
     )]
     OnlyVoter { id: String, next: String },
@@ -52,10 +61,12 @@ impl From<Obstacle> for Refusal {
             Obstacle::OnlyCopy(_)
             | Obstacle::NoMajority { .. }
             | Obstacle::NoLease { .. }
+            | Obstacle::NoArbiterMajority { .. }
             | Obstacle::Responds(_) => Self::Rejected(text),
-            Obstacle::OnlyVoter { .. } | Obstacle::MayRun(_) | Obstacle::WasHome(_) => {
-                Self::Unavailable(text)
-            }
+            Obstacle::OnlyVoter { .. }
+            | Obstacle::SeatIsEmpty { .. }
+            | Obstacle::MayRun(_)
+            | Obstacle::WasHome(_) => Self::Unavailable(text),
         }
     }
 }
@@ -148,6 +159,25 @@ impl<'a> Leaving<'a> {
                 region: down.region.clone(),
                 down: down.id().to_string(),
             }),
+        }
+    }
+
+    /// Returns the silent holder of a seat whose vote the arbiter's other voter would lack. `None` if there is no other voter.
+    pub(super) fn missing_voter(&self, silent: &[PublicKey]) -> Option<&'a Machine> {
+        let others = self.others(self.record.arbiter());
+        if silent.len() == others.len() {
+            return None;
+        }
+        others.into_iter().find(|one| silent.contains(&one.key))
+    }
+
+    /// Returns why the machine must stay while `missing` does not vote. One that `responds` is probably taking its seat.
+    pub(super) fn needs_vote_of(&self, missing: &Machine, responds: bool) -> Obstacle {
+        let (id, silent) = (self.id(), missing.id().to_string());
+        if responds {
+            Obstacle::SeatIsEmpty { id, silent }
+        } else {
+            Obstacle::NoArbiterMajority { id, silent }
         }
     }
 

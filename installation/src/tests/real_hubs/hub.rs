@@ -212,7 +212,7 @@ impl Hub for RealHub {
         self.inner.prepare_member_restart().await
     }
 
-    async fn prepare_departure(&self) -> Option<tokio_util::sync::DropGuard> {
+    async fn prepare_departure(&self) -> tokio_util::sync::DropGuard {
         self.inner.prepare_departure().await
     }
 

@@ -166,7 +166,7 @@ pub(super) struct Machine {
     pub(super) auth: Option<bool>,
     /// The standbys that have reported that they cannot take over, or that they are slow.
     pub(super) unable: BTreeSet<String>,
-    /// The standbys that have reported that they are about to stop. The home does without them before they do.
+    /// The standbys that are about to stop, or have only just been added. The home does without them before they lag.
     pub(super) stopping: BTreeSet<String>,
 }
 
