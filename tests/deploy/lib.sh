@@ -35,7 +35,7 @@ enter_namespaces() {
     mkdir -p /run/test /run/meridian
     cd /run/test
     trap 'echo "FAILED: line $LINENO: $BASH_COMMAND" >&2' ERR
-    trap '[ $? = 0 ] || find /run/test -maxdepth 3 -name "*.log" ! -name "*etcd*" -exec tail -vn 12 {} +; clean_up' EXIT
+    trap '[ $? = 0 ] || explain_failure; clean_up' EXIT
     trap 'exit 130' INT TERM
 }
 
@@ -47,6 +47,8 @@ isolate() {
     PATH=$PWD/bin:$PATH
 }
 
+explain_failure() { show_logs; }
+show_logs() { find /run/test -maxdepth 3 -name "*.log" ! -name "*etcd*" -exec tail -vn 12 {} +; }
 clean_up() { :; }
 
 # Starts the sites `us` and `eu` of the quickstart, and exports a client's credentials.

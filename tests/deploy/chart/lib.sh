@@ -32,6 +32,17 @@ prepare_test() {
     for region in us eu ap; do restrict_cluster $region; done
 }
 
+# A pod that does not start has no log, so this also shows what each cluster has done last.
+explain_failure() {
+    show_logs
+    local config
+    for config in /run/test/*/kubeconfig; do
+        echo "==> $config <=="
+        kubectl --kubeconfig "$config" --request-timeout 5s get pods,persistentvolumeclaims --output wide || continue
+        kubectl --kubeconfig "$config" --request-timeout 5s events | tail -n 25 || true
+    done
+}
+
 # Creates the files of values that the page shows.
 write_documented_files() {
     awk '/^```/ {file = ""} /^# [a-z]+\.yaml/ {file = $2; sub(":", "", file)} file {print >file}' "$page"
