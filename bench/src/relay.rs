@@ -17,14 +17,12 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 use futures_util::StreamExt;
-use meridian_delegate::{
-    Congestion, Endpoint, LinkConfig, Node, NodeConfig, NodeName, StreamKind,
-    link::{
-        WINDOW_BYTES,
-        wire::{LogReply, SubscribeRequest},
-    },
-};
 use meridian_keyspace::Revision;
+use meridian_link::{Congestion, Endpoint, LinkConfig, NodeName, StreamKind, WINDOW_BYTES};
+use meridian_relay::{
+    Node, NodeConfig,
+    wire::{LogReply, SubscribeRequest},
+};
 use meridian_revlog::BatchReader;
 use meridian_runtime::TaskGroup;
 use meridian_testkit::wait::{TIMEOUT, eventually};

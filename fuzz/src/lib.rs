@@ -6,9 +6,10 @@ mod log;
 use std::io::Write;
 
 use bytes::Bytes;
-use meridian_delegate::link::{FrameDecoder, wire};
 use meridian_etcd_api::{Method, response_to_json};
 use meridian_keyspace::{Record, Revision, record::Fields};
+use meridian_link::FrameDecoder;
+use meridian_relay::wire;
 use meridian_revlog::topology::Topology;
 use prost::Message;
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_delegate::{link::member_line, route::Router};
+use meridian_link::{member_line, route::Router};
 use meridian_runtime::{address::HostPort, tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
 use serde::{Deserialize, Serialize};

@@ -35,7 +35,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use meridian_delegate::route;
+use meridian_link::route;
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};

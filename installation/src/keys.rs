@@ -18,7 +18,7 @@ use aws_lc_rs::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use meridian_delegate::link::prefix_uri;
+use meridian_link::prefix_uri;
 use meridian_runtime::{
     tls::{common_name, provider},
     unix_secs, unix_time,

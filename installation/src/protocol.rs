@@ -8,7 +8,7 @@ use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use meridian_delegate::route::{Router, Service};
+use meridian_link::route::{Router, Service};
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_runtime::{tls::provider, unix_ms};

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_conf::check_name;
-use meridian_delegate::{NodeName, route::Service};
+use meridian_link::{NodeName, route::Service};
 use meridian_revlog::Epoch;
 use meridian_runtime::address::{Host, HostPort};
 use meridian_site::Recovery;

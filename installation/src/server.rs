@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use meridian_delegate::route::Service;
+use meridian_link::route::Service;
 use meridian_macros::async_trait;
 use meridian_runtime::{
     TaskGroup, connect,

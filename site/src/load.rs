@@ -2,11 +2,11 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use meridian_delegate::Host;
 use meridian_home::{
     Call, CallError, Home,
     load::{Admitted, Destination, Load},
 };
+use meridian_relay::Host;
 use meridian_runtime::TaskGroup;
 use metrics::counter;
 use tokio::time::sleep;

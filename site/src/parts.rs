@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use meridian_delegate::{Host, Hub, HubConfig, HubSource, Node, NodeConfig, OpenError};
 use meridian_home::{
     Home,
     audit::WriteAudit,
@@ -10,6 +9,8 @@ use meridian_home::{
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
 };
+use meridian_link::OpenError;
+use meridian_relay::{Host, Hub, HubConfig, HubSource, Node, NodeConfig};
 use meridian_revlog::{Epoch, Log};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{Source, Standby};

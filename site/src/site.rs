@@ -16,16 +16,16 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::select_ok, stream, stream::BoxStream};
-use meridian_delegate::{
-    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName, OpenError, SiteService,
-    StandbyPosition,
-};
 use meridian_home::{
     Home,
     authority::Authority,
     cluster::{AuthVersion, Cluster, Users},
 };
+use meridian_link::{NodeName, OpenError};
 use meridian_macros::async_trait;
+use meridian_relay::{
+    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, StandbyPosition,
+};
 use meridian_revlog::{Epoch, Log, Position, topology::KEY};
 use meridian_runtime::TaskGroup;
 use tokio::{

@@ -16,7 +16,7 @@ use crate::{
 const FAILOVER_BATCH_SEEDS: u64 = 50;
 
 // Filtersets of nextest, which can select the unit tests of one package without changing the features.
-const DELEGATES: &str = "package(meridian-delegate) & test(every_seed)";
+const DELEGATES: &str = "package(meridian-relay) & test(every_seed)";
 const FAILOVER: &str = "package(meridian-site) & test(seeded_)";
 const INSTALLATION: &str = "package(meridian-installation)";
 const ARCHIVE: &str = "package(meridian-archive) & test(simulation::)";

@@ -11,7 +11,11 @@ use anyhow::{Context, Result, ensure};
 use crate::workspace::Workspace;
 
 /// Code that must be deterministic, and the identifiers that it must not use.
-const DETERMINISTIC: &[&str] = &["crates/keyspace/", "crates/revlog/", "delegate/src/machine"];
+const DETERMINISTIC: &[&str] = &[
+    "crates/keyspace/",
+    "crates/revlog/",
+    "delegate/relay/src/machine",
+];
 const NONDETERMINISTIC: &[&str] = &[
     "tokio",
     "rand",

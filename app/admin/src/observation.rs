@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use meridian_delegate::NodeDocument;
+use meridian_relay::NodeDocument;
 use meridian_site::{RecordStatus, SiteStatus};
 use serde::{Deserialize, Serialize};
 

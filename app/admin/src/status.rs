@@ -5,9 +5,9 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use meridian_archive::ArchiveStatus;
-use meridian_delegate::{LinkRole, LinkStatus};
 use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
 use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
+use meridian_relay::{LinkRole, LinkStatus};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::RejectedRecords;
 use meridian_runtime::telemetry::requests::RequestTotals;

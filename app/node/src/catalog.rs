@@ -7,8 +7,9 @@ use meridian_catalog::{
     CatalogHandle, CatalogSetup, Neighbour,
     rtt::{NoRttSource, RttSource, RttTarget},
 };
-use meridian_delegate::{NeighbourChannel, NodeName};
 use meridian_engine::Engine;
+use meridian_link::NodeName;
+use meridian_relay::NeighbourChannel;
 use meridian_runtime::TaskGroup;
 use tokio::sync::mpsc;
 

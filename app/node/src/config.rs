@@ -4,7 +4,6 @@ use anyhow::{Context, Result, bail};
 use meridian_conf::{
     ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Scheme,
 };
-use meridian_delegate::{Congestion, LinkConfig, NodeName};
 use meridian_engine::{
     EngineConfig,
     auth::AuthConfig,
@@ -15,6 +14,7 @@ use meridian_frontend::login::builtin_frontend_login;
 use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
 use meridian_installation::LinkLayout;
 use meridian_keyspace::{HistoryLimits, KeyRange, KeyScope};
+use meridian_link::{Congestion, LinkConfig, NodeName};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
@@ -154,7 +154,7 @@ pub(super) fn link_config(links: &LinkLayout, link: &Link) -> LinkConfig {
         members: links.members.clone(),
         cert: links.identity.cert.clone(),
         key: links.identity.key.clone(),
-        window_bytes: meridian_delegate::link::WINDOW_BYTES,
+        window_bytes: meridian_link::WINDOW_BYTES,
         failure_grace: link.failure_grace,
         router: links.router.clone(),
         congestion: match link.congestion {
@@ -167,8 +167,7 @@ pub(super) fn link_config(links: &LinkLayout, link: &Link) -> LinkConfig {
 /// The signer and verifier of topology records, for a command that starts no node.
 pub fn trust(spec: &NodeSpec) -> Result<Trust> {
     match spec.layout.links() {
-        Some(links) => link_config(links, &spec.conf.link)
-            .trust()
+        Some(links) => meridian_relay::open_trust(&link_config(links, &spec.conf.link))
             .context("cannot use the node's certificate"),
         None => Ok(Trust::without_ca()),
     }

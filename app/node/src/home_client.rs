@@ -6,11 +6,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use meridian_conf::Conf;
-use meridian_delegate::{PeerClient, SpoolError, SpoolOffset};
 use meridian_etcd_client::RemoteHome;
 use meridian_home::{Home, cluster::Cluster, durability::UngatedHome};
 use meridian_installation::LinkLayout;
 use meridian_macros::async_trait;
+use meridian_relay::{PeerClient, SpoolError, SpoolOffset};
 use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource,

@@ -14,8 +14,8 @@ use anyhow::Result;
 use indicatif::HumanBytes;
 use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
-use meridian_delegate::SPOOL_DIR;
 use meridian_installation::{Directory, etcd::Kind};
+use meridian_relay::SPOOL_DIR;
 use meridian_runtime::{
     log_queue,
     tls::{pem, publish_expiry},

@@ -46,13 +46,13 @@ use meridian_admin::{
     server::{self, AdminServer},
 };
 use meridian_conf::{ClientTls, Cluster, Scheme};
-use meridian_delegate::NodeConfig;
 use meridian_engine::{DerivedState, Engine, EngineConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteHome, RemoteTls};
 use meridian_frontend::{Opened, Peer, Shared, port};
 use meridian_home::load::Destination;
 use meridian_installation::Driver;
 use meridian_keyspace::Revision;
+use meridian_relay::NodeConfig;
 use meridian_runtime::{
     TaskGroup,
     limits::Limiter,
@@ -203,7 +203,7 @@ async fn connect(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Upstream> {
     Ok(match layout.site() {
         Some(site) => Upstream::from_site(site::start(spec, site, uplink, tasks).await?),
         None => Upstream::from_node(
-            meridian_delegate::Node::start(uplink, tasks).context("cannot open the link")?,
+            meridian_relay::Node::start(uplink, tasks).context("cannot open the link")?,
         ),
     })
 }

@@ -56,7 +56,10 @@ pub fn sections() -> Vec<(String, Vec<&'static Metric>)> {
         )
     }));
     all.extend([
-        section("Hubs, links and the log", &[meridian_delegate::METRICS]),
+        section(
+            "Hubs, links and the log",
+            &[meridian_relay::METRICS, meridian_link::METRICS],
+        ),
         section("Calls to etcd", &[meridian_etcd_client::METRICS]),
         section("Traces", &[trace::METRICS, super::traces::METRICS]),
         section("Process", &[process::METRICS]),

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use meridian_conf::{Move, StandbyLoss};
-use meridian_delegate::{HubConfig, NodeConfig};
 use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
 use meridian_home::{Durability, cluster::Cluster};
 use meridian_installation::SiteLayout;
+use meridian_relay::{HubConfig, NodeConfig};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::TaskGroup;
 use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
@@ -40,10 +40,8 @@ pub(super) async fn start(
         link: uplink.link.clone(),
         window_bytes: uplink.window_bytes,
     };
-    let trust = hub
-        .link
-        .trust()
-        .context("cannot use the node's certificate")?;
+    let trust =
+        meridian_relay::open_trust(&hub.link).context("cannot use the node's certificate")?;
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
     let connect = || {
         let config = RemoteConfig {

@@ -18,11 +18,12 @@ use meridian_admin::{
     overview,
     server::{Action, Documents, KeysAction, Routes},
 };
-use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName};
 use meridian_engine::Engine;
 use meridian_frontend::Frontend;
 use meridian_home::cluster::FRONTEND_USER;
 use meridian_installation::{Driver, Health, Record, RolloutProgress};
+use meridian_link::NodeName;
+use meridian_relay::{LinkRole, LinkStatus, NodeDocument};
 use meridian_runtime::{Stall, TaskGroup, limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
 use meridian_site::{RecordStatus, SiteStatus, Takeover};
 use parking_lot::Mutex;

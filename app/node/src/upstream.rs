@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use meridian_delegate::{
-    Components, Host, LinkStatus, NeighbourChannel, Node, NodeDocument, ReplicaSource,
-};
 use meridian_engine::Engine;
 use meridian_home::Home;
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
+use meridian_relay::{
+    Components, Host, LinkStatus, NeighbourChannel, Node, NodeDocument, ReplicaSource,
+};
 use meridian_revlog::{Epoch, Log, Provenance, topology::Trust};
 use meridian_runtime::TaskGroup;
 use meridian_site::Site;
@@ -175,7 +175,7 @@ impl Links {
         });
     }
 
-    pub(super) fn region_gateways(&self) -> Vec<meridian_delegate::GatewayAddress> {
+    pub(super) fn region_gateways(&self) -> Vec<meridian_relay::GatewayAddress> {
         match self.site().filter(|site| site.is_home()) {
             Some(site) => site.hub().region_gateways(),
             None => self.node().region_gateways(),

@@ -8,9 +8,10 @@ use meridian_admin::{
     NodeStatus, Observation, Role, overview,
     server::{self, AdminServer, Documents, Routes},
 };
-use meridian_delegate::{NodeDocument, NodeName};
 use meridian_history::protocol::Line;
 use meridian_installation::{Driver, Health};
+use meridian_link::NodeName;
+use meridian_relay::NodeDocument;
 use meridian_runtime::{TaskGroup, telemetry::Metrics, unix_ms, unix_secs};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::mpsc};

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use anyhow::{Result, ensure};
 use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
-use meridian_delegate::route::{Router, Service};
+use meridian_link::route::{Router, Service};
 use meridian_runtime::tls::Identity;
 use meridian_site::{FailoverConfig, Recovery, Site, SiteConfig};
 

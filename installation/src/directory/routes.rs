@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use futures_util::future::join_all;
-use meridian_delegate::route::{Peer, PeerKind, Router, Routes, Signer};
+use meridian_link::route::{Peer, PeerKind, Router, Routes, Signer};
 use meridian_runtime::dns;
 use tokio::time::timeout;
 

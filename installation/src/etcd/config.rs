@@ -6,8 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use meridian_delegate::route::Router;
 use meridian_home::cluster::Credentials;
+use meridian_link::route::Router;
 use meridian_runtime::{address::HostPort, tls::Identity};
 
 /// The DNS name that a certificate needs to connect to a site's member.

@@ -6,13 +6,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use meridian_delegate::SiteService;
 use meridian_home::{
     Durability,
     cluster::{Cluster, Guard, MemberInfo, RangeRead, WriteOp},
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_macros::async_trait;
+use meridian_relay::SiteService;
 use meridian_revlog::{
     Epoch,
     topology::{self, Topology},

@@ -61,7 +61,7 @@ impl World {
     pub(super) fn use_real_hubs(&self) -> Result<()> {
         self.lock().data = Some(Data::new()?);
         let state = Arc::downgrade(&self.0);
-        meridian_delegate::link::simulation::install(Box::new(move |from, to| {
+        meridian_link::simulation::install(Box::new(move |from, to| {
             let state = state.upgrade()?;
             let hosts = &state.lock().hosts;
             let host = |ip| Some(&hosts[(0..hosts.len()).find(|host| ip_address(*host) == ip)?]);

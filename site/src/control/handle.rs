@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use meridian_delegate::StandbyPosition;
 use meridian_home::{authority::Deadline, cluster::Cluster};
 use meridian_keyspace::Revision;
+use meridian_relay::StandbyPosition;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{Source, Standby, leases, status::StatusTracker};
 use parking_lot::Mutex;

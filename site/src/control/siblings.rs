@@ -11,7 +11,8 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::BoxFuture, stream, stream::BoxStream};
-use meridian_delegate::{Reach, Sibling, link::StreamError};
+use meridian_link::StreamError;
+use meridian_relay::{Reach, Sibling};
 use meridian_runtime::tick;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_delegate::Hub;
 use meridian_home::durability::LeaseChange;
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_relay::Hub;
 use meridian_revlog::{Epoch, Position};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

@@ -13,13 +13,13 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_delegate::{Hub, StandbyPosition};
 use meridian_home::{
     Floors,
     authority::{Authority, RequiredStandbys, Writes},
     durability::LeaseChange,
 };
 use meridian_keyspace::{Commit, Revision};
+use meridian_relay::{Hub, StandbyPosition};
 use meridian_revlog::{Epoch, Position};
 use meridian_runtime::next_tick;
 use parking_lot::Mutex;
@@ -493,7 +493,7 @@ impl Standbys {
             && required.releasable_revision([(region, ANY_REVISION)].into_iter()) == ANY_REVISION
     }
 
-    /// See [`SiteService::vouch`](meridian_delegate::SiteService::vouch), and decision 0032 for the conditions.
+    /// See [`SiteService::vouch`](meridian_relay::SiteService::vouch), and decision 0032 for the conditions.
     pub(crate) fn vouch(&self, region: &str, received: Position) -> Option<Position> {
         let state = self.state.lock();
         // Read before the authority: a standby that becomes required later must get these revisions first.

@@ -405,7 +405,7 @@ async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     Err(failure)
 }
 
-/// Waits until the home has reacted to [`StandbyPosition::is_stopping`](meridian_delegate::StandbyPosition::is_stopping).
+/// Waits until the home has reacted to [`StandbyPosition::is_stopping`](meridian_relay::StandbyPosition::is_stopping).
 /// Otherwise its writes would wait for this standby until `standby_timeout` has passed.
 async fn wait_until_dispensable(cx: &Context) {
     let config = &cx.parts.config;

@@ -11,12 +11,12 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::select_ok};
-use meridian_delegate::StandbyPosition;
 use meridian_home::{
     CallError,
     authority::{Authority, History, RequiredStandbys},
 };
 use meridian_keyspace::Revision;
+use meridian_relay::StandbyPosition;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, Position};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -7,7 +7,6 @@ use std::sync::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream, stream::BoxStream, stream::FuturesUnordered};
-use meridian_delegate::{Node, NodeConfig, NodeName, SiteService, StandbyPosition};
 use meridian_etcd_api::{
     Service,
     etcdserverpb::{
@@ -21,6 +20,8 @@ use meridian_home::{
     keepalive::{decode_response, encode_request},
 };
 use meridian_keyspace::{KeyRange, LeaseId};
+use meridian_link::NodeName;
+use meridian_relay::{Node, NodeConfig, SiteService, StandbyPosition};
 use meridian_revlog::{Epoch, Position};
 use meridian_runtime::{TaskGroup, simulation::Process};
 use tokio::{
@@ -453,7 +454,7 @@ impl SiteService for Liar {
 
     fn respond_to_sibling(
         self: Arc<Self>,
-        _: &meridian_delegate::NodeName,
+        _: &meridian_link::NodeName,
         _: &str,
     ) -> BoxStream<'static, String> {
         stream::empty().boxed()

@@ -4,9 +4,9 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use meridian_delegate::link::simulation::is_tcp;
 use meridian_home::{CallError, Method, cluster::WriteOp};
 use meridian_keyspace::LeaseId;
+use meridian_link::simulation::is_tcp;
 use meridian_runtime::simulation::Process;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};

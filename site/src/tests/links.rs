@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use meridian_delegate::{PeerStatus, Transport, link::simulation::is_tcp};
+use meridian_link::simulation::is_tcp;
+use meridian_relay::{PeerStatus, Transport};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 

@@ -7,12 +7,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use meridian_delegate::{
-    Components, Congestion, Host, HubConfig, LinkConfig, NodeConfig, NodeName, ReplicaSource,
-    link::WINDOW_BYTES, route::Router,
-};
 use meridian_engine::{DerivedState, Engine, EngineConfig};
 use meridian_keyspace::{Fingerprint, SharedKeyspace};
+use meridian_link::{Congestion, LinkConfig, NodeName, WINDOW_BYTES, route::Router};
+use meridian_relay::{Components, Host, HubConfig, NodeConfig, ReplicaSource};
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, simulation::Process};
 use parking_lot::Mutex;
@@ -300,7 +298,7 @@ impl Node {
                 }),
             )
         } else {
-            let node = meridian_delegate::Node::start(uplink, tasks).unwrap();
+            let node = meridian_relay::Node::start(uplink, tasks).unwrap();
             (
                 node.home(),
                 node.log(),

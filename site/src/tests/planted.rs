@@ -3,7 +3,7 @@
 use std::{cell::Cell, str::FromStr, sync::Arc};
 
 use futures_util::{FutureExt, StreamExt, stream};
-use meridian_delegate::link::simulation;
+use meridian_link::simulation;
 use tokio::time::{sleep, timeout};
 
 use super::{

@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use meridian_delegate::{
+use meridian_link::{
     NodeName,
-    link::simulation::{add_balancer, is_tcp},
     route::{Peer, PeerKind, Router, Routes, Service, Signer, open_port},
+    simulation::{add_balancer, is_tcp},
 };
 use meridian_runtime::{TaskGroup, simulation::Process};
 

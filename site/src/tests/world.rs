@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
-use meridian_delegate::route::Router;
 use meridian_embedded::MemoryDisk;
 use meridian_engine::{DerivedState, Engine};
 use meridian_home::{Durability, cluster::Cluster};
+use meridian_link::route::Router;
 use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
 use meridian_standby::{Standby, status::State};
@@ -97,7 +97,7 @@ impl World {
         let network = Network::new(setup.round_trip);
         let installer = Installer::new();
         let routes = network.clone();
-        meridian_delegate::link::simulation::install(Box::new(move |from, to| {
+        meridian_link::simulation::install(Box::new(move |from, to| {
             routes
                 .route(from, to)
                 .filter(|_| !setup.has_balancers || passes_firewall(from, to))
@@ -499,7 +499,7 @@ impl Environment for World {
                 peer_wait: ms(2_000),
                 ..Timeouts::default()
             },
-            trust: node.link.trust().unwrap(),
+            trust: meridian_relay::open_trust(&node.link).unwrap(),
         };
         let [clients, replication, authority] =
             [(); 3].map(|()| self.etcd[node.region].connect(tasks));

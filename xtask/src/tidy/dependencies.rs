@@ -27,17 +27,18 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "delegate etcd-api etcd-client home keyspace standby revlog runtime",
+        "etcd-api etcd-client home keyspace link relay standby revlog runtime",
     ),
     (
         "admin",
-        "archive conf delegate engine history home keyspace standby revlog runtime site",
+        "archive conf engine history home keyspace link relay standby revlog runtime site",
     ),
     (
         "installation",
-        "conf delegate etcd-api etcd-client home keyspace standby revlog runtime site",
+        "conf etcd-api etcd-client home keyspace link relay standby revlog runtime site",
     ),
-    ("delegate", "home keyspace revlog runtime"),
+    ("link", "keyspace runtime"),
+    ("relay", "home keyspace link revlog runtime"),
     ("standby", "home keyspace revlog runtime"),
     ("history", "home keyspace revlog runtime"),
     ("archive", "history home keyspace standby revlog runtime"),
@@ -69,9 +70,9 @@ const COMPONENTS: &[(&str, &str)] = &[
 const RESTRICTED: &[(&str, &str)] = &[
     // It makes the compiler slow, so it serves only the traits of `object_store`. See `crates/macros`.
     ("async-trait", "archive"),
-    ("quinn", "delegate"),
-    ("quinn-proto", "delegate"),
-    ("quinn-udp", "delegate tests"),
+    ("quinn", "link"),
+    ("quinn-proto", "link"),
+    ("quinn-udp", "link tests"),
     // Components return typed errors. These only show theirs to an operator.
     (
         "anyhow",
@@ -159,8 +160,9 @@ mod tests {
     #[test]
     fn only_listed_dependencies_are_allowed() {
         assert!(may_depend("engine", "meridian-home") && may_depend("cli", "meridian-standby"));
-        assert!(may_depend("delegate", "quinn") && may_depend("engine", "bytes"));
-        assert!(!may_depend("engine", "meridian-delegate"));
+        assert!(may_depend("link", "quinn") && may_depend("engine", "bytes"));
+        assert!(!may_depend("engine", "meridian-relay"));
+        assert!(!may_depend("link", "meridian-revlog") && !may_depend("relay", "quinn"));
         assert!(!may_depend("unlisted", "meridian-home"));
         assert!(!may_depend("cli", "quinn"));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_delegate::LinkRole;
+use meridian_relay::LinkRole;
 use meridian_site::{MoveKind, MoveProgress};
 use meridian_standby::status::VerifyVerdict;
 

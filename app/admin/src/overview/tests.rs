@@ -1,8 +1,9 @@
 //! Tests the verdict and the findings that follow from status documents.
 
-use meridian_delegate::{LinkRole, LinkStatus, NodeDocument, NodeName, PeerStatus};
 use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
+use meridian_link::NodeName;
+use meridian_relay::{LinkRole, LinkStatus, NodeDocument, PeerStatus};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::{Phase, Topology};
 use meridian_site::{

@@ -4,8 +4,9 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result};
-use meridian_delegate::{Congestion, LinkConfig, Node, NodeConfig, NodeName};
 use meridian_installation::{Directory, Key};
+use meridian_link::{Congestion, LinkConfig, NodeName};
+use meridian_relay::{Node, NodeConfig};
 use meridian_runtime::{TaskGroup, unix_ms};
 
 use super::wan::{self, ANY_PORT};
@@ -83,7 +84,7 @@ impl Links {
             ca: self.dir.path(Directory::ROOT),
             cert: self.dir.path(&cert),
             key: self.dir.path(&key),
-            window_bytes: meridian_delegate::link::WINDOW_BYTES,
+            window_bytes: meridian_link::WINDOW_BYTES,
             congestion: Congestion::Cubic,
             failure_grace: self.failure_grace,
         };

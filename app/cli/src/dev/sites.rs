@@ -11,7 +11,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_conf::{Environment, Inherited, NodeKind};
-use meridian_delegate::LinkConfig;
 use meridian_embedded::{EmbeddedHome, MemoryDisk};
 use meridian_engine::{Engine, EngineConfig};
 use meridian_etcd_client::{RemoteConfig, RemoteHome};
@@ -19,6 +18,7 @@ use meridian_frontend::Frontend;
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle};
 use meridian_home::cluster::Cluster;
 use meridian_installation::{Layout, LinkLayout, SiteLayout};
+use meridian_link::LinkConfig;
 use meridian_node::{COMPONENT_STOP_TIMEOUT, Node, NodeSpec, Ports, StopReason, Upstream};
 use meridian_runtime::{
     TaskGroup, accept,

@@ -13,10 +13,10 @@ use meridian_admin::{
     overview::{MTU_FIX, etcd_bugs},
 };
 use meridian_conf::Cluster;
-use meridian_delegate::NodeName;
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
 use meridian_installation::Layout;
+use meridian_link::NodeName;
 use meridian_node::NodeSpec;
 use meridian_runtime::{TaskGroup, connect, unix_ms};
 use meridian_site::Origin;
@@ -25,7 +25,7 @@ use tokio::net::lookup_host;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
 
-/// What to do about a result of [`Router::check_paths`](meridian_delegate::route::Router::check_paths).
+/// What to do about a result of [`Router::check_paths`](meridian_link::route::Router::check_paths).
 pub(crate) const PATH_FIX: &str = "Check that both nodes run, that firewalls and load balancers pass this port without TLS termination or the PROXY protocol, and that --address and --site-address are right.";
 
 /// Tests the TCP port of each hub and witness, and whether they reach this machine's.

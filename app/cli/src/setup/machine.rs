@@ -13,11 +13,11 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
-use meridian_delegate::route;
 use meridian_installation::{
     ClientCa, Directory, HubRequest, Key, Machine, PublicKey, Record, Refusal, Restore, Role,
     Token, call_any, default_address, endorse, etcd,
 };
+use meridian_link::route;
 use meridian_node::host;
 use meridian_runtime::{
     TaskGroup,

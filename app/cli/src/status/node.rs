@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use indicatif::HumanBytes as Bytes;
 use meridian_admin::{Level, NodeStatus};
-use meridian_delegate::Transport;
-use meridian_delegate::{LinkRole, LinkStatus};
+use meridian_relay::{LinkRole, LinkStatus, Transport};
 use meridian_site::{LocalReadsStatus, SiteStatus};
 
 use super::mirror;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use meridian_delegate::{LinkRole, LinkStatus};
 use meridian_home::HomeStatus;
+use meridian_relay::{LinkRole, LinkStatus};
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 

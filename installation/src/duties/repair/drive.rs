@@ -7,8 +7,8 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_delegate::SPOOL_DIR;
 use meridian_macros::async_trait;
+use meridian_relay::SPOOL_DIR;
 use meridian_site::{Comparison, Origin, Problem};
 use tokio::{
     sync::{oneshot, watch},

@@ -8,16 +8,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use meridian_delegate::{
-    Congestion, HubConfig, LinkConfig, NodeConfig, PeerClient, link::WINDOW_BYTES,
-};
 use meridian_home::{
     Durability,
     cluster::{Cluster, MemberInfo},
     durability::UngatedHome,
 };
 use meridian_keyspace::Revision;
+use meridian_link::{Congestion, LinkConfig, WINDOW_BYTES};
 use meridian_macros::async_trait;
+use meridian_relay::{HubConfig, NodeConfig, PeerClient};
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, tls::reload_file};
 use meridian_site::{
@@ -65,7 +64,7 @@ impl Env {
                 sites_can_change: true,
             },
             timeouts: Timeouts::default(),
-            trust: link.trust()?,
+            trust: meridian_relay::open_trust(&link)?,
         };
         let hub = HubConfig {
             me: me.clone(),

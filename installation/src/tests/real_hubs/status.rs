@@ -7,7 +7,7 @@ use meridian_admin::{
     Level, ListedMachine, NodeStatus, Observation,
     overview::{Overview, assess},
 };
-use meridian_delegate::NodeDocument;
+use meridian_relay::NodeDocument;
 use meridian_site::RecordStatus;
 use tokio::time::{sleep, timeout};
 

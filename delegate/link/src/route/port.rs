@@ -1,0 +1,279 @@
+//! A machine's TCP port. It hands each connection to a service, or passes it on.
+
+use std::{
+    io,
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, Once},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, StreamExt, future::select};
+use meridian_runtime::{TaskGroup, accept::BindError, connect::Stream, limits::client_network};
+use tokio::{
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf},
+    time::timeout,
+};
+
+use super::{
+    dial::{Connection, Target, connect_plain},
+    header::{Header, Reply, Service},
+    router::{Incoming, Router},
+    table::{Peer, PeerKind, Routes},
+};
+use crate::{
+    name::NodeName,
+    net,
+    pool::{Eviction, Pool, Slot},
+    socket::Path,
+    task,
+};
+
+/// The time for a header, and again for the first byte after it.
+pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Connections without a header so far. They cost little, and that of a machine must outlast a flood for a round trip.
+const SILENT_MAX: usize = 4096;
+
+/// Connections with neither a valid signature nor a valid ticket.
+pub(super) const STRANGERS_MAX: usize = 256;
+
+/// Each of a thousand machines has a link and a request for the record open, and some are passed on.
+const MEMBERS_MAX: usize = 4096;
+
+/// The first byte of a TLS handshake. A caller that knows no machine by name and has no token sends no header.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// How versions 1 and 2 of HAProxy's PROXY protocol start.
+const PROXY_PROTOCOLS: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
+
+/// Connections that are accepted before any is served. Far fewer than [`STRANGERS_MAX`].
+const ACCEPTS_PER_TURN: usize = 16;
+
+/// Serves the port at `address` until `tasks` stop. Give it threads on which no client's work runs, because the
+/// arbiter depends on it.
+pub fn open_port(
+    router: &Arc<Router>,
+    address: SocketAddr,
+    tasks: &TaskGroup,
+) -> Result<(), BindError> {
+    let _threads = tasks.enter();
+    let mut connections = net::listen_tcp(address)?.enumerate();
+    // A connection that is passed on takes two descriptors, and over a third of them are left for everything else.
+    let files = meridian_runtime::os::raise_open_files_limit().unwrap_or(u64::MAX);
+    let members_max = (files / 4).min(MEMBERS_MAX as u64) as usize;
+    let silent_max = (files / 8).min(SILENT_MAX as u64) as usize;
+    let port = Arc::new(Port {
+        router: router.clone(),
+        silent: Pool::new(silent_max, Eviction::Oldest),
+        strangers: Pool::new(STRANGERS_MAX, Eviction::Oldest),
+        members: Pool::new(members_max, Eviction::Newest),
+    });
+    let group = tasks.clone();
+    task::spawn_permanent(tasks, "port", async move {
+        while let Some((count, (stream, source))) = connections.next().await {
+            let slot = port.silent.take(client_network(source.ip()).to_string());
+            let port = port.clone();
+            task::spawn(&group, "connection", async move {
+                if let Err(error) = port.serve(BufReader::new(stream), source, slot).await {
+                    tracing::trace!(%source, %error, "connection failed");
+                }
+            });
+            // In a flood, a machine's header is read before later connections can evict it.
+            if count % ACCEPTS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+    });
+    Ok(())
+}
+
+struct Port {
+    router: Arc<Router>,
+    silent: Arc<Pool>,
+    strangers: Arc<Pool>,
+    members: Arc<Pool>,
+}
+
+impl Port {
+    async fn serve(
+        &self,
+        mut stream: BufReader<Stream>,
+        source: SocketAddr,
+        mut slot: Slot,
+    ) -> io::Result<()> {
+        let reading = timeout(HEADER_TIMEOUT, read_header(&mut stream));
+        let header = while_held(&slot, reading).await???.unwrap_or_default();
+        let routes = self.router.routes().ok_or(io::ErrorKind::NotConnected)?;
+        let token = routes.token_of(&header);
+        if header.target == NodeName::default() {
+            slot = self.slot_for(token, source);
+            return (self.deliver(Service::Installation, stream, (Path::Tcp, source), slot)).await;
+        }
+        // After a stall, most callers in the backlog have given up. To serve them would keep it full. Tokio sees the
+        // end of a new connection only after it has polled its sockets.
+        tokio::task::yield_now().await;
+        if let Some(error) = hang_up(&mut stream).now_or_never() {
+            return Err(error);
+        }
+        let sender = routes.sender_of(&header);
+        let Some(target) = permitted_target(&self.router, &routes, sender, &header) else {
+            return reply(&mut stream, Reply::Forbidden).await;
+        };
+        let machine = sender.and(target.origin.as_ref()).map(NodeName::to_string);
+        slot = self.slot_for(machine.or(token), source);
+        let service = target.service;
+        if *target.name() != routes.me.name {
+            return while_held(&slot, pass_on(stream, &target)).await?;
+        }
+        if service.is_arbiter() {
+            return while_held(&slot, pass_to_arbiter(stream, &target)).await?;
+        }
+        if service != Service::Ping && self.router.service(service).is_none() {
+            return reply(&mut stream, Reply::NotRunning).await;
+        }
+        while_held(&slot, accept(&mut stream)).await??;
+        let path = match sender {
+            _ if header.origin.is_none() => Path::Tcp,
+            Some(via) if !via.shares_site_with(&routes.me) => Path::Detour(via.name.to_string()),
+            Some(_) | None => Path::Sibling,
+        };
+        self.deliver(service, stream, (path, source), slot).await
+    }
+
+    /// `owner` names the caller's machine or token, unless it is a stranger.
+    fn slot_for(&self, owner: Option<String>, source: SocketAddr) -> Slot {
+        match owner {
+            Some(owner) => self.members.take(owner),
+            None => self.strangers.take(client_network(source.ip()).to_string()),
+        }
+    }
+
+    async fn deliver(
+        &self,
+        service: Service,
+        stream: BufReader<Stream>,
+        (path, remote): (Path, SocketAddr),
+        slot: Slot,
+    ) -> io::Result<()> {
+        let queue = self.router.service(service);
+        let queue = queue.ok_or(io::ErrorKind::NotConnected)?;
+        let place = while_held(&slot, queue.reserve()).await?;
+        place.map_err(io::Error::other)?.send(Incoming {
+            connection: Connection {
+                stream: Box::new(stream),
+                path,
+                remote,
+            },
+            is_stranger: slot.is_in(&self.strangers),
+            slot: Some(slot),
+        });
+        Ok(())
+    }
+}
+
+fn permitted_target(
+    router: &Router,
+    routes: &Arc<Routes>,
+    sender: Option<&Peer>,
+    header: &Header,
+) -> Option<Target> {
+    let service = Service::try_from(header.service).ok()?;
+    let peer = routes.named(&header.target)?;
+    // Any other machine could name the owner whose share it wants to use up.
+    let origin = sender.map(|sender| match &header.origin {
+        Some(origin) if sender.kind == PeerKind::Hub && sender.is_active => origin.clone(),
+        Some(_) | None => sender.name.clone(),
+    });
+    let is_permitted = routes.permits(sender, service, peer, header.hops);
+    is_permitted.then(|| Target {
+        routes: routes.clone(),
+        peer: peer.clone(),
+        service,
+        origin: Some(origin.unwrap_or_default()),
+        ticket: header.ticket.clone(),
+        unanswered: router.unanswered(),
+    })
+}
+
+async fn while_held<T>(slot: &Slot, work: impl Future<Output = T>) -> io::Result<T> {
+    let result = slot.evicted.run_until_cancelled(work).await;
+    result.ok_or_else(|| io::Error::other("too many connections"))
+}
+
+async fn read_header(stream: &mut BufReader<Stream>) -> io::Result<Option<Header>> {
+    static WARNED: Once = Once::new();
+    let start = stream.fill_buf().await?;
+    if PROXY_PROTOCOLS.iter().any(|one| start.starts_with(one)) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "a connection has used the PROXY protocol. Turn that off at the load balancer"
+            )
+        });
+    }
+    match start.first() {
+        Some(&TLS_HANDSHAKE) => Ok(None),
+        Some(_) | None => Header::read(stream).await.map(Some),
+    }
+}
+
+/// Returns when a caller that waits for a reply has closed its connection. Cancel-safe.
+pub(super) async fn hang_up(stream: &mut (impl AsyncBufRead + Unpin)) -> io::Error {
+    match stream.fill_buf().await {
+        Ok([]) => io::ErrorKind::UnexpectedEof.into(),
+        Ok(_) => std::future::pending().await,
+        Err(error) => error,
+    }
+}
+
+async fn reply(stream: &mut BufReader<Stream>, reply: Reply) -> io::Result<()> {
+    stream.write_u8(reply as u8).await
+}
+
+/// Waits until the caller uses the connection. It tries several paths, and no service should see those that it drops.
+async fn accept(stream: &mut BufReader<Stream>) -> io::Result<()> {
+    reply(stream, Reply::Accepted).await?;
+    match timeout(HEADER_TIMEOUT, stream.fill_buf()).await?? {
+        [] => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
+}
+
+async fn pass_on(mut stream: BufReader<Stream>, target: &Target) -> io::Result<()> {
+    let connected = tokio::select! {
+        connected = target.connect() => connected,
+        error = hang_up(&mut stream) => return Err(error),
+    };
+    match connected {
+        Ok(next) => {
+            reply(&mut stream, Reply::PassedOn).await?;
+            splice(Box::new(stream), next.stream).await
+        }
+        Err(error) if target.is_stopped(&error) => reply(&mut stream, Reply::NotRunning).await,
+        Err(_) => reply(&mut stream, Reply::Unreachable).await,
+    }
+}
+
+async fn pass_to_arbiter(mut stream: BufReader<Stream>, target: &Target) -> io::Result<()> {
+    accept(&mut stream).await?;
+    let address = target.peer.address_of(target.service);
+    let connecting = connect_plain(Some(&target.routes), &address);
+    let (member, _) = timeout(HEADER_TIMEOUT, connecting).await??;
+    splice(Box::new(stream), member).await
+}
+
+/// Copies in both directions. When one has ended, the other gets a short time to finish.
+pub(super) async fn splice(one: Stream, other: Stream) -> io::Result<()> {
+    let (from_one, to_one) = tokio::io::split(one);
+    let (from_other, to_other) = tokio::io::split(other);
+    let forth = pin!(copy(from_one, to_other));
+    let back = pin!(copy(from_other, to_one));
+    let (first, rest) = select(forth, back).await.factor_first();
+    let last = timeout(HEADER_TIMEOUT, rest).await?;
+    first.and(last)
+}
+
+async fn copy(mut from: ReadHalf<Stream>, mut to: WriteHalf<Stream>) -> io::Result<()> {
+    let copied = tokio::io::copy(&mut from, &mut to).await;
+    copied.and(to.shutdown().await)
+}

@@ -1,0 +1,423 @@
+//! Chooses between the paths to a machine, and hands incoming connections to their services.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
+use meridian_runtime::{
+    TaskGroup,
+    connect::{Connector, Stream},
+};
+use parking_lot::Mutex;
+use tokio::{
+    io::AsyncWriteExt,
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+
+use super::{
+    dial::{
+        ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, Unanswered, connect_plain,
+    },
+    header::{Header, Service},
+    table::{Peer, PeerKind, Routes},
+};
+use crate::{
+    connection::{Link, WeakLink},
+    name::NodeName,
+    pool::Slot,
+    socket::Path,
+    stream::{RecvStream, SendStream, StreamKind},
+    task, tunnel,
+};
+
+/// The head start of the direct paths over the first detour. A link over TCP needs three round trips of 220 ms.
+const DETOUR_DELAY: Duration = Duration::from_secs(1);
+
+/// Connections that wait for their service.
+const INCOMING_MAX: usize = 64;
+
+/// A machine's connections to the others. Without [`Routes`], it dials each address as it is, and links use only UDP.
+#[derive(Default)]
+pub struct Router(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    routes: Option<Arc<Routes>>,
+    ticket: Vec<u8>,
+    services: BTreeMap<Service, mpsc::Sender<Incoming>>,
+    /// The machines to which the last connection has needed a detour.
+    distant: BTreeSet<NodeName>,
+    unanswered: Unanswered,
+    /// A node of the region that reaches the home without a detour.
+    neighbour: Option<NodeName>,
+    /// The node's link to its hub, and where its tunnels run.
+    hub: Option<(WeakLink, TaskGroup)>,
+}
+
+/// A connection for a service of this machine.
+pub struct Incoming {
+    pub(super) connection: Connection,
+    /// `None` for a tunnel, which counts against the quota of its link.
+    pub(super) slot: Option<Slot>,
+    pub(super) is_stranger: bool,
+}
+
+impl Incoming {
+    /// The caller's address, unless another machine has passed the connection on.
+    pub fn source(&self) -> Option<IpAddr> {
+        let Connection { path, remote, .. } = &self.connection;
+        (*path <= Path::Tcp).then_some(remote.ip())
+    }
+
+    /// Whether the caller has shown neither a machine's signature nor a token's ticket.
+    pub fn is_stranger(&self) -> bool {
+        self.is_stranger
+    }
+
+    /// Names the machine, the token or the network whose share of the port the connection uses.
+    pub(crate) fn owner(&self) -> String {
+        let slot = self.slot.as_ref();
+        slot.map(|slot| slot.owner.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn path(&self) -> (Path, SocketAddr) {
+        (self.connection.path.clone(), self.connection.remote)
+    }
+
+    /// Runs `handler`. It is cancelled if the port needs the room for a caller with fewer connections.
+    pub async fn serve<F: Future>(self, handler: impl FnOnce(Stream) -> F) {
+        let serving = handler(self.connection.stream);
+        match &self.slot {
+            Some(slot) => drop(slot.evicted.run_until_cancelled(serving).await),
+            None => drop(serving.await),
+        }
+    }
+}
+
+impl Router {
+    /// Replaces the list of machines. Open connections stay.
+    pub fn set_routes(&self, routes: Routes) {
+        let mut state = self.0.lock();
+        state.distant.retain(|name| routes.named(name).is_some());
+        state
+            .unanswered
+            .lock()
+            .retain(|name, _| routes.named(name).is_some());
+        state.routes = Some(Arc::new(routes));
+    }
+
+    /// Makes requests to [`Service::Installation`] start with the `ticket` of a token. A port then keeps them apart from
+    /// those of strangers, although it does not know this machine.
+    pub fn set_ticket(&self, ticket: Vec<u8>) {
+        self.0.lock().ticket = ticket;
+    }
+
+    fn ticket_for(&self, service: Service) -> Vec<u8> {
+        match service {
+            Service::Installation => self.0.lock().ticket.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the list of machines, once it is set.
+    pub fn routes(&self) -> Option<Arc<Routes>> {
+        self.0.lock().routes.clone()
+    }
+
+    /// Returns the connections for `service`. It counts as running until the receiver is dropped.
+    pub fn accept(&self, service: Service) -> mpsc::Receiver<Incoming> {
+        let (sender, receiver) = mpsc::channel(INCOMING_MAX);
+        self.0.lock().services.insert(service, sender);
+        receiver
+    }
+
+    /// Connects to the `service` that has `address` in its region, along the first path that works. An address of no
+    /// known machine is dialled as it is. The caller must set a deadline. Cancel-safe.
+    pub async fn open(&self, address: &str, service: Service) -> io::Result<Stream> {
+        let Some(target) = self.target(address, service) else {
+            let (mut stream, _) = connect_plain(None, address).await?;
+            let header = Header {
+                ticket: self.ticket_for(service),
+                ..Header::default()
+            };
+            if !header.ticket.is_empty() {
+                stream.write_all(&header.to_bytes()).await?;
+            }
+            return Ok(stream);
+        };
+        let connection = self.connect_any(&target).await;
+        Ok(connection.map_err(io::Error::other)?.stream)
+    }
+
+    /// Whether the machine of the hub at `address` is up, and runs no node.
+    pub async fn is_stopped(&self, address: &str) -> bool {
+        let Some(target) = self.target(address, Service::Ping) else {
+            return false;
+        };
+        (target.connect().await).is_err_and(|error| target.is_stopped(&error))
+    }
+
+    /// The `HOST:PORT`s that this machine may have to dial in a failover.
+    pub fn entries(&self) -> BTreeSet<String> {
+        let Some(routes) = self.routes() else {
+            return BTreeSet::new();
+        };
+        let needed = routes.others.iter().filter(|peer| has_open_port(peer));
+        needed.map(|peer| routes.entry(peer)).collect()
+    }
+
+    /// Tests the direct path to each hub and witness, and from it if this machine `is_listening`. Describes each result.
+    pub async fn check_paths(&self, is_listening: bool) -> Vec<(NodeName, Result<String, String>)> {
+        let Some(routes) = self.routes() else {
+            return Vec::new();
+        };
+        let tests_return = is_listening && routes.me.kind != PeerKind::Gateway;
+        let peers = routes.others.iter().filter(|peer| has_open_port(peer));
+        let checks = peers
+            .clone()
+            .map(|peer| check_path(&routes, peer, tests_return));
+        let results = join_all(checks).await;
+        peers.map(|peer| peer.name.clone()).zip(results).collect()
+    }
+
+    /// Whether the hub or witness `name` responds on the direct path.
+    pub async fn reaches(&self, name: &NodeName) -> bool {
+        let Some(routes) = self.routes() else {
+            return false;
+        };
+        let Some(peer) = routes.others.iter().find(|peer| peer.name == *name) else {
+            return false;
+        };
+        check_path(&routes, peer, false).await.is_ok()
+    }
+
+    pub(crate) fn target(&self, address: &str, service: Service) -> Option<Target> {
+        let routes = self.routes()?;
+        Some(Target {
+            peer: routes.find(address, service)?.clone(),
+            routes,
+            service,
+            origin: None,
+            ticket: self.ticket_for(service),
+            unanswered: self.unanswered(),
+        })
+    }
+
+    pub(super) fn unanswered(&self) -> Unanswered {
+        self.0.lock().unanswered.clone()
+    }
+
+    /// Returns attempts through other machines. Each waits for its turn after the direct paths.
+    pub(crate) fn detours<'a>(
+        &self,
+        target: &'a Target,
+    ) -> Vec<BoxFuture<'a, Result<Connection, RouteError>>> {
+        // Between regions, those links only measure the round-trip time.
+        if target.service == Service::Relay {
+            return Vec::new();
+        }
+        let first = self.detour_delay(target);
+        let machines = self.draw_detours(target);
+        let attempt = |(via, rank): (&'a Peer, u32)| {
+            let delay = sleep(first + ATTEMPT_DELAY * rank);
+            delay.then(move |()| target.connect_through(via)).boxed()
+        };
+        machines.into_iter().zip(0..).map(attempt).collect()
+    }
+
+    fn draw_detours<'a>(&self, target: &'a Target) -> Vec<&'a Peer> {
+        let neighbour = self.0.lock().neighbour.clone();
+        target.routes.detours(&target.peer, neighbour.as_ref())
+    }
+
+    fn detour_delay(&self, target: &Target) -> Duration {
+        if self.0.lock().distant.contains(target.name()) {
+            ATTEMPT_DELAY
+        } else {
+            DETOUR_DELAY
+        }
+    }
+
+    pub(crate) fn note_path(&self, target: &Target, path: &Path) {
+        let distant = &mut self.0.lock().distant;
+        if let Path::Detour(_) = path {
+            distant.insert(target.name().clone());
+        } else {
+            distant.remove(target.name());
+        }
+    }
+
+    /// Names a node of the region that reaches the home without a detour. It is the first choice for a detour.
+    pub fn set_neighbour(&self, name: Option<NodeName>) {
+        self.0.lock().neighbour = name;
+    }
+
+    /// Sets the node's link to its hub, in which requests to [`Service::Installation`] can travel too.
+    pub fn set_hub(&self, link: Option<&Link>, tasks: &TaskGroup) {
+        self.0.lock().hub = link.map(|link| (link.downgrade(), tasks.clone()));
+    }
+
+    /// Serves a tunnel that the peer of `link` has opened.
+    pub async fn serve_tunnel(&self, link: &Link, mut send: SendStream, recv: RecvStream) {
+        if let Some(service) = self.service(Service::Installation)
+            && send.frame(Bytes::new()).await.is_ok()
+        {
+            let (stream, carrying) = tunnel::open(send, recv);
+            let connection = Connection {
+                stream,
+                // QUIC may not have validated the link's address yet, so it proves nothing.
+                path: Path::Detour(link.peer().to_string()),
+                remote: link.remote_address(),
+            };
+            let incoming = Incoming {
+                connection,
+                slot: None,
+                is_stranger: false,
+            };
+            let _ = service.send(incoming).await;
+            carrying.await;
+        }
+    }
+
+    pub(super) fn service(&self, service: Service) -> Option<mpsc::Sender<Incoming>> {
+        let sender = self.0.lock().services.get(&service).cloned();
+        sender.filter(|sender| !sender.is_closed())
+    }
+
+    /// If all paths fail, returns the error of the direct one.
+    pub(super) async fn connect_any(&self, target: &Target) -> Result<Connection, RouteError> {
+        let mut direct = std::pin::pin!(target.connect());
+        let mut indirect = std::pin::pin!(self.connect_indirectly(target).fuse());
+        let result = tokio::select! {
+            biased;
+            result = &mut direct => result,
+            connection = &mut indirect => match connection {
+                Some(connection) => Ok(connection),
+                None => return direct.await,
+            },
+        };
+        let connection = match result {
+            Ok(connection) => connection,
+            Err(error) if matches!(error.failure, RouteFailure::NotRunning) => return Err(error),
+            // The caller should not wait for the detours to a stopped node. But a firewall may refuse connections too,
+            // so one of them is tried at once.
+            Err(error) if target.is_stopped(&error) => {
+                let attempt = timeout(DETOUR_DELAY, self.connect_after_refusal(target)).await;
+                attempt.ok().flatten().ok_or(error)?
+            }
+            Err(error) => indirect.await.ok_or(error)?,
+        };
+        self.note_path(target, &connection.path);
+        Ok(connection)
+    }
+
+    async fn connect_indirectly(&self, target: &Target) -> Option<Connection> {
+        // A machine in between could pass a link on and stall the revocations, but not those inside the link.
+        if self.link_to(target).is_some() {
+            sleep(self.detour_delay(target)).await;
+            if let Some(connection) = self.open_tunnel(target).await {
+                return Some(connection);
+            }
+        }
+        let attempts: FuturesUnordered<_> = self.detours(target).into_iter().collect();
+        let mut connections = attempts.filter_map(|result| std::future::ready(result.ok()));
+        connections.next().await
+    }
+
+    async fn connect_after_refusal(&self, target: &Target) -> Option<Connection> {
+        if self.link_to(target).is_some() {
+            return self.open_tunnel(target).await;
+        }
+        let via = fastrand::choice(self.draw_detours(target))?;
+        target.connect_through(via).await.ok()
+    }
+
+    fn link_to(&self, target: &Target) -> Option<(Link, TaskGroup)> {
+        let state = self.0.lock();
+        let (link, tasks) = state.hub.as_ref()?;
+        let link = link.upgrade()?;
+        let is_usable = target.service == Service::Installation && link.peer() == target.name();
+        is_usable.then(|| (link, tasks.clone()))
+    }
+
+    async fn open_tunnel(&self, target: &Target) -> Option<Connection> {
+        let (link, tasks) = self.link_to(target)?;
+        let (mut send, mut recv) = link.open(StreamKind::Tunnel).await.ok()?;
+        send.frame(Bytes::new()).await.ok()?;
+        recv.frame().await.ok()??;
+        let (stream, carrying) = tunnel::open(send, recv);
+        task::spawn(&tasks, "tunnel", carrying);
+        Some(Connection {
+            stream,
+            path: link.path(),
+            remote: link.remote_address(),
+        })
+    }
+}
+
+/// Connects to the managed etcd members. Those of the arbiter are behind their machines' ports.
+impl Connector for Router {
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            match self.target(address, Service::ArbiterClient) {
+                Some(target) if *target.name() != target.routes.me.name => {
+                    self.open(address, Service::ArbiterClient).await
+                }
+                Some(_) | None => Ok(connect_plain(self.routes().as_deref(), address).await?.0),
+            }
+        })
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
+    }
+}
+
+fn has_open_port(peer: &Peer) -> bool {
+    peer.is_active && peer.kind != PeerKind::Gateway
+}
+
+async fn check_path(
+    routes: &Arc<Routes>,
+    peer: &Peer,
+    tests_return: bool,
+) -> Result<String, String> {
+    let ping = |peer: &Peer| Target {
+        routes: routes.clone(),
+        peer: peer.clone(),
+        service: Service::Ping,
+        origin: None,
+        ticket: Vec::new(),
+        unanswered: Unanswered::default(),
+    };
+    let name = &peer.name;
+    if let Err(error) = ping(peer).connect().await {
+        return Err(format!("this machine cannot reach {name} at {error}"));
+    }
+    let me = &routes.me;
+    if tests_return
+        && let Err(error) = ping(me).connect_through(peer).await
+        && matches!(
+            error.failure,
+            RouteFailure::Unreachable | RouteFailure::NotRunning
+        )
+    {
+        let shared = (me.site_address.clone()).filter(|_| name.region != me.name.region);
+        let address = shared.unwrap_or_else(|| me.address());
+        return Err(format!("{name} cannot reach this machine at TCP {address}"));
+    }
+    Ok(format!("{name} responds at TCP {}", routes.entry(peer)))
+}

@@ -1,0 +1,265 @@
+//! The hub: reads the log from its cluster with a single watch, serves it to all regions, and carries their calls.
+//!
+//! It decides nothing about who may serve. It reads the [`HubState`] that its site publishes.
+
+mod pump;
+mod registry;
+mod server;
+mod sibling;
+mod spool;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_home::{Home, authority::HubState};
+use meridian_keyspace::Revision;
+use meridian_link::{Endpoint, LinkConfig, NodeName, OpenError, route::Service, task};
+use meridian_revlog::{Epoch, Log, Position, topology::Topology};
+use meridian_runtime::TaskGroup;
+use tokio::sync::{Notify, watch};
+
+use self::{pump::Pump, server::HubServer, spool::Spool};
+pub use self::{registry::Reach, sibling::Sibling};
+use crate::{
+    host::Host,
+    local::LocalNode,
+    reader::RelayLog,
+    relay::ClusterId,
+    serve::{LogAccess, LogServer},
+    site,
+    status::{LinkRole, LinkStatus, NodeDocument},
+    wire::GatewayAddress,
+};
+
+/// Where a hub stores a copy of the database while a standby bootstraps. Unlike `/tmp`, it is normally on disk.
+pub const SPOOL_DIR: &str = "/var/tmp";
+
+/// Settings for a [`Hub`].
+#[derive(Clone, Debug)]
+pub struct HubConfig {
+    /// The hub's name. Its certificate must match and have the hub right.
+    pub me: NodeName,
+    /// The UDP address that nodes connect to.
+    pub listen: SocketAddr,
+    /// Certificates and transport settings.
+    pub link: LinkConfig,
+    /// Bytes of compressed log to keep for subscribers that resume.
+    pub window_bytes: usize,
+    /// Pairs of a node (`REGION/NAME`, `REGION/*` or `*`) and an etcd user (or `*`) that it may act for.
+    pub certificate_users: Vec<(String, String)>,
+}
+
+/// What a hub gets from its site.
+pub struct HubSource {
+    /// Whether the hub serves. It turns nodes away while it does not.
+    pub state: watch::Receiver<HubState>,
+    /// The hub's own cluster, for its revision and its database file.
+    pub cluster: Arc<dyn Home>,
+    /// That cluster's log.
+    pub log: Arc<dyn Log>,
+    /// Whether clients get a revision only after [`Hub::release`].
+    pub is_gated: bool,
+}
+
+/// A running hub.
+pub struct Hub {
+    local: Arc<LocalNode>,
+    server: Arc<HubServer>,
+    log: Arc<RelayLog>,
+    replaced: Arc<Notify>,
+}
+
+impl Hub {
+    /// Opens the hub's port and starts to read the log. Nodes are accepted after [`Hub::serve`].
+    pub fn start(
+        config: HubConfig,
+        host: &Arc<Host>,
+        source: HubSource,
+        tasks: &TaskGroup,
+    ) -> Result<Self, OpenError> {
+        let HubSource {
+            state,
+            cluster,
+            log,
+            is_gated,
+        } = source;
+        let tasks = &tasks.child("hub");
+        let endpoint = Endpoint::open(Some(config.listen), &config.link, &config.me, tasks)?;
+        endpoint.accept_tcp(Service::Hub);
+        let access = LogAccess::Hub(state.clone());
+        let log_server = LogServer::new(config.window_bytes, access, Some(log.clone()));
+        log_server.relay.set_gated(is_gated);
+        let local = LocalNode::start(endpoint, log_server, host, tasks);
+        let workers = tasks.child_beside("spool", &host.workers);
+        let spool = Spool::start(cluster.clone(), SPOOL_DIR.into(), &local.server, &workers);
+        let server = Arc::new(HubServer::new(
+            local.clone(),
+            state,
+            spool,
+            config.link.failure_grace,
+            config.certificate_users,
+        ));
+        let replaced = Arc::new(Notify::new());
+        let pump = Pump::new(cluster, log.clone(), &local.server);
+        task::spawn_permanent(tasks, "pump", pump.run(replaced.clone()));
+        Ok(Self {
+            log: Arc::new(RelayLog::new(local.relay().clone(), Arc::new(log))),
+            local,
+            server,
+            replaced,
+        })
+    }
+
+    /// Accepts nodes, and passes their calls to `home`.
+    pub fn serve(&self, home: Arc<dyn Home>) {
+        task::spawn_permanent(&self.local.tasks, "server", self.server.clone().run(home));
+    }
+
+    /// The bound UDP address.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local.endpoint.local_addr()
+    }
+
+    /// The log for this process's own replica. It shares the hub's watch.
+    pub fn log(&self) -> Arc<dyn Log> {
+        self.log.clone()
+    }
+
+    /// Gives the log the record's cluster id and epoch from now on.
+    pub fn label_log(&self, record: &Topology) {
+        self.local
+            .relay()
+            .set_hub_identity(ClusterId(record.cluster_id), record.epoch());
+    }
+
+    /// Resets the log because the cluster was replaced or restored from a backup.
+    pub fn reset_log(&self) {
+        self.replaced.notify_one();
+    }
+
+    /// The last revision of the log, released or not.
+    pub fn log_end(&self) -> Revision {
+        self.local.relay().revision()
+    }
+
+    /// Subscribes to changes of the log.
+    pub fn log_changes(&self) -> watch::Receiver<u64> {
+        self.local.relay().changes()
+    }
+
+    /// Lets clients see a gated log up to `position`. The hubs of `regions` also get the later revisions.
+    pub fn release<'a>(
+        &self,
+        position: Position,
+        regions: impl Iterator<Item = &'a String> + Clone,
+    ) {
+        self.local.relay().send_unreleased_to(regions);
+        self.local.relay().release(position);
+    }
+
+    /// Takes back every [`Hub::release`], because the revision numbers may now belong to another history.
+    /// The random number `history` identifies that one.
+    pub fn withhold_log(&self, history: u64) {
+        self.local.relay().withhold_all();
+        self.local.relay().set_history(history);
+    }
+
+    /// Changes [`HubSource::is_gated`]. A log that becomes gated has nothing released.
+    pub fn gate_log(&self, is_gated: bool) {
+        self.local.relay().set_gated(is_gated);
+    }
+
+    /// Makes the subscriptions call [`SiteService::vouch`](crate::SiteService::vouch) again.
+    pub fn vouch_changed(&self) {
+        self.local.relay().wake();
+    }
+
+    /// Like [`Hub::log`], including the revisions that clients may not see yet.
+    pub fn unreleased_log(&self) -> impl Log + use<> {
+        self.log.with_unreleased()
+    }
+
+    /// Whether a log that ends at `position` has revisions that the log of `epoch` does not.
+    pub fn has_diverged(&self, position: Position, epoch: Epoch) -> bool {
+        self.local.relay().divergence(position, epoch).is_some()
+    }
+
+    /// Sends a request to the connected hubs of `region`, and returns the first response. See
+    /// [`SiteService::respond`](crate::SiteService::respond).
+    pub async fn request_site(&self, region: &str, request: Bytes) -> Option<Bytes> {
+        let mut links = self.server.registry.lock().links();
+        links.retain(|link| link.peer_is_hub() && link.peer().region == region);
+        let answers: FuturesUnordered<_> = links
+            .into_iter()
+            .map(|link| site::request(link, request.clone()))
+            .collect();
+        answers.filter_map(std::future::ready).next().await
+    }
+
+    /// The random number that identifies this hub process.
+    pub fn instance(&self) -> u64 {
+        self.local.instance
+    }
+
+    /// Connects to the hub of `region` at `address`, which may be this hub.
+    pub async fn connect_sibling(&self, region: &str, address: &str) -> Option<Sibling> {
+        Sibling::connect(&self.local, region, address).await
+    }
+
+    /// Whether a hub of `region` completes a handshake at `address`, whatever its role.
+    pub async fn is_running(&self, region: &str, address: &str) -> bool {
+        let link = self.local.endpoint.connect_hub(address).await;
+        link.is_ok_and(|link| {
+            link.close("this was a test of the connection");
+            link.peer().region == region
+        })
+    }
+
+    /// Counts the nodes that reach this hub: those that it serves, and those without a hub that it turns away.
+    pub fn reach(&self) -> Reach {
+        self.server.registry.lock().reach(&self.local.me.region)
+    }
+
+    /// Counts the nodes without a hub that this hub has been turning away for at least `time`.
+    pub fn stranded(&self, time: Duration) -> Reach {
+        self.server
+            .registry
+            .lock()
+            .stranded(&self.local.me.region, time)
+    }
+
+    /// The connected gateways of this hub's region, including the gateway in this process.
+    pub fn region_gateways(&self) -> Vec<GatewayAddress> {
+        self.server.directory.of_region(&self.local.me.region)
+    }
+
+    /// Collects the status of this process and of all connected nodes.
+    pub async fn status_all(&self) -> Vec<NodeDocument> {
+        self.server.status_all().await
+    }
+
+    /// Returns the state of the links and the log.
+    pub fn status(&self) -> LinkStatus {
+        let regions = self.server.registry.lock().regions();
+        let mut bypassing = self.local.server.bypassing.lock().clone();
+        for status in &regions {
+            bypassing.retain(|node| {
+                node.region != status.region || Some(&node.name) != status.delegate.as_ref()
+            });
+        }
+        LinkStatus {
+            direct_members: bypassing.len() as u64,
+            role: LinkRole::Hub,
+            source: "home".to_owned(),
+            regions: Some(regions),
+            ..self.local.link_status()
+        }
+    }
+
+    /// Directs all nodes to another hub, and waits up to `limit` for their open calls to finish. The hub does not
+    /// accept nodes again.
+    pub async fn drain(&self, limit: Duration) {
+        self.server.drain(limit).await;
+    }
+}

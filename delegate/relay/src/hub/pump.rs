@@ -1,0 +1,394 @@
+//! Fills the hub's relay from a single watch on the home.
+//!
+//! Each batch contains what arrived while the previous one was compressed, so an idle hub adds no delay. After a
+//! failure the pump resumes at the next revision. It resets the relay only if that revision is gone.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
+use meridian_keyspace::{Commit, Revision};
+use meridian_link::planted;
+use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, next_batch_len};
+use meridian_runtime::Backoff;
+use tokio::{sync::Notify, time::timeout};
+
+use crate::{
+    metrics,
+    relay::{ClusterId, READABLE_BYTES_MAX, Relay, new_encoder, unavailable},
+    replica::ReplicaSlot,
+    serve::{LogAccess, LogServer},
+};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Longer than the home's own timeouts of 3 s and 10 s, so that its error is the one reported.
+const HOME_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Bounds of the interval at which the [`Watchdog`] checks for a stalled watch.
+const MIN_STALL_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
+
+/// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
+const BATCH_COMMITS_MAX: usize = 4096;
+
+pub(super) struct Pump {
+    home: Arc<dyn Home>,
+    log: Arc<dyn Log>,
+    relay: Arc<Relay>,
+    encoder: Encoder,
+    watchdog: Watchdog,
+    replica: Arc<ReplicaSlot>,
+    /// Open while the hub leads. Only then is the replica compared with the hub's own cluster, which may
+    /// otherwise be a standby.
+    log_access: LogAccess,
+}
+
+enum Interruption {
+    Resume(String),
+    Reset(String),
+}
+
+impl From<LogError> for Interruption {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Compacted { .. } | LogError::Diverged { .. } => {
+                Self::Reset(error.to_string())
+            }
+            LogError::Denied(_) | LogError::Unavailable(_) => Self::Resume(error.to_string()),
+        }
+    }
+}
+
+impl Pump {
+    pub(super) fn new(home: Arc<dyn Home>, log: Arc<dyn Log>, server: &LogServer) -> Self {
+        Self {
+            home,
+            log,
+            relay: server.relay.clone(),
+            encoder: new_encoder(Epoch::ZERO),
+            watchdog: Watchdog::new(MIN_STALL_INTERVAL, MAX_STALL_INTERVAL),
+            replica: server.replica.clone(),
+            log_access: server.log_access.clone(),
+        }
+    }
+
+    pub(super) async fn run(mut self, replaced: Arc<Notify>) {
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut logged = None;
+        loop {
+            let interruption = tokio::select! {
+                biased;
+                () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
+                Err(interruption) = self.pump(&mut backoff) => interruption,
+            };
+            // The compression context may include a batch that was never pushed.
+            self.encoder.restart();
+            let revision = self.relay.revision();
+            match interruption {
+                Interruption::Resume(reason) => {
+                    if logged.replace(revision) != Some(revision) {
+                        tracing::info!(%reason, %revision, "home watch ended; resuming");
+                    }
+                }
+                Interruption::Reset(reason) => {
+                    tracing::warn!(%reason, %revision, "log reset");
+                    metrics::count(metrics::LOG_RESETS);
+                    self.relay.reset();
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+
+    async fn pump(&mut self, backoff: &mut Backoff) -> Result<Infallible, Interruption> {
+        self.check_history().await?;
+        let from = self.next_revision().await?;
+        let mut follower = Follower::open(&*self.log, from, None, HOME_TIMEOUT).await?;
+        loop {
+            let home = &*self.home;
+            let home_revision = || async { Some(read_index(home).await.ok()?.revision) };
+            let mut commits = self.watchdog.next(&mut follower, home_revision).await?;
+            backoff.reset();
+            let mut result = Ok(());
+            while result.is_ok()
+                && commits.len() < BATCH_COMMITS_MAX
+                && let Some(more) = follower.next().now_or_never()
+            {
+                result = more.map(|more| commits.extend(more));
+            }
+            self.push(&commits)?;
+            result?;
+        }
+    }
+
+    /// Checks that the home was not restored from a backup while the watch was down.
+    ///
+    /// Subscribers are compared with the replica, so an empty relay must not get a position before this has passed.
+    /// That includes the time in which the hub is the home but does not serve its log yet.
+    async fn check_history(&self) -> Result<(), Interruption> {
+        planted!(
+            TrustsReplicaUntilServing,
+            if !self.log_access.admits(0) {
+                return Ok(());
+            }
+        );
+        if self.log_access.is_home()
+            && let Some(write) = self.replica.last_write(self.relay.epoch())
+            && self.log.has_lost(&write).await.map_err(unavailable)?
+        {
+            self.replica.discard();
+            let reason = format!("the home has lost revision {}", write.revision);
+            return Err(Interruption::Reset(reason));
+        }
+        Ok(())
+    }
+
+    /// An empty relay starts at the home's current revision.
+    async fn next_revision(&self) -> Result<Revision, LogError> {
+        if let Some(position) = self.relay.at() {
+            return Ok(position.revision.next());
+        }
+        let header = read_index(&*self.home).await?;
+        let revision = header.revision;
+        let without_record = (ClusterId(header.cluster_id), Epoch::ZERO);
+        let (cluster_id, epoch) = self.relay.hub_identity().unwrap_or(without_record);
+        self.relay
+            .reset_to(cluster_id, Position { epoch, revision });
+        tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
+        Ok(revision.next())
+    }
+
+    fn push(&mut self, mut commits: &[Commit]) -> Result<(), Interruption> {
+        while !commits.is_empty() {
+            let (next, rest) = commits.split_at(next_batch_len(commits));
+            let epoch = self.relay.epoch();
+            if epoch != self.encoder.config().epoch {
+                self.encoder = new_encoder(epoch);
+            }
+            if self.relay.take_group_request() {
+                self.encoder.restart();
+            }
+            let batch = self.encoder.encode(next);
+            let revision = batch.first();
+            let bytes = batch.raw_len();
+            if bytes > READABLE_BYTES_MAX {
+                return Err(Interruption::Reset(format!(
+                    "revision {revision} is too large for the log ({bytes} bytes); nodes need a snapshot"
+                )));
+            }
+            let counters = &*metrics::LOG;
+            counters.encoded_events.increment(batch.events().into());
+            counters.raw_bytes.increment(bytes);
+            counters.encoded_bytes.increment(batch.frame().len() as u64);
+            let _span = self
+                .log_access
+                .admits(0)
+                .then(|| metrics::batch_span(&batch, None));
+            match self.relay.push(batch, Some(next.into())) {
+                Ok(_) => commits = rest,
+                // The epoch has just changed. Encode the commits again.
+                Err(PushError::OlderEpoch { .. }) => {}
+                Err(error) => return Err(Interruption::Resume(error.to_string())),
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn read_index(home: &dyn Home) -> Result<ResponseHeader, LogError> {
+    let header = timeout(HOME_TIMEOUT, home.read_index(ReadIndex::Node)).await;
+    Ok(header.map_err(|_| unavailable("the read index timed out"))??)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use meridian_link::testing::{TIMEOUT, noise};
+    use meridian_revlog::{Batch, Decoder};
+    use meridian_runtime::TaskGroup;
+
+    use super::*;
+    use crate::{
+        relay::Generation,
+        testing::log::{FakeCluster, Fault, commit_of, numbers, rev},
+    };
+
+    struct Fixture {
+        home: Arc<FakeCluster>,
+        relay: Arc<Relay>,
+        replaced: Arc<Notify>,
+        _tasks: TaskGroup,
+    }
+
+    impl Fixture {
+        /// Starts a pump at revision 10. Each fault affects one opening of the log.
+        fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
+            let home = FakeCluster::new(7, 10);
+            let server = LogServer::new(
+                64 << 20,
+                LogAccess::Hub(tokio::sync::watch::channel(Default::default()).1),
+                None,
+            );
+            home.faults(faults);
+            let replaced = Arc::new(Notify::new());
+            let tasks = TaskGroup::root("test");
+            tasks.spawn_permanent(
+                "pump",
+                Pump::new(home.clone(), home.clone(), &server).run(replaced.clone()),
+            );
+            let relay = server.relay;
+            Self {
+                home,
+                relay,
+                replaced,
+                _tasks: tasks,
+            }
+        }
+
+        async fn reaches(&self, revision: i64) {
+            let reached = timeout(TIMEOUT, self.relay.wait_for(rev(revision))).await;
+            assert!(reached.is_ok(), "{revision}: {:?}", self.relay.at());
+        }
+
+        fn revisions(&self, from: i64) -> Vec<i64> {
+            let mut cursor = self.relay.seek(rev(from), None).unwrap();
+            let mut batches = Vec::<Batch>::new();
+            let mut decoder = Decoder::new();
+            self.relay
+                .read(&mut cursor, usize::MAX, &mut batches)
+                .unwrap();
+            let decoded = batches.iter().map(|batch| decoder.decode(batch).unwrap());
+            decoded.flat_map(|commits| numbers(&commits)).collect()
+        }
+
+        async fn assert_complete_to(&self, to: i64) {
+            self.reaches(to).await;
+            assert_eq!(self.revisions(11), (11..=to).collect::<Vec<_>>());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commits_are_relayed_from_one_watch() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(1);
+        fixture.assert_complete_to(11).await;
+        fixture.home.write(500);
+        fixture.assert_complete_to(511).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+        let cached = fixture
+            .relay
+            .cached(fixture.relay.generation(), rev(12))
+            .unwrap();
+        assert_eq!(cached[0].revision, rev(12));
+        assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gap_reopens_the_log() {
+        let fixture = Fixture::new([Fault::Gap(13)]);
+        fixture.reaches(10).await;
+        fixture.home.write(5);
+        fixture.assert_complete_to(15).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn duplicates_are_dropped() {
+        let fixture = Fixture::new([Fault::Duplicates]);
+        fixture.reaches(10).await;
+        for to in [11, 13, 19] {
+            fixture
+                .home
+                .write(to - fixture.relay.at().unwrap().revision.get());
+            fixture.assert_complete_to(to).await;
+        }
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pump_resumes_after_errors() {
+        let fixture = Fixture::new([
+            Fault::FailsAfter(12),
+            Fault::EndsAfter(14),
+            Fault::EndsAfter(16),
+        ]);
+        fixture.reaches(10).await;
+        for _ in 0..10 {
+            fixture.home.write(1);
+            tokio::task::yield_now().await;
+        }
+        fixture.assert_complete_to(20).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_log_is_reopened() {
+        let fixture = Fixture::new([Fault::Silent]);
+        fixture.reaches(10).await;
+        fixture.home.write(3);
+        fixture.assert_complete_to(13).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn compaction_resets_the_window() {
+        let fixture = Fixture::new([Fault::FailsAfter(12)]);
+        fixture.reaches(10).await;
+        let before = fixture.relay.generation();
+        fixture.home.write(10);
+        fixture.home.compact(20);
+        fixture.reaches(20).await;
+        assert!(fixture.relay.seek(rev(13), None).is_err());
+        fixture.home.write(1);
+        fixture.reaches(21).await;
+        assert_eq!(fixture.revisions(21), [21]);
+        assert_ne!(fixture.relay.generation(), before);
+        assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replaced_home_resets_the_window() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(4);
+        fixture.assert_complete_to(14).await;
+        let before: Generation = fixture.relay.generation();
+        fixture.home.replace(8, 5);
+        fixture.replaced.notify_one();
+        let mut changes = fixture.relay.changes();
+        let restarted = async {
+            while fixture.relay.cluster_id() != ClusterId(8) || fixture.relay.at().is_none() {
+                changes.changed().await.unwrap();
+            }
+        };
+        timeout(TIMEOUT, restarted).await.unwrap();
+        fixture.home.write(2);
+        fixture.reaches(7).await;
+        assert_eq!(fixture.revisions(6), [6, 7]);
+        assert_ne!(fixture.relay.generation(), before);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oversized_revision_resets_the_window() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(1);
+        fixture.assert_complete_to(11).await;
+        let oversized = noise(1, READABLE_BYTES_MAX as usize);
+        fixture
+            .home
+            .append(|revision| commit_of(revision, &oversized));
+        fixture.home.write(1);
+        fixture.reaches(13).await;
+        let before = fixture.relay.seek(rev(12), None).err();
+        assert!(
+            matches!(before, Some(meridian_revlog::SeekError::Before { .. })),
+            "{before:?}"
+        );
+        fixture.home.write(1);
+        fixture.reaches(14).await;
+    }
+}

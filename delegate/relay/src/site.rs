@@ -1,0 +1,73 @@
+//! Carries messages between sites. Requests from the home's hub use the existing links of the standbys' hubs.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use meridian_link::{Link, RecvStream, SendStream, StreamError, StreamKind};
+use meridian_macros::async_trait;
+use meridian_revlog::{Epoch, Position};
+use tokio::time::timeout;
+
+use crate::{
+    serve::REQUEST_TIMEOUT,
+    timeouts::{SITE_REPLY_TIMEOUT, SITE_WORK_TIMEOUT},
+    wire::{SiteReply, StandbyPosition},
+};
+
+/// The site in this process, as its links see it. A `region` is always from the peer's hub certificate.
+#[async_trait]
+pub trait SiteService: Send + Sync + 'static {
+    /// Handles an authentic topology record of `epoch`, before any other task sees the record.
+    fn observe_epoch(&self, epoch: Epoch);
+
+    /// What the site's cluster has stored. `None` unless this hub is elected.
+    fn position(&self) -> Option<StandbyPosition>;
+
+    /// Handles the position that another site has reported to this hub.
+    fn observe_position(&self, region: &str, position: StandbyPosition);
+
+    /// At the home, returns up to where the site in `region` may release the log by itself once it has stored it.
+    /// That site has `received` at most this position from earlier subscriptions.
+    fn vouch(&self, region: &str, received: Position) -> Option<Position>;
+
+    /// Responds to [`Hub::request_site`](crate::Hub::request_site). `None` declines the request.
+    async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes>;
+
+    /// Responds to [`Sibling::request`](crate::Sibling::request). `from` can be a hub of any region.
+    fn respond_to_sibling(
+        self: Arc<Self>,
+        from: &meridian_link::NodeName,
+        request: &str,
+    ) -> BoxStream<'static, String>;
+}
+
+pub(crate) async fn request(link: Link, request: Bytes) -> Option<Bytes> {
+    let response = link
+        .request(StreamKind::Site, &request, SITE_REPLY_TIMEOUT)
+        .await;
+    let (reply, mut recv): (SiteReply, _) = response.ok()?;
+    recv.consume_end();
+    reply.answer
+}
+
+/// Serves one request, if the peer has a hub certificate.
+pub(crate) async fn serve(
+    site: Option<Arc<dyn SiteService>>,
+    link: &Link,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) -> Result<(), StreamError> {
+    let Some(site) = site.filter(|_| link.peer_is_hub()) else {
+        return Ok(());
+    };
+    let request = recv.message_within(REQUEST_TIMEOUT).await?;
+    recv.consume_end();
+    let answer = timeout(
+        SITE_WORK_TIMEOUT,
+        site.respond(&link.peer().region, request),
+    )
+    .await;
+    let answer = answer.ok().flatten();
+    send.finish_with(&SiteReply { answer }).await
+}
