@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    header::{Header, Reply, Service},
+    header::{Header, Origin, Reply, Service},
     table::{DETOUR_HOPS, Peer, Routes},
 };
 use crate::{
@@ -85,8 +85,7 @@ pub(crate) struct Target {
     pub(super) routes: Arc<Routes>,
     pub(super) peer: Peer,
     pub(crate) service: Service,
-    /// See [`Header::origin`].
-    pub(super) origin: Option<NodeName>,
+    pub(super) origin: Origin,
     /// See [`Header::ticket`].
     pub(super) ticket: Vec<u8>,
     pub(super) unanswered: Unanswered,
@@ -224,13 +223,16 @@ impl Target {
             target: self.peer.name.clone(),
             hops,
             sender: routes.me.name.clone(),
-            origin: self.origin.clone(),
+            origin: self.origin.to_wire(),
             signature: String::new(),
             ticket: self.ticket.clone(),
         };
-        // A stranger's connection stays a stranger's.
-        if self.origin != Some(NodeName::default()) {
-            header.signature = routes.signer.sign(&header.signed_part(&next.receiver()));
+        match self.origin {
+            Origin::Own | Origin::Machine(_) => {
+                header.signature = routes.signer.sign(&header.signed_part(&next.receiver()));
+            }
+            // This machine's signature would give the stranger the rights of a machine.
+            Origin::Stranger => {}
         }
         stream.write_all(&header.to_bytes()).await?;
         let byte = stream.read_u8().await.unwrap_or_default();

@@ -46,13 +46,35 @@ impl Service {
     }
 }
 
+/// For whom a machine opens a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// For itself.
+    Own,
+    /// For a machine that has signed its header. The connection counts against that machine's share of each port.
+    Machine(NodeName),
+    /// For a caller without a valid signature. The header is not signed, so that the caller gains no right on the way.
+    Stranger,
+}
+
+impl Origin {
+    /// Returns the value of the header's field. On the wire, a stranger is a name whose parts are empty.
+    pub(super) fn to_wire(&self) -> Option<NodeName> {
+        match self {
+            Self::Own => None,
+            Self::Machine(name) => Some(name.clone()),
+            Self::Stranger => Some(NodeName::default()),
+        }
+    }
+}
+
 /// Says where a connection is going.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Header {
     /// A [`Service`].
     #[prost(enumeration = "Service", tag = "1")]
     pub(super) service: i32,
-    /// The machine that is meant. A machine that joins knows none by name: it leaves this empty, and gets no reply.
+    /// The machine that is meant. Read it with [`Self::target()`].
     #[prost(message, required, tag = "2")]
     pub(super) target: NodeName,
     /// How often the connection may still be passed on: once within the target's site, and once before that.
@@ -61,7 +83,7 @@ pub(super) struct Header {
     /// The machine that has opened this TCP connection.
     #[prost(message, required, tag = "4")]
     pub(super) sender: NodeName,
-    /// Whom the sender passes it on for. The name is empty for a stranger.
+    /// An [`Origin`]. Read it with [`Self::origin()`].
     #[prost(message, optional, tag = "5")]
     pub(super) origin: Option<NodeName>,
     /// The sender's signature. It earns a share of the port's connections, and no other right.
@@ -83,6 +105,23 @@ impl Header {
         let mut bytes = vec![0; length.into()];
         stream.read_exact(&mut bytes).await?;
         Ok(Self::decode(&*bytes)?)
+    }
+
+    /// Returns `None` for the header of a machine that joins. It has no name of another machine yet, and gets no reply.
+    pub(super) fn target(&self) -> Option<&NodeName> {
+        if self.target == NodeName::default() {
+            return None;
+        }
+        Some(&self.target)
+    }
+
+    /// For whom the sender claims to have opened the connection.
+    pub(super) fn origin(&self) -> Origin {
+        match &self.origin {
+            None => Origin::Own,
+            Some(name) if *name == NodeName::default() => Origin::Stranger,
+            Some(name) => Origin::Machine(name.clone()),
+        }
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {

@@ -17,12 +17,11 @@ use tokio::{
 
 use super::{
     dial::{Connection, Target, connect_plain},
-    header::{Header, Reply, Service},
+    header::{Header, Origin, Reply, Service},
     router::{Incoming, Router},
     table::{Peer, PeerKind, Routes},
 };
 use crate::{
-    name::NodeName,
     net,
     pool::{Eviction, Pool, Slot},
     socket::Path,
@@ -106,7 +105,7 @@ impl Port {
         let header = while_held(&slot, reading).await???.unwrap_or_default();
         let routes = self.router.routes().ok_or(io::ErrorKind::NotConnected)?;
         let token = routes.token_of(&header);
-        if header.target == NodeName::default() {
+        if header.target().is_none() {
             slot = self.slot_for(token, source);
             return (self.deliver(Service::Installation, stream, (Path::Tcp, source), slot)).await;
         }
@@ -120,8 +119,11 @@ impl Port {
         let Some(target) = permitted_target(&self.router, &routes, sender, &header) else {
             return reply(&mut stream, Reply::Forbidden).await;
         };
-        let machine = sender.and(target.origin.as_ref()).map(NodeName::to_string);
-        slot = self.slot_for(machine.or(token), source);
+        let owner = match &target.origin {
+            Origin::Machine(name) => Some(name.to_string()),
+            Origin::Own | Origin::Stranger => token,
+        };
+        slot = self.slot_for(owner, source);
         let service = target.service;
         if *target.name() != routes.me.name {
             return while_held(&slot, pass_on(stream, &target)).await?;
@@ -134,7 +136,7 @@ impl Port {
         }
         while_held(&slot, accept(&mut stream)).await??;
         let path = match sender {
-            _ if header.origin.is_none() => Path::Tcp,
+            _ if header.origin() == Origin::Own => Path::Tcp,
             Some(via) if !via.shares_site_with(&routes.me) => Path::Detour(via.name.to_string()),
             Some(_) | None => Path::Sibling,
         };
@@ -179,21 +181,30 @@ fn permitted_target(
     header: &Header,
 ) -> Option<Target> {
     let service = Service::try_from(header.service).ok()?;
-    let peer = routes.named(&header.target)?;
-    // Any other machine could name the owner whose share it wants to use up.
-    let origin = sender.map(|sender| match &header.origin {
-        Some(origin) if sender.kind == PeerKind::Hub && sender.is_active => origin.clone(),
-        Some(_) | None => sender.name.clone(),
-    });
-    let is_permitted = routes.permits(sender, service, peer, header.hops);
-    is_permitted.then(|| Target {
+    let peer = routes.named(header.target()?)?;
+    if !routes.permits(sender, service, peer, header.hops) {
+        return None;
+    }
+    Some(Target {
         routes: routes.clone(),
         peer: peer.clone(),
         service,
-        origin: Some(origin.unwrap_or_default()),
+        origin: accepted_origin(sender, header.origin()),
         ticket: header.ticket.clone(),
         unanswered: router.unanswered(),
     })
+}
+
+/// Returns for whom this machine serves a connection or passes it on. `sender` is `None` without a valid signature.
+pub(super) fn accepted_origin(sender: Option<&Peer>, claimed: Origin) -> Origin {
+    let Some(sender) = sender else {
+        return Origin::Stranger;
+    };
+    // Only an active hub may name an origin. Any other machine could name the owner whose share it wants to use up.
+    if claimed != Origin::Own && sender.kind == PeerKind::Hub && sender.is_active {
+        return claimed;
+    }
+    Origin::Machine(sender.name.clone())
 }
 
 async fn while_held<T>(slot: &Slot, work: impl Future<Output = T>) -> io::Result<T> {

@@ -29,7 +29,7 @@ use super::{
     dial::{
         ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, Unanswered, connect_plain,
     },
-    header::{Header, Service},
+    header::{Header, Origin, Service},
     table::{Peer, PeerKind, Routes},
 };
 use crate::{
@@ -208,7 +208,7 @@ impl Router {
             peer: routes.find(address, service)?.clone(),
             routes,
             service,
-            origin: None,
+            origin: Origin::Own,
             ticket: self.ticket_for(service),
             unanswered: self.unanswered(),
         })
@@ -399,7 +399,7 @@ async fn check_path(
         routes: routes.clone(),
         peer: peer.clone(),
         service: Service::Ping,
-        origin: None,
+        origin: Origin::Own,
         ticket: Vec::new(),
         unanswered: Unanswered::default(),
     };

@@ -14,8 +14,8 @@ use tokio::{
 };
 
 use super::{
-    header::{Header, Reply},
-    port::STRANGERS_MAX,
+    header::{Header, Origin, Reply},
+    port::{STRANGERS_MAX, accepted_origin},
     *,
 };
 use crate::{
@@ -198,6 +198,60 @@ async fn connection_that_was_passed_on_proves_no_address() {
     machines.peers[HOME].site_address = Some(machines.peers[SIBLING].address());
     machines.publish();
     assert!(!has_source(&mut machines.open(FAR, HOME).await).await);
+}
+
+#[test]
+fn origin_encoding_is_stable() {
+    let name = node("eu", "gw-1");
+    for (origin, wire) in [
+        (Origin::Own, None),
+        (Origin::Machine(name.clone()), Some(name)),
+        (Origin::Stranger, Some(node("", ""))),
+    ] {
+        assert_eq!(origin.to_wire(), wire);
+        let header = Header {
+            origin: wire,
+            ..Header::default()
+        };
+        assert_eq!(header.origin(), origin);
+    }
+}
+
+#[tokio::test]
+async fn only_an_active_hub_can_name_the_origin_of_a_connection() {
+    let mut peers = Machines::start(&[]).peers;
+    peers[SIBLING].is_active = false;
+    let named = |index: usize| Origin::Machine(peers[index].name.clone());
+    assert_eq!(accepted_origin(Some(&peers[HOME]), named(FAR)), named(FAR));
+    assert_eq!(
+        accepted_origin(Some(&peers[HOME]), Origin::Own),
+        named(HOME)
+    );
+    for claimed in [Origin::Own, named(FAR), Origin::Stranger] {
+        assert_eq!(accepted_origin(None, claimed.clone()), Origin::Stranger);
+        for sender in [SIBLING, WITNESS, NEAR] {
+            let origin = accepted_origin(Some(&peers[sender]), claimed.clone());
+            assert_eq!(origin, named(sender));
+        }
+    }
+}
+
+#[tokio::test]
+async fn stranger_that_was_passed_on_is_still_a_stranger() {
+    let machines = Machines::start(&[]);
+    let mut connections = machines.routers[HOME].accept(Service::Installation);
+    for is_signed in [true, false] {
+        let mut header = machines.header(FAR, SIBLING, HOME, Service::Installation);
+        if !is_signed {
+            header.signature.clear();
+        }
+        let mut stream = TcpStream::connect(machines.address(SIBLING)).await.unwrap();
+        stream.write_all(&header.to_bytes()).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), Reply::PassedOn as u8);
+        stream.write_u8(0).await.unwrap();
+        let incoming = timeout(TIMEOUT, connections.recv()).await.unwrap().unwrap();
+        assert_eq!(incoming.is_stranger(), !is_signed);
+    }
 }
 
 #[tokio::test]
