@@ -1,80 +1,46 @@
-//! Finds a path for each outgoing link, and moves the link when that path fails or a better one works.
+//! Runs the handshakes of outgoing links, and moves a link when its path fails or a better one works.
 //!
 //! Only a complete handshake with the peer shows that a path works. No load balancer or machine in between can fake one.
+//! The state machine in `route/search.rs` decides which handshakes run, and when.
 
 use std::{
-    collections::BTreeSet,
     future::poll_fn,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::Arc,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures_util::FutureExt;
 use meridian_runtime::{TaskGroup, connect, dns};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
     connection::{Link, WeakLink},
-    flows::LostFlows,
+    error::LinkError,
+    flows::UdpHistory,
     identity::HUB_NAME,
     metrics,
     name::NodeName,
     net,
     peers::Peers,
-    route::{ATTEMPT_DELAY, Connection, RouteError, Router, Service, Target},
+    route::{Connection, Driver, Goal, Handshake, Outcome, Request, Router, Service, Target},
     socket::{Path, Socket},
     stream::CloseReason,
     task,
+    timeouts::TIMEOUTS,
 };
-
-/// Covers DNS, two round trips of 220 ms, and two lost packets at up to a second each.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How often a link that does not use UDP tries the better paths.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The TLS server name of every node.
 const NODE_NAME: &str = "node.meridian.internal";
-
-/// Why a link could not be established.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum LinkError {
-    #[error("cannot resolve the address: {0}")]
-    Resolve(io::Error),
-    #[error("cannot open a UDP socket: {0}")]
-    Socket(io::Error),
-    #[error("no response within {HANDSHAKE_TIMEOUT:?}")]
-    Timeout,
-    #[error("the TCP connection has ended during the handshake")]
-    Interrupted,
-    #[error(transparent)]
-    Route(#[from] RouteError),
-    #[error(transparent)]
-    Connect(#[from] quinn::ConnectError),
-    #[error(transparent)]
-    Handshake(#[from] CloseReason),
-    #[error("{0}")]
-    Rejected(String),
-    #[error("the address belongs to another node, {0}")]
-    OtherNode(NodeName),
-}
 
 pub(crate) struct Dialler {
     pub(crate) quic: quinn::Endpoint,
     pub(crate) socket: Arc<Socket>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) router: Arc<Router>,
-    /// The regions to which the last link has needed TCP.
-    pub(crate) without_udp: Mutex<BTreeSet<String>>,
-    pub(crate) lost_flows: Mutex<LostFlows>,
+    pub(crate) udp_history: Mutex<UdpHistory>,
     pub(crate) tasks: TaskGroup,
 }
 
@@ -97,6 +63,7 @@ impl Dialler {
         service: Service,
     ) -> Result<Link, LinkError> {
         let link = self.find_path(address, service, None).await;
+        let link = link.map(|link| link.expect("only a link with a path can keep that path"));
         let link = link.inspect_err(|_| metrics::count(metrics::DIALS_FAILED))?;
         let keeping = (self.clone()).keep_path(link.downgrade(), address.to_owned(), service);
         task::spawn(&self.tasks, "path", keeping);
@@ -109,8 +76,10 @@ impl Dialler {
             let failed = carrier.failed.clone();
             let path = carrier.path.clone();
             drop(carrier);
-            let has_failed = timeout(PROBE_INTERVAL, failed.cancelled()).await.is_ok();
-            let current = (!has_failed).then_some(&path);
+            let has_failed = timeout(TIMEOUTS.link_probe_interval, failed.cancelled())
+                .await
+                .is_ok();
+            let current = if has_failed { None } else { Some(&path) };
             if current == Some(&Path::Udp) || open().is_none() {
                 continue;
             }
@@ -119,7 +88,7 @@ impl Dialler {
                 // Any path will do now.
                 () = failed.cancelled(), if !has_failed => continue,
             };
-            if let Ok(probe) = found {
+            if let Ok(Some(probe)) = found {
                 if let Some(link) = open().filter(|link| link.peer() == probe.peer()) {
                     tracing::info!(node = %link.peer(), from = ?path, to = ?probe.path(), "link changed its path");
                     link.take_carrier_of(&probe);
@@ -128,104 +97,59 @@ impl Dialler {
                 }
                 probe.close("this was a test of the path");
             }
-            sleep(ATTEMPT_DELAY).await;
+            sleep(TIMEOUTS.head_start).await;
         }
     }
 
-    /// Tries the paths that are better than `current`, each with a head start over the next. Returns the first link.
+    /// Returns a new link, or `None` if no path is better than `current`.
     async fn find_path(
         &self,
         address: &str,
         service: Service,
         current: Option<&Path>,
-    ) -> Result<Link, LinkError> {
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        let Some(target) = &self.router.target(address, service) else {
-            return self.over_udp(address, service, deadline).await;
+    ) -> Result<Option<Link>, LinkError> {
+        let now = Instant::now();
+        let deadline = now + TIMEOUTS.handshake;
+        let Some(target) = self.router.target(address, service) else {
+            return self.over_udp(address, service, deadline).await.map(Some);
         };
-        let avoids_udp = self.lost_flows.lock().avoids(target.name(), Instant::now());
-        let over_udp = async {
-            if avoids_udp {
-                // It is still better than no path.
-                sleep(HANDSHAKE_TIMEOUT / 2).await;
-            }
-            let Some(shared) = target.site_address() else {
-                return self.over_udp(address, service, deadline).await;
-            };
-            expect(
-                self.over_udp(shared, service, deadline).await?,
-                target.name(),
-            )
+        let target = &target;
+        let goal = Goal::Link {
+            current: current.cloned(),
+            udp: self.udp_history.lock().status(target.name(), now),
         };
-        let has_accepted = &AtomicBool::new(false);
-        let over_tcp = async {
-            // Load balancers seldom pass UDP. Where it works, it is two round trips ahead anyway.
-            let region = &target.name().region;
-            if target.site_address().is_none() && !self.without_udp.lock().contains(region) {
-                sleep(ATTEMPT_DELAY).await;
-            }
-            let connection = target.connect().await?;
-            has_accepted.store(true, Relaxed);
-            if current == Some(&connection.path) {
-                return Err(LinkError::Timeout);
-            }
-            match self.over_tcp(connection, target).await {
-                // The machine in the middle may have crashed, and the next connection takes another one.
-                Err(LinkError::Interrupted)
-                    if current.is_none() && target.site_address().is_some() =>
-                {
-                    tracing::debug!(node = %target.name(), "repeating an interrupted handshake");
-                    self.over_tcp(target.connect().await?, target).await
+        let run = move |handshake: Handshake<Connection>| match handshake {
+            Handshake::Udp => self.over_udp_to(target, address, deadline).boxed(),
+            Handshake::Tcp(_, connection) => self.over_tcp(connection, target).boxed(),
+        };
+        let mut driver = Driver::start(target, goal);
+        let link = loop {
+            match driver.next_request().await {
+                Request::Handshake(handshake) => driver.run_handshake(handshake, run),
+                Request::Finish(Outcome::Link(result)) => break result?,
+                Request::Finish(Outcome::NoBetterPath) => return Ok(None),
+                Request::Finish(Outcome::Connection(_)) => {
+                    unreachable!("a search for a link runs a handshake on each connection")
                 }
-                result => result,
             }
         };
-        let mut attempts = FuturesUnordered::new();
-        if current.is_none() || !avoids_udp {
-            attempts.push(over_udp.boxed());
-        }
-        if current != Some(&Path::Tcp) {
-            attempts.push(over_tcp.boxed());
-        }
-        if current.is_none() {
-            for detour in self.router.detours(target) {
-                attempts.push(Box::pin(async move {
-                    // The failure of the direct path says more.
-                    let connection = detour.await.map_err(|_| LinkError::Timeout)?;
-                    // The peer is probably just busy, and more handshakes would make that worse.
-                    if has_accepted.load(Relaxed) {
-                        sleep(HANDSHAKE_TIMEOUT / 2).await;
-                    }
-                    let link = self.over_tcp(connection, target).await;
-                    link.map_err(|_| LinkError::Timeout)
-                }));
-            }
-        }
-        let mut error = LinkError::Timeout;
-        while let Ok(Some(result)) = timeout_at(deadline, attempts.next()).await {
-            match result {
-                Ok(link) => {
-                    self.note_path(target, &link.path());
-                    return Ok(link);
-                }
-                Err(refusal @ LinkError::Handshake(_)) if target.site_address().is_none() => {
-                    return Err(refusal);
-                }
-                Err(LinkError::Timeout) => {}
-                Err(other) => error = other,
-            }
-        }
-        Err(error)
+        let path = link.path();
+        self.udp_history.lock().note_path(target.name(), &path);
+        Ok(Some(link))
     }
 
-    fn note_path(&self, target: &Target, path: &Path) {
-        self.router.note_path(target, path);
-        let region = &target.name().region;
-        if *path == Path::Udp {
-            self.without_udp.lock().remove(region);
-        } else {
-            self.without_udp.lock().insert(region.clone());
-        }
+    async fn over_udp_to(
+        &self,
+        target: &Target,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<Link, LinkError> {
+        let Some(shared) = target.site_address() else {
+            return self.over_udp(address, target.service, deadline).await;
+        };
+        // The load balancer may have picked another machine of the site.
+        let link = self.over_udp(shared, target.service, deadline).await?;
+        expect(link, target.name())
     }
 
     async fn over_udp(
@@ -291,12 +215,18 @@ impl Dialler {
             (self.socket).add_tcp(stream, (path, remote), None, self.tasks.token());
         self.tasks.spawn("carrier", carrying);
         // QUIC would repeat its packets until the deadline.
-        let failed = self.socket.carrier(alias).map(|it| it.failed.clone());
+        let failed = self
+            .socket
+            .carrier(alias)
+            .map(|carrier| carrier.failed.clone());
         let failed = failed.ok_or(LinkError::Interrupted)?;
         tokio::select! {
             biased;
             link = self.handshake(alias, target.service) => expect(link?, target.name()),
-            () = failed.cancelled() => Err(LinkError::Interrupted),
+            () = failed.cancelled() => {
+                tracing::debug!(node = %target.name(), "handshake interrupted");
+                Err(LinkError::Interrupted)
+            }
         }
     }
 

@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::LinkConfig,
     connection::Link,
-    dialler::{self, Dialler, HANDSHAKE_TIMEOUT, LinkError},
+    dialler::{self, Dialler},
+    error::LinkError,
     identity::NodeIdentity,
     metrics,
     name::NodeName,
@@ -27,7 +28,9 @@ use crate::{
     route::{Router, Service},
     socket::{Path, Socket},
     stream::CloseReason,
-    task, tls,
+    task,
+    timeouts::TIMEOUTS,
+    tls,
 };
 
 /// Concurrent incoming handshakes over UDP, and again over TCP. Each costs about 0.5 ms of CPU.
@@ -86,8 +89,7 @@ impl Endpoint {
             socket,
             peers: peers.clone(),
             router: config.router.clone(),
-            without_udp: Default::default(),
-            lost_flows: Default::default(),
+            udp_history: Default::default(),
             tasks: tasks.clone(),
         });
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
@@ -166,8 +168,9 @@ impl Endpoint {
     /// Notes that an outgoing link has stopped working. If that keeps happening over UDP, later ones prefer TCP.
     pub fn report_silence(&self, link: &Link) {
         let peer = link.peer();
-        if link.carrier().is_some_and(|one| one.path == Path::Udp)
-            && let Some(pause) = self.dialler.lost_flows.lock().add(peer, Instant::now())
+        let history = &self.dialler.udp_history;
+        if (link.carrier()).is_some_and(|carrier| carrier.path == Path::Udp)
+            && let Some(pause) = history.lock().add_loss(peer, Instant::now())
         {
             tracing::warn!(node = %peer, ?pause, "links over UDP keep falling silent, preferring TCP");
         }
@@ -254,7 +257,7 @@ async fn handshake(
 ) -> Result<Link, LinkError> {
     let server = peers.tls.current().server.clone();
     let connecting = incoming.accept_with(server).map_err(CloseReason::from)?;
-    match timeout(HANDSHAKE_TIMEOUT, connecting).await {
+    match timeout(TIMEOUTS.handshake, connecting).await {
         Ok(Ok(connection)) => peers.admit(connection, socket).map_err(LinkError::Rejected),
         Ok(Err(error)) => Err(CloseReason::from(error).into()),
         Err(_) => Err(LinkError::Timeout),

@@ -35,6 +35,7 @@ mod config;
 mod connection;
 mod dialler;
 mod endpoint;
+mod error;
 mod flows;
 mod frame;
 mod identity;
@@ -53,14 +54,15 @@ mod stream;
 pub mod task;
 #[cfg(any(test, all(feature = "testing", debug_assertions)))]
 pub mod testing;
+mod timeouts;
 mod tls;
 mod tunnel;
 mod verify;
 
 pub use config::{Congestion, LinkConfig, WINDOW_BYTES};
 pub use connection::{AcceptedStream, Link};
-pub use dialler::LinkError;
 pub use endpoint::{Endpoint, OpenError};
+pub use error::LinkError;
 pub use frame::{FrameBuffer, FrameDecoder, FrameError};
 pub use identity::{NodeIdentity, member_line, prefix_uri};
 pub use metrics::METRICS;

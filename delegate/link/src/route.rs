@@ -6,18 +6,22 @@
 
 mod dial;
 mod header;
+mod history;
 mod port;
 mod proxy;
 mod router;
+mod search;
 mod table;
 
-pub(crate) use dial::{ATTEMPT_DELAY, Connection, Target};
-pub use dial::{RouteError, RouteFailure};
+pub(crate) use dial::{Connection, Driver, Request, Target};
 pub use header::Service;
 pub use port::open_port;
 pub use proxy::open_proxy;
 pub use router::{Incoming, Router};
+pub(crate) use search::{Goal, Handshake, Outcome};
 pub use table::{Peer, PeerKind, Routes, Signer};
+
+pub use crate::error::{RouteError, RouteFailure};
 
 #[cfg(test)]
 mod tests;

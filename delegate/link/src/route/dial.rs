@@ -1,75 +1,48 @@
-//! Opens a connection along one path.
+//! Opens TCP connections, and drives the [`Search`] that chooses between them.
 
 use std::{
-    collections::BTreeMap,
+    future::poll_fn,
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::Duration,
+    task::Poll,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_runtime::{connect::Stream, dns};
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use meridian_runtime::{TaskGroup, connect::Stream, dns};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    time::{Instant, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep_until, timeout},
 };
 
 use super::{
     header::{Header, Origin, Reply, Service},
+    history::History,
+    search::{Action, Attempt, Destination, Event, Found, Goal, Handshake, Outcome, Search, Via},
     table::{DETOUR_HOPS, Peer, Routes},
 };
 use crate::{
+    connection::{Link, WeakLink},
+    error::{LinkError, RouteError, RouteFailure},
     name::NodeName,
     net::{self, OnDrop},
     socket::Path,
+    stream::StreamKind,
+    task,
+    timeouts::TIMEOUTS,
+    tunnel,
 };
 
-/// The head start of one path over the next. Longer than a round trip.
-pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
-
-/// For one hop: two round trips of 220 ms, and a lost SYN.
-const HOP_TIMEOUT: Duration = Duration::from_millis(2500);
-
-/// How long a connection through a sibling waits for a direct one that was started with it.
-const SIBLING_DELAY: Duration = Duration::from_millis(20);
-
-/// How often the attempts through a load balancer are made, in case it keeps picking a dead machine.
-const ROUNDS: u32 = 4;
-
-/// A machine that has not replied for this long gets one attempt per dial. More would keep an overloaded site from recovering.
-const SILENCE: Duration = Duration::from_secs(1);
-
-/// When the first dial of each machine since its last reply has begun.
-pub(super) type Unanswered = Arc<Mutex<BTreeMap<NodeName, Instant>>>;
-
-/// Why there is no connection to a machine.
-#[derive(Debug, thiserror::Error)]
-#[error("TCP {address}: {failure}")]
-pub struct RouteError {
-    /// The `HOST:PORT` that was dialled.
-    pub address: String,
-    /// What happened there.
-    pub failure: RouteFailure,
-}
-
-/// See [`RouteError`].
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum RouteFailure {
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("no response")]
-    Timeout,
-    #[error("the connection was accepted, but no machine of the installation replied")]
-    NoMachine,
-    #[error("the node does not run")]
-    NotRunning,
-    #[error("the machine that accepted the connection cannot pass it on")]
-    Unreachable,
-    #[error("the machine there does not know this one, or is not the expected one")]
-    Forbidden,
+/// What all searches of one router use, besides the list of machines.
+#[derive(Default)]
+pub(super) struct SearchContext {
+    pub(super) history: History,
+    /// A node of the region that reaches the home without a detour.
+    pub(super) neighbour: Option<NodeName>,
+    /// The node's link to its hub, and where its tunnels run.
+    pub(super) hub: Option<(WeakLink, TaskGroup)>,
 }
 
 /// A connection that its target has accepted.
@@ -88,7 +61,23 @@ pub(crate) struct Target {
     pub(super) origin: Origin,
     /// See [`Header::ticket`].
     pub(super) ticket: Vec<u8>,
-    pub(super) unanswered: Unanswered,
+    pub(super) context: Arc<Mutex<SearchContext>>,
+}
+
+/// Performs the actions of a [`Search`]. Dropping it cancels all attempts.
+pub(crate) struct Driver<'a> {
+    target: &'a Target,
+    detours: Vec<&'a Peer>,
+    search: Search<Connection, Link>,
+    running: Vec<(Attempt, BoxFuture<'a, Event<Connection, Link>>)>,
+}
+
+/// An action that a [`Driver`] leaves to its caller.
+pub(crate) enum Request {
+    /// Pass this handshake to [`Driver::run_handshake`].
+    Handshake(Handshake<Connection>),
+    /// The search is over.
+    Finish(Outcome<Connection, Link>),
 }
 
 impl Target {
@@ -101,32 +90,26 @@ impl Target {
         self.routes.site_address(&self.peer)
     }
 
-    /// Whether `error` of [`Self::connect`] shows that the machine is up and its node is not. A load balancer's refusal
-    /// shows nothing.
+    /// Whether `error` of [`Self::connect`] shows that the machine is up and its node is not.
     pub(super) fn is_stopped(&self, error: &RouteError) -> bool {
-        match &error.failure {
-            RouteFailure::Io(error) => {
-                error.kind() == io::ErrorKind::ConnectionRefused && self.site_address().is_none()
-            }
-            failure => matches!(failure, RouteFailure::NotRunning),
-        }
+        let has_balancer = self.site_address().is_some();
+        error.failure.shows_stopped_node(has_balancer)
     }
 
     /// Connects without a detour.
-    pub(crate) async fn connect(&self) -> Result<Connection, RouteError> {
-        let connecting = async {
-            match self.site_address() {
-                Some(_) => self.through_balancer().await,
-                None => self.attempt(&self.peer, 0).await,
-            }
-        };
-        self.within(HOP_TIMEOUT, &self.peer, connecting).await
+    pub(super) async fn connect(&self) -> Result<Connection, RouteError> {
+        self.find_connection(Goal::Direct).await
+    }
+
+    /// Connects along the first path that works. If all paths fail, returns the error of the direct one.
+    pub(super) async fn connect_any(&self) -> Result<Connection, RouteError> {
+        self.find_connection(Goal::Stream).await
     }
 
     /// Connects through `via`, or through any machine behind its site's address.
-    pub(super) async fn connect_through(&self, via: &Peer) -> Result<Connection, RouteError> {
-        let connecting = self.attempt(via, DETOUR_HOPS);
-        let connection = self.within(HOP_TIMEOUT * 2, via, connecting).await?;
+    pub(super) async fn connect_through(&self, via: &Peer) -> Result<Connection, RouteFailure> {
+        let connecting = timeout(TIMEOUTS.detour, self.attempt(via, DETOUR_HOPS));
+        let connection = connecting.await.unwrap_or(Err(RouteFailure::Timeout))?;
         let label = match self.routes.backends(via) {
             1 => via.name.to_string(),
             _ => via.name.region.clone(),
@@ -137,79 +120,45 @@ impl Target {
         })
     }
 
-    async fn within(
-        &self,
-        limit: Duration,
-        next: &Peer,
-        connecting: impl Future<Output = Result<Connection, RouteFailure>>,
-    ) -> Result<Connection, RouteError> {
-        let result = timeout(limit, connecting).await;
-        let result = result.unwrap_or(Err(RouteFailure::Timeout));
-        result.map_err(|failure| RouteError {
-            address: self.routes.entry(next),
-            failure,
-        })
+    /// Records that `path` has led to the target, outside a search for any path.
+    pub(super) fn note_path(&self, path: &Path) {
+        self.context.lock().history.note_path(self.name(), path);
     }
 
-    async fn through_balancer(&self) -> Result<Connection, RouteFailure> {
-        let since = *self
-            .unanswered
-            .lock()
-            .entry(self.name().clone())
-            .or_insert_with(Instant::now);
-        if since.elapsed() < SILENCE {
-            return self.race().await;
-        }
-        let first = self.attempt(&self.peer, 1).await?;
-        if first.path == Path::Sibling
-            && self.service.is_arbiter()
-            && let Ok(Ok(other)) = timeout(2 * ATTEMPT_DELAY, self.race()).await
-        {
-            return Ok(other);
-        }
-        Ok(first)
-    }
-
-    /// Opens several connections at once, and prefers one that the balancer has given to the target itself. That one
-    /// survives the loss of any other machine.
-    async fn race(&self) -> Result<Connection, RouteFailure> {
-        let backends = self.routes.backends(&self.peer);
-        let width = match self.service {
-            _ if backends == 1 => 1,
-            Service::Ping | Service::Installation => 1,
-            Service::Hub | Service::Relay => backends,
-            // Unlike a link, these cannot move to a better path later.
-            Service::ArbiterClient | Service::ArbiterPeer => backends * 2,
+    async fn find_connection(&self, goal: Goal) -> Result<Connection, RouteError> {
+        let mut driver = Driver::start(self, goal);
+        let Request::Finish(Outcome::Connection(result)) = driver.next_request().await else {
+            unreachable!("only a search for a link has handshakes or ends without a connection");
         };
-        let mut attempts = FuturesUnordered::new();
-        let mut result = Err(RouteFailure::Timeout);
-        for round in 1..=ROUNDS {
-            let count = if round == 1 { width } else { 1 };
-            attempts.extend((0..count).map(|_| self.attempt(&self.peer, 1)));
-            let wait = match round {
-                ROUNDS => HOP_TIMEOUT,
-                _ => ATTEMPT_DELAY,
-            };
-            let mut deadline = Instant::now() + wait;
-            while let Ok(Some(next)) = timeout_at(deadline, attempts.next()).await {
-                match next {
-                    Ok(connection) if connection.path == Path::Tcp => return Ok(connection),
-                    _ if result.is_ok() => {}
-                    Err(RouteFailure::NotRunning) => return next,
-                    Err(_) => result = next,
-                    Ok(_) => {
-                        deadline = Instant::now() + SIBLING_DELAY;
-                        result = next;
-                    }
-                }
-            }
-            if result.is_ok() || round == ROUNDS {
-                break;
-            }
-            // The balancer may be restarting.
-            sleep_until(deadline).await;
-        }
         result
+    }
+
+    /// Returns the node's link to the target, if that link can carry the service.
+    fn link_for_tunnel(&self) -> Option<(Link, TaskGroup)> {
+        if self.service != Service::Installation {
+            return None;
+        }
+        let context = self.context.lock();
+        let (link, tasks) = context.hub.as_ref()?;
+        let link = link.upgrade()?;
+        if link.peer() != self.name() {
+            return None;
+        }
+        Some((link, tasks.clone()))
+    }
+
+    async fn open_tunnel(&self) -> Option<Connection> {
+        let (link, tasks) = self.link_for_tunnel()?;
+        let (mut send, mut recv) = link.open(StreamKind::Tunnel).await.ok()?;
+        send.frame(Bytes::new()).await.ok()?;
+        recv.frame().await.ok()??;
+        let (stream, carrying) = tunnel::open(send, recv);
+        task::spawn(&tasks, "tunnel", carrying);
+        Some(Connection {
+            stream,
+            path: link.path(),
+            remote: link.remote_address(),
+        })
     }
 
     async fn attempt(&self, next: &Peer, hops: u32) -> Result<Connection, RouteFailure> {
@@ -236,16 +185,7 @@ impl Target {
         }
         stream.write_all(&header.to_bytes()).await?;
         let byte = stream.read_u8().await.unwrap_or_default();
-        let reply = Reply::try_from(i32::from(byte));
-        if hops < DETOUR_HOPS
-            && matches!(
-                reply,
-                Ok(Reply::Accepted | Reply::PassedOn | Reply::NotRunning)
-            )
-        {
-            self.unanswered.lock().remove(self.name());
-        }
-        let path = match reply {
+        let path = match Reply::try_from(i32::from(byte)) {
             Ok(Reply::Accepted) => Path::Tcp,
             Ok(Reply::PassedOn) => Path::Sibling,
             Ok(Reply::NotRunning) => return Err(RouteFailure::NotRunning),
@@ -258,6 +198,119 @@ impl Target {
             path,
             remote,
         })
+    }
+}
+
+impl<'a> Driver<'a> {
+    /// Starts a search for a path to `target`.
+    pub(crate) fn start(target: &'a Target, goal: Goal) -> Self {
+        let routes = &target.routes;
+        let mut detours = Vec::new();
+        if goal.takes_detours(target.service) {
+            let neighbour = target.context.lock().neighbour.clone();
+            detours = routes.detours(&target.peer, neighbour.as_ref());
+        }
+        let destination = Destination {
+            name: target.name().clone(),
+            service: target.service,
+            address: routes.entry(&target.peer),
+            backends: target.site_address().map(|_| routes.backends(&target.peer)),
+            detours: detours.len(),
+            has_tunnel: target.link_for_tunnel().is_some(),
+        };
+        let history = &mut target.context.lock().history;
+        Self {
+            target,
+            detours,
+            search: Search::new(goal, destination, Instant::now(), history),
+            running: Vec::new(),
+        }
+    }
+
+    /// Runs the search until it needs a handshake or is over.
+    pub(crate) async fn next_request(&mut self) -> Request {
+        loop {
+            match self.search.next_action() {
+                Some(Action::Connect(via)) => self.connect(via),
+                Some(Action::Cancel(attempt)) => {
+                    self.running.retain(|(other, _)| *other != attempt)
+                }
+                Some(Action::Handshake(handshake)) => return Request::Handshake(handshake),
+                Some(Action::Finish(outcome)) => return Request::Finish(outcome),
+                None => {
+                    let event = self.next_event().await;
+                    let history = &mut self.target.context.lock().history;
+                    self.search.handle(event, Instant::now(), history);
+                }
+            }
+        }
+    }
+
+    /// Adds the future that `run` returns for `handshake` to the running attempts.
+    pub(crate) fn run_handshake(
+        &mut self,
+        handshake: Handshake<Connection>,
+        run: impl FnOnce(Handshake<Connection>) -> BoxFuture<'a, Result<Link, LinkError>>,
+    ) {
+        let attempt = handshake.attempt();
+        let event = run(handshake).map(move |result| {
+            let found = result.map(|link| Found {
+                path: link.path(),
+                value: link,
+            });
+            Event::Handshake(attempt, found)
+        });
+        self.running.push((attempt, event.boxed()));
+    }
+
+    fn connect(&mut self, via: Via) {
+        let target = self.target;
+        let connecting = match via {
+            Via::Direct => {
+                // A load balancer may pick a sibling, which then has to pass the connection on.
+                let hops = u32::from(target.site_address().is_some());
+                target.attempt(&target.peer, hops).boxed()
+            }
+            Via::Tunnel => {
+                let opening = target.open_tunnel();
+                async move { opening.await.ok_or(RouteFailure::Unreachable) }.boxed()
+            }
+            Via::Detour(index) => target.connect_through(self.detours[index]).boxed(),
+            Via::AnyDetour => {
+                let index = fastrand::usize(..self.detours.len());
+                target.connect_through(self.detours[index]).boxed()
+            }
+        };
+        let event = connecting.map(move |result| {
+            let found = result.map(|connection| Found {
+                path: connection.path.clone(),
+                value: connection,
+            });
+            Event::Connection(via, found)
+        });
+        self.running.push((Attempt::Tcp(via), event.boxed()));
+    }
+
+    async fn next_event(&mut self) -> Event<Connection, Link> {
+        let wake_at = self.search.wake_at();
+        let running = &mut self.running;
+        let result = poll_fn(|context| {
+            for index in 0..running.len() {
+                if let Poll::Ready(event) = running[index].1.poll_unpin(context) {
+                    drop(running.remove(index));
+                    return Poll::Ready(event);
+                }
+            }
+            Poll::Pending
+        });
+        let Some(wake_at) = wake_at else {
+            return result.await;
+        };
+        tokio::select! {
+            biased;
+            event = result => event,
+            () = sleep_until(wake_at) => Event::Timer,
+        }
     }
 }
 

@@ -191,7 +191,7 @@ fn permitted_target(
         service,
         origin: accepted_origin(sender, header.origin()),
         ticket: header.ticket.clone(),
-        unanswered: router.unanswered(),
+        context: router.context.clone(),
     })
 }
 

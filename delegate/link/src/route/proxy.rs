@@ -6,7 +6,6 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -27,12 +26,10 @@ use crate::{
     pool::{Eviction, Pool},
     socket::Path,
     task,
+    timeouts::TIMEOUTS,
 };
 
 const REQUEST_BYTES_MAX: u64 = 4096;
-
-/// How often a connection on a detour tests the direct path.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves the proxy until `tasks` stop. Returns its URL, with a password that keeps the machine's other users out.
 pub fn open_proxy(router: &Arc<Router>, tasks: &TaskGroup) -> io::Result<String> {
@@ -84,7 +81,7 @@ impl Proxy {
         };
         drop(slot);
         let connected = tokio::select! {
-            connected = self.router.connect_any(&target) => connected,
+            connected = target.connect_any() => connected,
             error = hang_up(&mut stream) => return Err(error),
         };
         let connection = match connected {
@@ -100,7 +97,7 @@ impl Proxy {
         tokio::select! {
             result = splice(Box::new(stream), connection.stream) => result,
             // etcd then connects again. Otherwise the loss of the region in between would also separate the two others.
-            () = self.wait_for_direct_path(&target), if is_detour => Ok(()),
+            () = wait_for_direct_path(&target), if is_detour => Ok(()),
         }
     }
 
@@ -117,13 +114,13 @@ impl Proxy {
             }
         }
     }
+}
 
-    async fn wait_for_direct_path(&self, target: &Target) {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            if let Ok(direct) = target.connect().await {
-                return self.router.note_path(target, &direct.path);
-            }
+async fn wait_for_direct_path(target: &Target) {
+    loop {
+        sleep(TIMEOUTS.arbiter_probe_interval).await;
+        if let Ok(direct) = target.connect().await {
+            return target.note_path(&direct.path);
         }
     }
 }

@@ -1,68 +1,51 @@
-//! Chooses between the paths to a machine, and hands incoming connections to their services.
+//! Turns an address into a connection to its machine, and hands incoming connections to their services.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, join_all},
-    stream::FuturesUnordered,
-};
+use futures_util::future::{BoxFuture, join_all};
 use meridian_runtime::{
     TaskGroup,
     connect::{Connector, Stream},
 };
 use parking_lot::Mutex;
-use tokio::{
-    io::AsyncWriteExt,
-    sync::mpsc,
-    time::{sleep, timeout},
-};
+use tokio::{io::AsyncWriteExt, sync::mpsc};
 
 use super::{
-    dial::{
-        ATTEMPT_DELAY, Connection, RouteError, RouteFailure, Target, Unanswered, connect_plain,
-    },
+    dial::{Connection, SearchContext, Target, connect_plain},
     header::{Header, Origin, Service},
     table::{Peer, PeerKind, Routes},
 };
 use crate::{
-    connection::{Link, WeakLink},
+    connection::Link,
+    error::RouteFailure,
     name::NodeName,
     pool::Slot,
     socket::Path,
-    stream::{RecvStream, SendStream, StreamKind},
-    task, tunnel,
+    stream::{RecvStream, SendStream},
+    tunnel,
 };
-
-/// The head start of the direct paths over the first detour. A link over TCP needs three round trips of 220 ms.
-const DETOUR_DELAY: Duration = Duration::from_secs(1);
 
 /// Connections that wait for their service.
 const INCOMING_MAX: usize = 64;
 
 /// A machine's connections to the others. Without [`Routes`], it dials each address as it is, and links use only UDP.
 #[derive(Default)]
-pub struct Router(Mutex<State>);
+pub struct Router {
+    state: Mutex<State>,
+    pub(super) context: Arc<Mutex<SearchContext>>,
+}
 
 #[derive(Default)]
 struct State {
     routes: Option<Arc<Routes>>,
     ticket: Vec<u8>,
     services: BTreeMap<Service, mpsc::Sender<Incoming>>,
-    /// The machines to which the last connection has needed a detour.
-    distant: BTreeSet<NodeName>,
-    unanswered: Unanswered,
-    /// A node of the region that reaches the home without a detour.
-    neighbour: Option<NodeName>,
-    /// The node's link to its hub, and where its tunnels run.
-    hub: Option<(WeakLink, TaskGroup)>,
 }
 
 /// A connection for a service of this machine.
@@ -108,37 +91,33 @@ impl Incoming {
 impl Router {
     /// Replaces the list of machines. Open connections stay.
     pub fn set_routes(&self, routes: Routes) {
-        let mut state = self.0.lock();
-        state.distant.retain(|name| routes.named(name).is_some());
-        state
-            .unanswered
-            .lock()
-            .retain(|name, _| routes.named(name).is_some());
-        state.routes = Some(Arc::new(routes));
+        let is_member = |name: &NodeName| routes.named(name).is_some();
+        self.context.lock().history.retain(is_member);
+        self.state.lock().routes = Some(Arc::new(routes));
     }
 
     /// Makes requests to [`Service::Installation`] start with the `ticket` of a token. A port then keeps them apart from
     /// those of strangers, although it does not know this machine.
     pub fn set_ticket(&self, ticket: Vec<u8>) {
-        self.0.lock().ticket = ticket;
+        self.state.lock().ticket = ticket;
     }
 
     fn ticket_for(&self, service: Service) -> Vec<u8> {
         match service {
-            Service::Installation => self.0.lock().ticket.clone(),
+            Service::Installation => self.state.lock().ticket.clone(),
             _ => Vec::new(),
         }
     }
 
     /// Returns the list of machines, once it is set.
     pub fn routes(&self) -> Option<Arc<Routes>> {
-        self.0.lock().routes.clone()
+        self.state.lock().routes.clone()
     }
 
     /// Returns the connections for `service`. It counts as running until the receiver is dropped.
     pub fn accept(&self, service: Service) -> mpsc::Receiver<Incoming> {
         let (sender, receiver) = mpsc::channel(INCOMING_MAX);
-        self.0.lock().services.insert(service, sender);
+        self.state.lock().services.insert(service, sender);
         receiver
     }
 
@@ -156,7 +135,7 @@ impl Router {
             }
             return Ok(stream);
         };
-        let connection = self.connect_any(&target).await;
+        let connection = target.connect_any().await;
         Ok(connection.map_err(io::Error::other)?.stream)
     }
 
@@ -210,62 +189,18 @@ impl Router {
             service,
             origin: Origin::Own,
             ticket: self.ticket_for(service),
-            unanswered: self.unanswered(),
+            context: self.context.clone(),
         })
-    }
-
-    pub(super) fn unanswered(&self) -> Unanswered {
-        self.0.lock().unanswered.clone()
-    }
-
-    /// Returns attempts through other machines. Each waits for its turn after the direct paths.
-    pub(crate) fn detours<'a>(
-        &self,
-        target: &'a Target,
-    ) -> Vec<BoxFuture<'a, Result<Connection, RouteError>>> {
-        // Between regions, those links only measure the round-trip time.
-        if target.service == Service::Relay {
-            return Vec::new();
-        }
-        let first = self.detour_delay(target);
-        let machines = self.draw_detours(target);
-        let attempt = |(via, rank): (&'a Peer, u32)| {
-            let delay = sleep(first + ATTEMPT_DELAY * rank);
-            delay.then(move |()| target.connect_through(via)).boxed()
-        };
-        machines.into_iter().zip(0..).map(attempt).collect()
-    }
-
-    fn draw_detours<'a>(&self, target: &'a Target) -> Vec<&'a Peer> {
-        let neighbour = self.0.lock().neighbour.clone();
-        target.routes.detours(&target.peer, neighbour.as_ref())
-    }
-
-    fn detour_delay(&self, target: &Target) -> Duration {
-        if self.0.lock().distant.contains(target.name()) {
-            ATTEMPT_DELAY
-        } else {
-            DETOUR_DELAY
-        }
-    }
-
-    pub(crate) fn note_path(&self, target: &Target, path: &Path) {
-        let distant = &mut self.0.lock().distant;
-        if let Path::Detour(_) = path {
-            distant.insert(target.name().clone());
-        } else {
-            distant.remove(target.name());
-        }
     }
 
     /// Names a node of the region that reaches the home without a detour. It is the first choice for a detour.
     pub fn set_neighbour(&self, name: Option<NodeName>) {
-        self.0.lock().neighbour = name;
+        self.context.lock().neighbour = name;
     }
 
     /// Sets the node's link to its hub, in which requests to [`Service::Installation`] can travel too.
     pub fn set_hub(&self, link: Option<&Link>, tasks: &TaskGroup) {
-        self.0.lock().hub = link.map(|link| (link.downgrade(), tasks.clone()));
+        self.context.lock().hub = link.map(|link| (link.downgrade(), tasks.clone()));
     }
 
     /// Serves a tunnel that the peer of `link` has opened.
@@ -291,78 +226,8 @@ impl Router {
     }
 
     pub(super) fn service(&self, service: Service) -> Option<mpsc::Sender<Incoming>> {
-        let sender = self.0.lock().services.get(&service).cloned();
+        let sender = self.state.lock().services.get(&service).cloned();
         sender.filter(|sender| !sender.is_closed())
-    }
-
-    /// If all paths fail, returns the error of the direct one.
-    pub(super) async fn connect_any(&self, target: &Target) -> Result<Connection, RouteError> {
-        let mut direct = std::pin::pin!(target.connect());
-        let mut indirect = std::pin::pin!(self.connect_indirectly(target).fuse());
-        let result = tokio::select! {
-            biased;
-            result = &mut direct => result,
-            connection = &mut indirect => match connection {
-                Some(connection) => Ok(connection),
-                None => return direct.await,
-            },
-        };
-        let connection = match result {
-            Ok(connection) => connection,
-            Err(error) if matches!(error.failure, RouteFailure::NotRunning) => return Err(error),
-            // The caller should not wait for the detours to a stopped node. But a firewall may refuse connections too,
-            // so one of them is tried at once.
-            Err(error) if target.is_stopped(&error) => {
-                let attempt = timeout(DETOUR_DELAY, self.connect_after_refusal(target)).await;
-                attempt.ok().flatten().ok_or(error)?
-            }
-            Err(error) => indirect.await.ok_or(error)?,
-        };
-        self.note_path(target, &connection.path);
-        Ok(connection)
-    }
-
-    async fn connect_indirectly(&self, target: &Target) -> Option<Connection> {
-        // A machine in between could pass a link on and stall the revocations, but not those inside the link.
-        if self.link_to(target).is_some() {
-            sleep(self.detour_delay(target)).await;
-            if let Some(connection) = self.open_tunnel(target).await {
-                return Some(connection);
-            }
-        }
-        let attempts: FuturesUnordered<_> = self.detours(target).into_iter().collect();
-        let mut connections = attempts.filter_map(|result| std::future::ready(result.ok()));
-        connections.next().await
-    }
-
-    async fn connect_after_refusal(&self, target: &Target) -> Option<Connection> {
-        if self.link_to(target).is_some() {
-            return self.open_tunnel(target).await;
-        }
-        let via = fastrand::choice(self.draw_detours(target))?;
-        target.connect_through(via).await.ok()
-    }
-
-    fn link_to(&self, target: &Target) -> Option<(Link, TaskGroup)> {
-        let state = self.0.lock();
-        let (link, tasks) = state.hub.as_ref()?;
-        let link = link.upgrade()?;
-        let is_usable = target.service == Service::Installation && link.peer() == target.name();
-        is_usable.then(|| (link, tasks.clone()))
-    }
-
-    async fn open_tunnel(&self, target: &Target) -> Option<Connection> {
-        let (link, tasks) = self.link_to(target)?;
-        let (mut send, mut recv) = link.open(StreamKind::Tunnel).await.ok()?;
-        send.frame(Bytes::new()).await.ok()?;
-        recv.frame().await.ok()??;
-        let (stream, carrying) = tunnel::open(send, recv);
-        task::spawn(&tasks, "tunnel", carrying);
-        Some(Connection {
-            stream,
-            path: link.path(),
-            remote: link.remote_address(),
-        })
     }
 }
 
@@ -401,7 +266,7 @@ async fn check_path(
         service: Service::Ping,
         origin: Origin::Own,
         ticket: Vec::new(),
-        unanswered: Unanswered::default(),
+        context: Arc::default(),
     };
     let name = &peer.name;
     if let Err(error) = ping(peer).connect().await {
@@ -409,11 +274,8 @@ async fn check_path(
     }
     let me = &routes.me;
     if tests_return
-        && let Err(error) = ping(me).connect_through(peer).await
-        && matches!(
-            error.failure,
-            RouteFailure::Unreachable | RouteFailure::NotRunning
-        )
+        && let Err(RouteFailure::Unreachable | RouteFailure::NotRunning) =
+            ping(me).connect_through(peer).await
     {
         let shared = (me.site_address.clone()).filter(|_| name.region != me.name.region);
         let address = shared.unwrap_or_else(|| me.address());
