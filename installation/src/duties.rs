@@ -2,59 +2,74 @@
 //!
 //! A machine has several *duties*, which must not wait for each other: a download of gigabytes must not keep the
 //! arbiter's member from restarting. Each has a folder. Its `plan` decides, does no I/O and reads no clock. Its `drive`
-//! decides nothing, and repeats:
+//! implements [`Duty`], decides nothing, and repeats:
 //!
 //! 1. It collects the duty's `Facts`.
 //! 2. It passes them to the plan.
 //! 3. It performs the step that it gets, or waits.
 //! 4. It reports an outcome that the next facts will not show.
 //!
-//! A plan stores nothing. After a crash, the facts alone decide whether an operation continues or starts again.
+//! A plan stores nothing on disk. After a crash, the facts alone decide whether an operation continues or starts again.
+//!
+//! Most duties last as long as the node. [`Driver::drive`] retries their failures, and shows them in the status. The
+//! others have a result for which a caller waits: an operator's recovery or removal, and the exchange with one hub.
+//! [`complete`] runs those, and returns their first failure to the caller.
+//!
+//! To add a duty, declare its folder below and spawn it in [`Driver::run`]. A duty owns its state. The [`Driver`] has a
+//! field for a duty only if other duties or the node read a part of that state, and the duty's folder defines its type.
 
 mod arbiter;
 pub(crate) mod exchange;
+mod hub_machine;
 mod member;
 mod readiness;
 pub(crate) mod recovery;
-mod removal;
+pub(crate) mod removal;
 mod repair;
 pub(crate) mod rollout;
 pub(crate) mod upkeep;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     fmt::Debug,
     future::pending,
     net::SocketAddr,
     path::PathBuf,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use meridian_link::route;
 use meridian_macros::async_trait;
-use meridian_revlog::Epoch;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
-use meridian_site::{Origin, Outlook, Problem};
+use meridian_site::{Origin, Problem};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{oneshot, watch},
+    sync::{Notify, mpsc},
     time::{Instant, sleep, timeout},
 };
 
+pub(crate) use self::hub_machine::HubMachine;
 use self::{
     arbiter::drive::Arbiter,
     exchange::drive::Exchange,
     member::{
         drive::Member,
-        plan::{REMOVAL_TIMEOUT, Replacement},
+        plan::REMOVAL_TIMEOUT,
+        state::{LocalMembers, MemberState},
     },
-    repair::drive::Repair,
+    readiness::drive::Readiness,
+    recovery::{
+        drive::Orders,
+        order::{Order, OrderProgress},
+    },
+    repair::drive::{Repair, RepairStatus},
     rollout::{
+        drive::Rollout,
+        editor::{Editor, LocalNode},
+        plan::Health,
         serve::SettingsServer,
         turn::{Reports, Situation},
     },
@@ -66,15 +81,13 @@ use crate::{
     etcd::{
         DiskSpeed, Kind, Launch, MemberOptions, Members,
         api::{Etcd, STOP_TIMEOUT},
-        files::{Database, MemberFiles},
-        metrics::Scraper,
+        files::MemberFiles,
         process::{StockEtcd, find_etcd},
-        sync_probe::SyncProbe,
     },
     hub::{Hub, site::SiteHub},
     local::LocalRecord,
     protocol::{HubRequest, Refusal},
-    record::{Machine, Record, Role, removal::Departure},
+    record::{Record, Role, removal::Departure},
     settings::{
         Digest, is_restricted,
         progress::{MachineReport, RolloutProgress},
@@ -95,12 +108,14 @@ pub trait RecordFollower: Send + Sync {
 
 /// What a duty does next.
 #[derive(Debug)]
-pub(crate) enum Next<Step> {
+pub(crate) enum Next<Step, End = Infallible> {
     Do(Step),
     /// Something is wrong that no step can change now. The text says what, and how an operator can end the wait.
     Wait(String),
-    /// All is well.
+    /// Nothing is to be done until the facts change.
     Idle,
+    /// The duty is complete, and this is its result.
+    End(End),
 }
 
 impl<Step> Next<Step> {
@@ -109,15 +124,15 @@ impl<Step> Next<Step> {
     }
 }
 
-/// One of the things that a machine keeps in order.
+/// One of the things that a machine keeps in order. `End` is the result of a duty that does not last as long as the node.
 #[async_trait]
-trait Duty: Send {
+trait Duty<End = Infallible>: Send {
     type Facts: Send + Sync;
     type Step: Debug + Send;
 
     /// The time between two checks while all is well.
-    const INTERVAL: Duration;
-    const RETRY_DELAY_MAX: Duration;
+    const INTERVAL: Duration = Duration::from_secs(5);
+    const RETRY_DELAY_MAX: Duration = Self::INTERVAL;
 
     /// Starts the sentence that reports a problem.
     fn subject(&self) -> &'static str;
@@ -129,7 +144,7 @@ trait Duty: Send {
 
     async fn observe(&mut self) -> Result<Self::Facts>;
 
-    fn next(&mut self, facts: &Self::Facts, now: Instant) -> Next<Self::Step>;
+    fn next(&mut self, facts: &Self::Facts, now: Instant) -> Next<Self::Step, End>;
 
     async fn perform(&mut self, step: Self::Step, facts: &Self::Facts) -> Result<()>;
 
@@ -139,35 +154,10 @@ trait Duty: Send {
     }
 }
 
-/// What the other duties need to know about a member.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct MemberState {
-    /// The generation in which it runs or may be starting. `None` if it is neither running nor configured.
-    generation: Option<i64>,
-    /// The [`Record::restart_version`] with which it has started.
-    restart_version: i64,
-    is_running: bool,
-    is_voting: bool,
-    /// Whether its process has ended by itself since it last had a quorum.
-    has_ended: bool,
-    needs_snapshot: bool,
-    has_failed_to_found: bool,
-    /// Whether it has accepted a restored database, and does not use it yet.
-    is_restoring: bool,
-    /// Since when it has waited for other members to form a quorum.
-    lacks_peers_since: Option<Instant>,
-}
-
 struct CachedBackup {
     /// Identifies the record and the settings that it was made from.
     version: (i64, Digest),
     text: Arc<str>,
-}
-
-/// A repair's request to the site's member.
-struct ReplacementRequest {
-    replacement: Replacement,
-    reply: oneshot::Sender<Result<()>>,
 }
 
 /// Runs a machine's etcd members, repairs its site, and keeps it in step with the record.
@@ -179,30 +169,16 @@ pub struct Driver {
     /// The record with which the node has started.
     initial_record: Arc<Record>,
     hub: OnceLock<Arc<dyn Hub>>,
-    pub(crate) exchange: Exchange,
-    settings_server: OnceLock<SettingsServer>,
     disk: Arc<dyn Disk>,
     etcd: Arc<dyn Etcd>,
-    member_options: MemberOptions,
-    members: watch::Sender<Members>,
-    scraper: Scraper,
-    sync_probe: Arc<SyncProbe>,
-    site_member: watch::Sender<MemberState>,
-    arbiter_member: watch::Sender<MemberState>,
-    replacement: watch::Sender<Option<ReplacementRequest>>,
-    repair_needs_operator: AtomicBool,
-    /// Whether the machine has started during an outage that it cannot end alone.
-    is_outage: AtomicBool,
-    /// Whether [`Self::not_available`] has found the machine ready since its start.
-    was_ready: AtomicBool,
-    is_stopping: AtomicBool,
-    /// Held while an operator's order is being decided.
-    ordering: tokio::sync::Mutex<()>,
-    /// Has one receiver for each order that makes this site the home, while the operator waits for it.
-    takeovers: watch::Sender<()>,
+    members: Arc<LocalMembers>,
+    pub(crate) exchange: Arc<Exchange>,
+    readiness: Readiness,
+    orders: Orders,
+    repair: Mutex<RepairStatus>,
+    settings_server: OnceLock<SettingsServer>,
     /// By the subject of the duty.
     problems: Mutex<BTreeMap<&'static str, Problem>>,
-    unacknowledged: Mutex<Vec<PathBuf>>,
     backup: Mutex<Option<CachedBackup>>,
     member_tasks: TaskGroup,
     /// They end after the members, which need the port until then.
@@ -241,13 +217,13 @@ impl Driver {
         let etcd = Arc::new(StockEtcd::new(proxy, tasks.clone()));
         let driver = Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)?;
         let _ = driver.network_tasks.set(root);
-        let members = driver.members.subscribe();
+        let members = driver.members.configs.subscribe();
         let member_dir = move || {
             let members = members.borrow();
             let launch = &(members.get(Kind::Site).or(members.get(Kind::Arbiter)))?.launch;
             Some(launch.dir.join(launch.kind.name()))
         };
-        (driver.sync_probe.start(member_dir)).context("cannot start a thread")?;
+        (driver.members.sync_probe.start(member_dir)).context("cannot start a thread")?;
         Ok(driver)
     }
 
@@ -259,36 +235,21 @@ impl Driver {
         member_tasks: TaskGroup,
     ) -> Result<Arc<Self>> {
         let initial_record = local.get();
-        let members = local.dir.members(&initial_record, &member_options)?;
-        let state = |kind| {
-            watch::Sender::new(MemberState {
-                generation: members.get(kind).map(|config| config.launch.generation),
-                ..MemberState::default()
-            })
-        };
+        let configs = local.dir.members(&initial_record, &member_options)?;
+        let members = Arc::new(LocalMembers::new(member_options, configs));
         let driver = Arc::new(Self {
             initial_record,
-            member_options,
-            exchange: Exchange::new(local.clone())?,
+            exchange: Arc::new(Exchange::new(local.clone())?),
+            readiness: Readiness::new(local.clone(), members.clone()),
             local,
             hub: OnceLock::new(),
-            settings_server: OnceLock::new(),
             disk,
             etcd,
-            site_member: state(Kind::Site),
-            arbiter_member: state(Kind::Arbiter),
-            members: watch::Sender::new(members),
-            scraper: Scraper::default(),
-            sync_probe: Arc::default(),
-            replacement: watch::Sender::new(None),
-            repair_needs_operator: AtomicBool::new(false),
-            is_outage: AtomicBool::new(false),
-            was_ready: AtomicBool::new(false),
-            is_stopping: AtomicBool::new(false),
-            ordering: tokio::sync::Mutex::default(),
-            takeovers: watch::Sender::new(()),
+            members,
+            orders: Orders::default(),
+            repair: Mutex::default(),
+            settings_server: OnceLock::new(),
             problems: Mutex::default(),
-            unacknowledged: Mutex::default(),
             backup: Mutex::default(),
             member_tasks,
             network_tasks: OnceLock::new(),
@@ -309,7 +270,7 @@ impl Driver {
 
     /// Returns the version of the program that this machine's members use, if it is installed.
     pub(crate) async fn etcd_version(&self) -> Option<String> {
-        let binary = self.member_options.binary.as_deref();
+        let binary = self.members.options.binary.as_deref();
         self.etcd.version(binary).await.ok()
     }
 
@@ -343,12 +304,53 @@ impl Driver {
             self.spawn("arbiter", Arbiter::new(hub), &tasks);
         }
         let departure = tokio::select! {
-            departure = self.exchange.follow() => departure,
+            departure = self.exchange.follow() => departure?,
             never = self.exchange.report_to_itself() => match never {},
             never = local.announce_address() => match never {},
         };
         tracing::warn!("{departure}");
         local.dir.set_departure(&departure)
+    }
+
+    /// Applies the installation's settings to `node`. Returns when the node has to restart for them.
+    pub async fn follow_settings(
+        self: &Arc<Self>,
+        node: Arc<dyn LocalNode>,
+        tasks: &TaskGroup,
+    ) -> Result<()> {
+        let must_restart = Arc::new(Notify::new());
+        let rollout = Rollout::new(self.clone(), node.clone(), must_restart.clone())?;
+        let tasks = tasks.child("settings");
+        let _stop = tasks.token().drop_guard();
+        self.spawn("rollout", rollout, &tasks);
+        tasks.spawn_until_stopped("outage", readiness::drive::watch_outage(self.clone(), node));
+        must_restart.notified().await;
+        Ok(())
+    }
+
+    /// Lets this machine's hub, if it has one, change the settings and give turns.
+    pub(crate) fn open_editor(&self, node: Arc<dyn LocalNode>) -> Arc<Editor> {
+        let editor = Arc::new(Editor::new(self.local.dir.clone(), node));
+        let _ = self
+            .settings_server
+            .set(SettingsServer::new(editor.clone()));
+        editor
+    }
+
+    /// Performs `order`, and sends its progress to `output`. Once the order is stored, it finishes even if this future is
+    /// dropped.
+    pub async fn execute(self: &Arc<Self>, order: Order, output: mpsc::Sender<OrderProgress>) {
+        recovery::drive::execute(self, order, output).await
+    }
+
+    /// Returns why the next machine must not be stopped yet. `node` is the health of everything but the etcd members.
+    pub fn not_ready(&self, node: Health) -> Option<String> {
+        self.readiness.not_ready(node)
+    }
+
+    /// Like [`Self::not_ready`], for a probe that also decides whether the machine gets clients (decision 0045).
+    pub fn not_available(&self, node: Health) -> Option<String> {
+        self.readiness.not_available(node)
     }
 
     /// Waits until a member's task has failed.
@@ -363,12 +365,12 @@ impl Driver {
 
     /// Stops the members. Those of a removed machine leave their clusters first.
     pub async fn stop(&self) {
-        self.is_stopping.store(true, Relaxed);
+        self.readiness.begin_stop();
         let departure = self.local.dir.departure();
         if departure.is_some_and(|departure| departure != Departure::Ended) {
-            self.members.send_replace(Members::default());
+            self.members.configs.send_replace(Members::default());
             let left = async {
-                for member in [&self.site_member, &self.arbiter_member] {
+                for member in [&self.members.site, &self.members.arbiter] {
                     let _ = member
                         .subscribe()
                         .wait_for(|state| state.generation.is_none())
@@ -445,8 +447,8 @@ impl Driver {
         let has_restarted = |kind, state: MemberState| {
             state.generation.is_none() || state.restart_version == record.restart_version(kind)
         };
-        let site = *self.site_member.borrow();
-        let arbiter = *self.arbiter_member.borrow();
+        let site = *self.members.site.borrow();
+        let arbiter = *self.members.arbiter.borrow();
         has_restarted(Kind::Site, site)
             && has_restarted(Kind::Arbiter, arbiter)
             && blocking(|| self.local.check_certificate()).is_ok()
@@ -454,7 +456,7 @@ impl Driver {
 
     /// Describes the restore that this machine is performing.
     fn restore_progress(&self) -> Option<&'static str> {
-        let member = *self.site_member.borrow();
+        let member = *self.members.site.borrow();
         let has_old_data = member.generation > Some(0);
         member.is_restoring.then_some(if member.has_failed_to_found && has_old_data {
             "a restore has failed, and is being repeated. To cancel it and keep the previous data, run `meridian recover` on that machine"
@@ -465,13 +467,13 @@ impl Driver {
 
     /// Whether `meridian recover` or `meridian restore` is making this site the home.
     pub fn is_recovering(&self) -> bool {
-        self.takeovers.receiver_count() > 0
+        self.orders.is_taking_over()
     }
 
     /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
-        let has_failed = self.site_member.borrow().has_failed_to_found;
+        let has_failed = self.members.site.borrow().has_failed_to_found;
         problems.extend(self.restore_progress().map(|text| Problem {
             text: text.to_owned(),
             origin: (!has_failed).then_some(Origin::Repair),
@@ -533,7 +535,7 @@ impl Driver {
 
     /// How fast the disk of this machine's etcd members is, if it has any.
     pub fn disk_speed(&self) -> Option<DiskSpeed> {
-        self.sync_probe.speed()
+        self.members.sync_probe.speed()
     }
 
     /// See [`DiskSpeed::is_slow`].
@@ -556,13 +558,12 @@ impl Driver {
 
     /// Returns the metrics of the machine's etcd members as Prometheus text, after at most a second.
     pub async fn etcd_metrics(&self) -> String {
-        let members = self.members.borrow().clone();
-        self.scraper.text(&members, &self.local.me.region).await
+        self.members.metrics(&self.local.me.region).await
     }
 
     /// The saved tails and the kept data directories.
     pub fn unacknowledged(&self) -> Vec<PathBuf> {
-        self.unacknowledged.lock().clone()
+        self.repair.lock().unacknowledged.clone()
     }
 
     /// Takes the saved tails and the kept data directories out of the status. Returns how many there were.
@@ -619,7 +620,7 @@ impl Driver {
         tasks.spawn_until_stopped(name, async move { this.drive(&mut duty).await });
     }
 
-    /// Never returns.
+    /// Performs the steps of `duty`. A failure is one of the machine's problems until the duty is idle again. Never returns.
     async fn drive<D: Duty>(&self, duty: &mut D) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, D::RETRY_DELAY_MAX);
         let subject = duty.subject();
@@ -638,6 +639,7 @@ impl Driver {
                         backoff.reset();
                         Ok(D::INTERVAL)
                     }
+                    Next::End(never) => match never {},
                 }
             };
             let delay = turn.await.unwrap_or_else(|error| {
@@ -663,19 +665,19 @@ impl Driver {
         }
     }
 
-    fn member_state(&self, kind: Kind) -> &watch::Sender<MemberState> {
-        match kind {
-            Kind::Site => &self.site_member,
-            Kind::Arbiter => &self.arbiter_member,
-        }
-    }
-
     pub(crate) fn site_launch(&self) -> Option<Launch> {
-        Some(self.members.borrow().get(Kind::Site)?.launch.clone())
+        Some(
+            self.members
+                .configs
+                .borrow()
+                .get(Kind::Site)?
+                .launch
+                .clone(),
+        )
     }
 
     fn site_files(&self) -> Option<MemberFiles> {
-        Some(self.files(&self.members.borrow().get(Kind::Site)?.launch))
+        Some(self.files(&self.members.configs.borrow().get(Kind::Site)?.launch))
     }
 
     fn files(&self, launch: &Launch) -> MemberFiles {
@@ -691,60 +693,23 @@ impl Driver {
             .unwrap_or_default();
         paths.extend(self.site_files().iter().flat_map(MemberFiles::kept));
         let count = paths.len();
-        *self.unacknowledged.lock() = paths;
+        self.repair.lock().unacknowledged = paths;
         count
     }
 }
 
-/// The driver of a machine that is a hub of an installation.
-#[derive(Clone)]
-pub(crate) struct HubMachine {
-    pub(crate) driver: Arc<Driver>,
-    pub(crate) local: Arc<LocalRecord>,
-    pub(crate) hub: Arc<dyn Hub>,
-}
-
-impl HubMachine {
-    /// What the hub sees, and what the machine has. It needs neither a quorum nor an election.
-    pub(crate) async fn outlook(&self) -> Outlook {
-        let driver = &self.driver;
-        let mut outlook = self.hub.outlook().await;
-        outlook.needs_operator |= driver.repair_needs_operator.load(Relaxed);
-        if !outlook.has_quorum {
-            // A member that has started without a quorum answers no request.
-            let database = blocking(|| driver.site_files()?.best_database(&*driver.etcd));
-            outlook.copy = database.map(
-                |Database {
-                     revision,
-                     generation,
-                     ..
-                 }| {
-                    let Some(generation) = generation else {
-                        return (Epoch::ZERO, revision.get());
-                    };
-                    let estimate = self.hub.epoch_at(revision);
-                    let limit = self
-                        .local
-                        .get()
-                        .last_epoch_of(&self.local.me.region, generation);
-                    (estimate.min(limit.unwrap_or(estimate)), revision.get())
-                },
-            );
+/// Performs the steps of `duty` without a pause between them, until its plan ends it or a step fails.
+async fn complete<End, D: Duty<End>>(duty: &mut D) -> Result<End> {
+    loop {
+        let facts = duty.observe().await?;
+        match duty.next(&facts, Instant::now()) {
+            Next::Do(step) => {
+                tracing::trace!(?step, "{}", duty.subject());
+                duty.perform(step, &facts).await?;
+            }
+            Next::Wait(reason) => bail!(reason),
+            Next::Idle => _ = timeout(D::INTERVAL, duty.changed()).await,
+            Next::End(end) => return Ok(end),
         }
-        outlook
-    }
-
-    /// Like [`Self::outlook`], for any hub. Returns `None` if that does not respond.
-    async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
-        if hub.key == self.local.me.key {
-            Some(self.outlook().await)
-        } else {
-            self.local.outlook_of(hub).await
-        }
-    }
-
-    /// The region that is or is becoming the home.
-    pub(crate) fn home(&self) -> Option<String> {
-        self.driver.home()
     }
 }

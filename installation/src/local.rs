@@ -55,7 +55,7 @@ pub(crate) const KEEP_ONE_HOME: &str = "Decide whose data to keep. Stop the mach
 pub(crate) type Clock = Box<dyn Fn() -> i64 + Send + Sync>;
 
 /// How far a change of the record goes.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Commit {
     DryRun,
     Normal,

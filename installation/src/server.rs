@@ -19,7 +19,7 @@ use tokio::{io::AsyncReadExt, time::timeout};
 
 use crate::{
     directory::{CERTIFICATE, Directory},
-    duties::{Driver, HubMachine},
+    duties::{Driver, HubMachine, removal::drive as removal},
     endorsement,
     keys::PublicKey,
     local::{Commit, LocalRecord},
@@ -233,7 +233,9 @@ impl Server {
             HubRequest::Move(address) => {
                 reply.record = Some(self.set_address(caller, address, commit).await?)
             }
-            HubRequest::Leave => reply.record = Some(self.machine.let_leave(caller, commit).await?),
+            HubRequest::Leave => {
+                reply.record = Some(removal::let_leave(&self.machine, caller, commit).await?)
+            }
             HubRequest::End(step) => {
                 reply.record = Some(self.machine.end(caller, *step, commit).await?);
                 if matches!(step, EndStep::StopServing) {
@@ -251,7 +253,9 @@ impl Server {
                 let known = local.get();
                 let forgotten = known.region_of_forgotten(id).filter(|_| *is_stolen);
                 let record = match (known.removals_of(id, *is_former, *is_stolen), forgotten) {
-                    (Ok(removals), _) => self.machine.remove(caller, &removals, commit).await?,
+                    (Ok(removals), _) => {
+                        removal::remove(&self.machine, caller, removals, commit).await?
+                    }
                     (Err(_), Some(region)) => {
                         let remove = |record: &mut Record| record.remove_forgotten(region);
                         local.change(&**hub, commit, remove).await?
@@ -260,7 +264,7 @@ impl Server {
                 };
                 reply.record = Some(record);
             }
-            HubRequest::LockOut(id) => self.machine.lock_out(id).await?,
+            HubRequest::LockOut(id) => removal::lock_out(&self.machine, id).await?,
             _ => {
                 let change = |record: &mut Record| {
                     // The home may have a newer record than the one that has allowed the request.
@@ -362,7 +366,7 @@ impl Server {
         let old = known.predecessor(machine, token, local.now());
         // A stranger must not cause requests to etcd or to DNS. A machine with a predecessor has a valid token.
         let needed = match old {
-            Some(old) => self.machine.check_replacement(old, &known).await?,
+            Some(old) => removal::check_replacement(&self.machine, old, &known).await?,
             None => Commit::Normal,
         };
         let mut planned = known.clone();

@@ -6,3 +6,4 @@
 pub(super) mod drive;
 mod hand_over;
 pub(crate) mod plan;
+pub(super) mod state;

@@ -4,6 +4,7 @@ use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Dur
 
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_macros::async_trait;
 use meridian_runtime::{Backoff, unix_ms};
 use parking_lot::Mutex;
 use tokio::{
@@ -11,11 +12,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::plan::{Copies, Facts, Planner, RETRY_DELAY, Reaction, is_news};
+use super::plan::{Copies, Facts, Outcome, Planner, RETRY_DELAY, Reaction, Step, is_news};
 use crate::{
     directory::{Directory, TOKEN},
     disk::blocking,
-    duties::rollout::turn::Reports,
+    duties::{Duty, Next, complete, rollout::turn::Reports},
     local::{AdoptError, Clock, LocalRecord, OUTLOOK_TIMEOUT, RETRY_DELAY_MAX},
     protocol::{HubRequest, Network, RESPONSE_TIMEOUT, Refusal, Reply, SyncRequest},
     record::{Address, Machine, Record, Role, Rotations, removal::Departure},
@@ -43,6 +44,18 @@ pub(crate) struct Exchange {
     /// `None` until the machine has examined itself.
     report: watch::Sender<Option<MachineReport>>,
     pub(crate) reports: Mutex<Reports>,
+}
+
+/// The duty of exchanging news with one hub. It ends when that hub proves that this machine has been removed.
+struct HubExchange {
+    exchange: Arc<Exchange>,
+    hub: Machine,
+    planner: Planner,
+    reports: watch::Receiver<Option<MachineReport>>,
+    /// The exchanges with all hubs share these.
+    copies: Arc<Mutex<Copies>>,
+    /// The parts of the hub's last reply that no step has used yet.
+    reply: Reply,
 }
 
 /// Counts a machine as running while it exists.
@@ -137,20 +150,28 @@ impl Exchange {
     }
 
     /// Adopts newer records and settings from all hubs, and sends them the reports. Returns when this machine has been removed.
-    pub(crate) async fn follow(&self) -> Departure {
+    pub(crate) async fn follow(self: &Arc<Self>) -> Result<Departure> {
         let local = &self.local;
         let mut records = local.subscribe();
         loop {
             let record = records.borrow_and_update().clone();
             if record.machine(&local.me.key).is_none() {
-                return Departure::Removed;
+                return Ok(Departure::Removed);
             }
-            let copies = Mutex::default();
+            let copies = Arc::<Mutex<Copies>>::default();
             let missed = local.missed_removals();
             let mut exchanges = FuturesUnordered::new();
             for hub in record.hubs() {
                 if hub.key != local.me.key && !hub.is_among(&missed) {
-                    exchanges.push(self.follow_hub(hub, &copies));
+                    let mut duty = HubExchange {
+                        exchange: self.clone(),
+                        hub: hub.clone(),
+                        planner: Planner::new(Instant::now()),
+                        reports: self.report.subscribe(),
+                        copies: copies.clone(),
+                        reply: Reply::default(),
+                    };
+                    exchanges.push(async move { complete(&mut duty).await });
                 }
             }
             tokio::select! {
@@ -167,59 +188,6 @@ impl Exchange {
             let report = reports.borrow_and_update().clone();
             let _open = report.map(|report| self.open_request(&self.local.me, report));
             let _ = reports.changed().await;
-        }
-    }
-
-    async fn follow_hub(&self, hub: &Machine, copies: &Mutex<Copies>) -> Departure {
-        let local = &self.local;
-        let mut reports = self.report.subscribe();
-        let mut planner = Planner::new(Instant::now());
-        loop {
-            let facts = local.facts(hub);
-            if planner.checks_recovery(&facts, Instant::now()) {
-                local.check_recovery(hub, &facts.record).await;
-            }
-            let request =
-                HubRequest::Sync(planner.request(&facts, reports.borrow_and_update().clone()));
-            let reply = tokio::select! {
-                reply = local.call(hub, &request) => reply,
-                _ = reports.changed() => continue,
-            };
-            let delay = match reply {
-                Ok(reply) => self.receive(hub, reply, &mut planner, copies),
-                Err(refusal) => match local.react(hub, &refusal).await {
-                    Ok(delay) => delay,
-                    Err(departure) => return departure,
-                },
-            };
-            let _ = timeout(delay, reports.changed()).await;
-        }
-    }
-
-    /// Returns the time until the next request.
-    fn receive(
-        &self,
-        hub: &Machine,
-        reply: Reply,
-        planner: &mut Planner,
-        copies: &Mutex<Copies>,
-    ) -> Duration {
-        let local = &self.local;
-        match reply.record {
-            Some(new) if !planner.takes_record(&local.facts(hub), &new, Instant::now()) => {}
-            record => local.adopt_from(hub, record),
-        }
-        let Some(theirs) = reply.settings else {
-            return RETRY_DELAY;
-        };
-        // The record comes first, because it says whose settings and which secrets count.
-        let facts = local.facts(hub);
-        match self.update(|own| copies.lock().merge(&facts, &theirs, own)) {
-            Ok(()) => planner.has_settings(&facts, theirs.digest()),
-            Err(error) => {
-                tracing::error!("cannot store the settings: {error:#}");
-                RETRY_DELAY
-            }
         }
     }
 
@@ -279,6 +247,72 @@ impl Exchange {
         OpenRequest {
             reports: &self.reports,
             id,
+        }
+    }
+}
+
+#[async_trait]
+impl Duty<Departure> for HubExchange {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> &'static str {
+        "the exchange with a hub"
+    }
+
+    async fn observe(&mut self) -> Result<Facts> {
+        Ok(self.exchange.local.facts(&self.hub))
+    }
+
+    fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step, Departure> {
+        self.planner.next(facts, now)
+    }
+
+    async fn perform(&mut self, step: Step, facts: &Facts) -> Result<()> {
+        let local = &self.exchange.local;
+        let hub = &self.hub;
+        match step {
+            Step::CheckRecovery => local.check_recovery(hub, &facts.record).await,
+            Step::Sync => {
+                let report = self.reports.borrow_and_update().clone();
+                let request = HubRequest::Sync(self.planner.request(facts, report));
+                tokio::select! {
+                    response = local.call(hub, &request) => self.receive(response),
+                    _ = self.reports.changed() => {}
+                }
+            }
+            Step::AdoptRecord => local.adopt_from(hub, self.reply.record.take()),
+            Step::MergeSettings => self.merge_settings(facts),
+            Step::React(refusal) => {
+                let reacted = local.react(hub, &refusal).await;
+                self.planner.handle(Outcome::Reacted(reacted));
+            }
+            Step::Pause(delay) => _ = timeout(delay, self.reports.changed()).await,
+        }
+        Ok(())
+    }
+}
+
+impl HubExchange {
+    fn receive(&mut self, response: Result<Reply, Refusal>) {
+        let outcome = match response {
+            Ok(reply) => {
+                self.reply = reply;
+                Outcome::Replied(self.reply.record.as_ref().map(Record::recovery_epoch))
+            }
+            Err(refusal) => Outcome::Refused(refusal),
+        };
+        self.planner.handle(outcome);
+    }
+
+    fn merge_settings(&mut self, facts: &Facts) {
+        let Some(theirs) = self.reply.settings.take() else {
+            return;
+        };
+        let merge = |own: &SharedSettings| self.copies.lock().merge(facts, &theirs, own);
+        match self.exchange.update(merge) {
+            Ok(()) => self.planner.handle(Outcome::Merged(theirs.digest())),
+            Err(error) => tracing::error!("cannot store the settings: {error:#}"),
         }
     }
 }
@@ -390,13 +424,13 @@ impl LocalRecord {
         }
     }
 
-    fn facts<'a>(&'a self, hub: &'a Machine) -> Facts<'a> {
+    fn facts(&self, hub: &Machine) -> Facts {
         let record = self.get();
         let trusted = self.trusted_hubs(&record).into_iter();
         Facts {
-            me: &self.me,
-            hub,
-            trusted: trusted.map(|one| one.key.clone()).collect(),
+            me: self.me.clone(),
+            hub: hub.key.clone(),
+            trusted: trusted.map(|machine| machine.key.clone()).collect(),
             missed: self.missed_removals(),
             now_ms: self.now(),
             record,

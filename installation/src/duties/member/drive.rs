@@ -11,12 +11,15 @@ use meridian_site::Origin as ProblemOrigin;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::DropGuard;
 
-use super::plan::{
-    ELECTION_TIME, Facts, Planner, ProcessState, Program, RESTART_TIMEOUT, Replacement, Step,
-    Upgrade, known_others,
+use super::{
+    plan::{
+        ELECTION_TIME, Facts, Planner, ProcessState, Program, RESTART_TIMEOUT, Replacement, Step,
+        Upgrade, known_others,
+    },
+    state::{MemberState, ReplacementRequest},
 };
 use crate::{
-    duties::{Driver, Duty, MemberState, Next, ReplacementRequest},
+    duties::{Driver, Duty, Next},
     etcd::{
         Kind, Launch, MemberConfig, Members,
         api::{Client, Etcd, Process, STOP_TIMEOUT, Start, View, client_address},
@@ -60,7 +63,7 @@ impl Duty for Member {
     }
 
     fn origin(&self) -> Option<ProblemOrigin> {
-        let state = *self.driver.member_state(self.kind).borrow();
+        let state = *self.driver.members.state(self.kind).borrow();
         let config = self.configs.borrow().get(self.kind)?.clone();
         let waits_for_others = state.is_running
             && !state.has_ended
@@ -286,8 +289,8 @@ impl Duty for Member {
 impl Member {
     pub(crate) fn new(driver: Arc<Driver>, kind: Kind) -> Self {
         Self {
-            configs: driver.members.subscribe(),
-            requests: driver.replacement.subscribe(),
+            configs: driver.members.configs.subscribe(),
+            requests: driver.members.replacement.subscribe(),
             driver,
             kind,
             planner: Planner::default(),
@@ -381,7 +384,7 @@ impl Member {
     }
 
     fn reply(&self, result: Result<()>) {
-        if let Some(request) = self.driver.replacement.send_replace(None) {
+        if let Some(request) = self.driver.members.replacement.send_replace(None) {
             let _ = request.reply.send(result);
         }
     }
@@ -426,7 +429,8 @@ impl Member {
 
     fn publish(&self, change: impl FnOnce(&mut MemberState)) {
         self.driver
-            .member_state(self.kind)
+            .members
+            .state(self.kind)
             .send_if_modified(|state| {
                 let before = *state;
                 change(state);

@@ -1,18 +1,18 @@
-//! The machine's health, on which `/readyz` and the rollout of settings depend.
+//! The machine's health, on which `/readyz` and the rollout of settings depend, and the duty of detecting an outage.
 
-use std::{
-    future::pending,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{future::pending, sync::Arc, time::Duration};
 
+use anyhow::Result;
 use futures_util::future::{OptionFuture, join_all};
+use meridian_macros::async_trait;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::plan::{Facts, MemberHealth, OUTAGE_DELAY, Unready};
+use super::plan::{Condition, Facts, MemberHealth, Planner, State, Step, watches_for_outage};
 use crate::{
     duties::{
-        Driver, MemberState,
+        Driver, Duty, Next, complete,
+        member::state::LocalMembers,
         rollout::{editor::LocalNode, plan::Health},
     },
     etcd::Kind,
@@ -22,110 +22,113 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Driver {
-    /// Returns why the next machine must not be stopped yet. `node` is the health of everything but the etcd members.
-    pub fn not_ready(&self, node: Health) -> Option<String> {
-        if self.is_stopping.load(Relaxed) {
-            return Some("stopping".to_owned());
-        }
-        let has_own_fault = [Kind::Site, Kind::Arbiter]
-            .into_iter()
-            .any(|kind| self.member_health(kind) == MemberHealth::Behind);
-        match self.health(node) {
-            Health::Good => None,
-            _ if self.is_outage.load(Relaxed) && !has_own_fault => None,
-            Health::Degraded(reason) | Health::Down(reason) | Health::Broken(reason) => {
-                Some(reason)
-            }
-        }
-    }
+/// Answers the probes of the machine's readiness.
+pub(crate) struct Readiness {
+    local: Arc<LocalRecord>,
+    members: Arc<LocalMembers>,
+    state: Mutex<State>,
+}
 
-    /// Like [`Self::not_ready`], for a probe that also decides whether the machine gets clients (decision 0045).
-    pub fn not_available(&self, node: Health) -> Option<String> {
-        let Some(reason) = self.not_ready(node.clone()) else {
-            self.was_ready.store(true, Relaxed);
-            return None;
-        };
-        let me = &self.local.me;
-        let machine = Unready {
-            node,
-            site: self.member_health(Kind::Site),
-            was_ready: self.was_ready.load(Relaxed),
-            is_whole_site: me.role == Role::Site && self.record().site(&me.region).count() == 1,
-        };
-        (self.is_stopping.load(Relaxed) || !machine.gets_clients()).then_some(reason)
-    }
+/// The duty of finding out whether the machine has started during an outage.
+struct OutageWatch {
+    driver: Arc<Driver>,
+    node: Arc<dyn LocalNode>,
+    planner: Planner,
+}
 
-    /// Combines the health of the `node` with that of its members.
-    pub(crate) fn health(&self, node: Health) -> Health {
-        let of_members = if self.member_health(Kind::Site) != MemberHealth::Good {
-            Health::Down("its etcd member is not part of a quorum".to_owned())
-        } else if self.member_health(Kind::Arbiter) != MemberHealth::Good {
-            Health::Degraded("its member of the arbiter is not part of a quorum".to_owned())
-        } else {
-            Health::Good
+/// Watches for an outage until the machine is healthy for the first time. Never returns.
+pub(crate) async fn watch_outage(driver: Arc<Driver>, node: Arc<dyn LocalNode>) {
+    if watches_for_outage(&driver.local.me) {
+        let mut duty = OutageWatch {
+            driver: driver.clone(),
+            node: node.clone(),
+            planner: Planner::default(),
         };
-        // A member that is down is the likely cause of the node's problem.
-        match (of_members, node) {
-            (cause @ Health::Down(_), Health::Down(_)) => cause,
-            (of_members, node) => of_members.max(node),
-        }
-    }
-
-    fn member_health(&self, kind: Kind) -> MemberHealth {
-        let is_configured = self.members.borrow().get(kind).is_some();
-        let state: MemberState = *self.member_state(kind).borrow();
-        if state.is_voting || !is_configured {
-            MemberHealth::Good
-        } else if state.is_running && !state.has_ended && state.lacks_peers_since.is_some() {
-            MemberHealth::LacksPeers
-        } else {
-            MemberHealth::Behind
-        }
-    }
-
-    /// Finds out whether the machine has started during an outage, until it is healthy for the first time. Never returns.
-    pub(crate) async fn watch_outage(
-        self: Arc<Self>,
-        local: Arc<LocalRecord>,
-        node: Arc<dyn LocalNode>,
-    ) {
-        // No other machine waits for a gateway, and a new one would replace one that still has a replica.
-        // A machine that has just joined is not part of an upgrade either.
-        if local.me.role == Role::Gateway || !local.me.state.has_started {
-            return pending().await;
-        }
-        let observe = async {
-            let mut since = None::<Instant>;
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                let started = Instant::now();
-                let is_outage = self.outage_facts(&local, node.health()).await.is_outage();
-                since = is_outage.then(|| since.unwrap_or(started));
-                let has_lasted = since.is_some_and(|since| since.elapsed() >= OUTAGE_DELAY);
-                if !self.is_outage.swap(has_lasted, Relaxed) && has_lasted {
-                    tracing::warn!(
-                        "reporting ready during an outage, so that an upgrade can reach the other machines"
-                    );
-                }
-            }
+        let watch = async {
+            sleep(CHECK_INTERVAL).await;
+            // No step of this duty can fail, and its plan never ends it.
+            let _ = complete(&mut duty).await;
         };
+        // The probes of silent machines take seconds, so the health is checked beside them.
         let is_healthy = async {
-            while self.health(node.health()) != Health::Good {
+            while driver.readiness.health(node.health()) != Health::Good {
                 sleep(CHECK_INTERVAL / 5).await;
             }
         };
         tokio::select! {
-            () = observe => {}
+            () = watch => {}
             () = is_healthy => {}
         }
-        self.is_outage.store(false, Relaxed);
-        pending().await
+        driver.readiness.state.lock().is_outage = false;
+    }
+    pending().await
+}
+
+impl Readiness {
+    pub(crate) fn new(local: Arc<LocalRecord>, members: Arc<LocalMembers>) -> Self {
+        Self {
+            local,
+            members,
+            state: Mutex::default(),
+        }
     }
 
-    async fn outage_facts(self: &Arc<Self>, local: &LocalRecord, node: Health) -> Facts {
+    /// See [`Driver::not_ready`].
+    pub(crate) fn not_ready(&self, node: Health) -> Option<String> {
+        let condition = self.condition(node);
+        self.state.lock().not_ready(&condition)
+    }
+
+    /// See [`Driver::not_available`].
+    pub(crate) fn not_available(&self, node: Health) -> Option<String> {
+        let condition = self.condition(node);
+        let me = &self.local.me;
+        let is_whole_site = me.role == Role::Site && self.local.get().site(&me.region).count() == 1;
+        self.state.lock().not_available(&condition, is_whole_site)
+    }
+
+    /// Combines the health of the `node` with that of its members.
+    pub(crate) fn health(&self, node: Health) -> Health {
+        self.condition(node).health()
+    }
+
+    /// Makes the machine unready for good.
+    pub(crate) fn begin_stop(&self) {
+        self.state.lock().is_stopping = true;
+    }
+
+    fn condition(&self, node: Health) -> Condition {
+        Condition {
+            node,
+            site: self.member_health(Kind::Site),
+            arbiter: self.member_health(Kind::Arbiter),
+        }
+    }
+
+    fn member_health(&self, kind: Kind) -> MemberHealth {
+        let is_configured = self.members.configs.borrow().get(kind).is_some();
+        MemberHealth::of(*self.members.state(kind).borrow(), is_configured)
+    }
+}
+
+#[async_trait]
+impl Duty for OutageWatch {
+    type Facts = Facts;
+    type Step = Step;
+
+    const INTERVAL: Duration = CHECK_INTERVAL;
+
+    fn subject(&self) -> &'static str {
+        "readiness"
+    }
+
+    async fn observe(&mut self) -> Result<Facts> {
+        let probed = Instant::now();
+        let node = self.node.health();
+        let driver = &self.driver;
+        let local = &driver.local;
         let record = local.get();
-        let hub = self.as_hub().ok();
+        let hub = driver.hub.get();
         let is_hub = hub.is_some();
         let mut probes = Vec::new();
         for other in record.started() {
@@ -141,19 +144,38 @@ impl Driver {
                 });
             }
         }
-        let own = OptionFuture::from(hub.as_ref().map(|it| it.hub.outlook()));
+        let own = OptionFuture::from(hub.map(|hub| hub.outlook()));
         let (own, answers) = tokio::join!(own, join_all(probes));
         let mut outlooks = answers.iter().flat_map(|(_, outlook)| outlook).chain(&own);
-        Facts {
-            has_working_home: outlooks.any(|it| it.working_home.is_some()),
+        Ok(Facts {
+            has_working_home: outlooks.any(|outlook| outlook.working_home.is_some()),
             reachable: answers.iter().filter_map(|(key, _)| key.clone()).collect(),
             is_elected: own.is_some_and(|own| own.is_elected),
-            home: hub.and_then(|hub| hub.home()),
-            site: self.member_health(Kind::Site),
-            arbiter: self.member_health(Kind::Arbiter),
+            home: driver.home(),
+            site: driver.readiness.member_health(Kind::Site),
+            arbiter: driver.readiness.member_health(Kind::Arbiter),
             me: local.me.clone(),
             record: record.clone(),
             node,
+            probed,
+        })
+    }
+
+    fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        self.planner.next(facts, now)
+    }
+
+    async fn perform(&mut self, step: Step, _: &Facts) -> Result<()> {
+        let state = &self.driver.readiness.state;
+        match step {
+            Step::BeginOutage => {
+                state.lock().is_outage = true;
+                tracing::warn!(
+                    "reporting ready during an outage, so that an upgrade can reach the other machines"
+                );
+            }
+            Step::EndOutage => state.lock().is_outage = false,
         }
+        Ok(())
     }
 }

@@ -2,15 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::Instant;
+
 use crate::{
-    duties::rollout::plan::Health,
+    duties::{Next, member::state::MemberState, rollout::plan::Health},
     etcd::Kind,
     keys::PublicKey,
-    record::{Machine, Record},
+    record::{Machine, Record, Role},
 };
 
 /// How long a machine waits before it takes a lack of quorum for an outage. Longer than an election or a failover.
-pub(crate) const OUTAGE_DELAY: Duration = Duration::from_secs(8);
+const OUTAGE_DELAY: Duration = Duration::from_secs(8);
 
 /// How one of the machine's etcd members is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +23,135 @@ pub(crate) enum MemberHealth {
     LacksPeers,
     /// It does not run, or has to catch up with the others.
     Behind,
+}
+
+impl MemberHealth {
+    pub(crate) fn of(state: MemberState, is_configured: bool) -> Self {
+        if state.is_voting || !is_configured {
+            Self::Good
+        } else if state.is_running && !state.has_ended && state.lacks_peers_since.is_some() {
+            Self::LacksPeers
+        } else {
+            Self::Behind
+        }
+    }
+}
+
+/// How the parts of the machine are doing.
+pub(crate) struct Condition {
+    /// The node's health, apart from its members.
+    pub(crate) node: Health,
+    pub(crate) site: MemberHealth,
+    pub(crate) arbiter: MemberHealth,
+}
+
+impl Condition {
+    /// Combines the health of the node with that of its members.
+    pub(crate) fn health(&self) -> Health {
+        let of_members = if self.site != MemberHealth::Good {
+            Health::Down("its etcd member is not part of a quorum".to_owned())
+        } else if self.arbiter != MemberHealth::Good {
+            Health::Degraded("its member of the arbiter is not part of a quorum".to_owned())
+        } else {
+            Health::Good
+        };
+        // A member that is down is the likely cause of the node's problem.
+        match (of_members, self.node.clone()) {
+            (cause @ Health::Down(_), Health::Down(_)) => cause,
+            (of_members, node) => of_members.max(node),
+        }
+    }
+}
+
+/// What the machine's readiness depends on, besides its [`Condition`].
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) is_stopping: bool,
+    /// Whether the machine has started during an outage that it cannot end alone.
+    pub(crate) is_outage: bool,
+    /// Whether [`Self::not_available`] has found the machine ready since its start.
+    was_ready: bool,
+}
+
+impl State {
+    /// Returns why the next machine must not be stopped yet.
+    pub(crate) fn not_ready(&self, condition: &Condition) -> Option<String> {
+        if self.is_stopping {
+            return Some("stopping".to_owned());
+        }
+        let has_own_fault = [condition.site, condition.arbiter].contains(&MemberHealth::Behind);
+        match condition.health() {
+            Health::Good => None,
+            _ if self.is_outage && !has_own_fault => None,
+            Health::Degraded(reason) | Health::Down(reason) | Health::Broken(reason) => {
+                Some(reason)
+            }
+        }
+    }
+
+    /// Returns why the machine must get no clients.
+    pub(crate) fn not_available(
+        &mut self,
+        condition: &Condition,
+        is_whole_site: bool,
+    ) -> Option<String> {
+        let Some(reason) = self.not_ready(condition) else {
+            self.was_ready = true;
+            return None;
+        };
+        let machine = Unready {
+            node: condition.node.clone(),
+            site: condition.site,
+            was_ready: self.was_ready,
+            is_whole_site,
+        };
+        if self.is_stopping || !machine.gets_clients() {
+            Some(reason)
+        } else {
+            None
+        }
+    }
+}
+
+/// Whether an outage can excuse the machine `me`, which has just started.
+///
+/// No other machine waits for a gateway, and a new gateway would replace one that still has a replica. A machine that
+/// has just joined is not part of an upgrade either.
+pub(crate) fn watches_for_outage(me: &Machine) -> bool {
+    me.role != Role::Gateway && me.state.has_started
+}
+
+/// A change of [`State::is_outage`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    BeginOutage,
+    EndOutage,
+}
+
+#[derive(Default)]
+pub(crate) struct Planner {
+    /// Since when all facts have shown an outage.
+    since: Option<Instant>,
+    has_begun: bool,
+}
+
+impl Planner {
+    pub(crate) fn next(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
+        self.since = if facts.is_outage() {
+            self.since.or(Some(facts.probed))
+        } else {
+            None
+        };
+        let has_lasted = self.since.is_some_and(|since| now - since >= OUTAGE_DELAY);
+        match (
+            std::mem::replace(&mut self.has_begun, has_lasted),
+            has_lasted,
+        ) {
+            (false, true) => Next::Do(Step::BeginOutage),
+            (true, false) => Next::Do(Step::EndOutage),
+            (false, false) | (true, true) => Next::Idle,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -38,11 +169,13 @@ pub(crate) struct Facts {
     /// The other machines that respond, or whose host refuses connections because no node runs there. A machine that is
     /// silent may be working behind a partition.
     pub(crate) reachable: Vec<PublicKey>,
+    /// When the probes of the other machines were sent.
+    pub(crate) probed: Instant,
 }
 
 impl Facts {
     /// Whether this machine does all that it can, and what it lacks is known to be missing on the others too.
-    pub(crate) fn is_outage(&self) -> bool {
+    fn is_outage(&self) -> bool {
         let region = &self.me.region;
         for (kind, member) in [(Kind::Site, self.site), (Kind::Arbiter, self.arbiter)] {
             let is_excused = match member {
@@ -84,16 +217,16 @@ impl Facts {
 }
 
 /// A machine that is not ready.
-pub(crate) struct Unready {
-    pub(crate) node: Health,
-    pub(crate) site: MemberHealth,
-    pub(crate) was_ready: bool,
-    pub(crate) is_whole_site: bool,
+struct Unready {
+    node: Health,
+    site: MemberHealth,
+    was_ready: bool,
+    is_whole_site: bool,
 }
 
 impl Unready {
     /// Whether it should get clients, although that also allows the next machine of its site to be stopped.
-    pub(crate) fn gets_clients(&self) -> bool {
+    fn gets_clients(&self) -> bool {
         match self.site {
             _ if matches!(self.node, Health::Broken(_)) => false,
             _ if self.is_whole_site && self.node.is_serving() => true,
@@ -108,7 +241,7 @@ impl Unready {
 #[cfg(test)]
 mod tests {
     use super::{MemberHealth::*, *};
-    use crate::record::{Role, tests::machine};
+    use crate::record::tests::machine;
 
     /// Three machines in the home `us`, three in `eu`, and a witness. The first of each region has a seat at the arbiter.
     fn facts(me: usize, reachable: &[usize]) -> Facts {
@@ -136,7 +269,29 @@ mod tests {
             is_elected: true,
             home: Some("us".to_owned()),
             has_working_home: false,
+            probed: Instant::now(),
         }
+    }
+
+    #[test]
+    fn outage_counts_once_it_has_lasted_and_ends_at_once() {
+        let outage = facts(3, &[0, 1]);
+        let cut_off = facts(3, &[]);
+        let later = outage.probed + OUTAGE_DELAY;
+        let mut planner = Planner::default();
+        let mut step = |facts: &Facts, now| match planner.next(facts, now) {
+            Next::Do(step) => Some(step),
+            Next::Wait(_) | Next::Idle => None,
+        };
+        assert_eq!(step(&outage, outage.probed), None);
+        assert_eq!(step(&outage, later), Some(Step::BeginOutage));
+        assert_eq!(step(&outage, later), None);
+        assert_eq!(step(&cut_off, later), Some(Step::EndOutage));
+        let again = Facts {
+            probed: later,
+            ..outage
+        };
+        assert_eq!(step(&again, later), None);
     }
 
     #[test]

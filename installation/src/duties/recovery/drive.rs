@@ -4,20 +4,24 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
+use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::{Comparison, MoveProgress, MoveStep, StepRecord};
 use tokio::{
-    sync::mpsc,
+    sync::{Mutex, OwnedMutexGuard, mpsc, watch},
     time::{Instant, sleep},
 };
 
 use super::{
     order::{Order, OrderProgress, Proposal},
-    plan::{Check, Facts, Goal, Observation, Step, Takeover, Wait, WaitStep, found_again, plan},
+    plan::{
+        Answer, Check, End, Facts, Goal, Observation, Planner, Question, Step, Success, Takeover,
+        found_again, warning_of_blocked_writes,
+    },
 };
 use crate::{
     disk::blocking,
-    duties::{Driver, HubMachine},
+    duties::{Driver, Duty, HubMachine, Next, complete},
     etcd::{
         Kind, Launch,
         files::{OFFERED, Origin},
@@ -26,50 +30,100 @@ use crate::{
     record::Record,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const INTERRUPTED: &str = "the command was interrupted";
 
-impl Driver {
-    /// Performs `order`, and sends its progress to `output`. Once the order is stored, it finishes even if this future is
-    /// dropped.
-    pub async fn execute(self: &Arc<Self>, order: Order, output: mpsc::Sender<OrderProgress>) {
-        let report = ProgressSender {
-            output,
-            started: Instant::now(),
-        };
-        let result = async { self.as_hub()?.execute(&order, &report).await }.await;
-        let region = &self.local.me.region;
-        match result {
-            Ok(End::Proposed(proposal)) => {
-                report
-                    .done(proposal.summary(region), None, Some(proposal))
-                    .await
-            }
-            Ok(End::Reached(Goal::Home(_), epoch)) => {
-                let text = format!("{region} is the home");
-                report.done(text, Some(epoch), None).await
-            }
-            Ok(End::Reached(Goal::Standby, epoch)) => {
-                let text = format!("{region} is a standby again");
-                report.done(text, Some(epoch), None).await
-            }
-            Err(error) => {
-                let failure = MoveProgress::Failed {
-                    why: format!("{error:#}"),
-                    what_to_do: "`meridian status` shows more".to_owned(),
-                    elapsed_ms: report.elapsed_ms(),
-                };
-                report.send(failure, None).await
-            }
+/// What the orders on one machine share.
+#[derive(Default)]
+pub(crate) struct Orders {
+    /// An order holds this lock until it is stored.
+    deciding: Arc<Mutex<()>>,
+    /// Has one receiver for each order that makes this site the home, while the operator waits for it.
+    takeovers: watch::Sender<()>,
+}
+
+impl Orders {
+    /// Whether an order is making this site the home.
+    pub(crate) fn is_taking_over(&self) -> bool {
+        self.takeovers.receiver_count() > 0
+    }
+}
+
+/// The duty of performing one order.
+struct Recovery {
+    machine: HubMachine,
+    planner: Planner,
+    report: ProgressSender,
+    /// See [`Orders::deciding`].
+    deciding: Option<OwnedMutexGuard<()>>,
+    /// See [`Orders::takeovers`].
+    takeover: Option<watch::Receiver<()>>,
+}
+
+/// See [`Driver::execute`].
+pub(crate) async fn execute(
+    driver: &Arc<Driver>,
+    order: Order,
+    output: mpsc::Sender<OrderProgress>,
+) {
+    let report = ProgressSender {
+        output,
+        started: Instant::now(),
+    };
+    let region = &driver.local.me.region;
+    match run(driver, order, report.clone()).await {
+        Ok((Success::Proposed(proposal), _)) => {
+            report
+                .done(proposal.summary(region), None, Some(proposal))
+                .await
+        }
+        Ok((Success::Reached(Goal::Home(_)), epoch)) => {
+            let text = format!("{region} is the home");
+            report.done(text, Some(epoch), None).await
+        }
+        Ok((Success::Reached(Goal::Standby), epoch)) => {
+            let text = format!("{region} is a standby again");
+            report.done(text, Some(epoch), None).await
+        }
+        Err(error) => {
+            let failure = MoveProgress::Failed {
+                why: format!("{error:#}"),
+                what_to_do: "`meridian status` shows more".to_owned(),
+                elapsed_ms: report.elapsed_ms(),
+            };
+            report.send(failure, None).await
         }
     }
 }
 
-enum End {
-    Proposed(Proposal),
-    /// With the newest epoch.
-    Reached(Goal, Epoch),
+/// Lets `machine` found its site's next cluster from the home's data, unless the site has changed since `seen`.
+pub(crate) async fn rebuild(machine: &HubMachine, seen: &Record) -> Result<()> {
+    let HubMachine { local, hub, .. } = machine;
+    let change = |record: &mut Record| Ok(found_again(record, seen, &local.me, hub.newest_home())?);
+    local.change(&**hub, Commit::WithoutStandby, change).await?;
+    tracing::warn!("this site gets a new cluster with the home's data");
+    Ok(())
 }
 
+/// Returns how `order` has succeeded, and the newest epoch.
+async fn run(
+    driver: &Arc<Driver>,
+    order: Order,
+    report: ProgressSender,
+) -> Result<(Success, Epoch)> {
+    let machine = driver.as_hub()?;
+    let deciding = driver.orders.deciding.clone().lock_owned().await;
+    let mut duty = Recovery {
+        machine,
+        planner: Planner::new(order),
+        report,
+        deciding: Some(deciding),
+        takeover: None,
+    };
+    let success = complete(&mut duty).await??;
+    Ok((success, duty.machine.epoch()))
+}
+
+#[derive(Clone)]
 struct ProgressSender {
     output: mpsc::Sender<OrderProgress>,
     started: Instant,
@@ -105,66 +159,88 @@ impl ProgressSender {
     }
 }
 
-impl HubMachine {
-    /// Lets this machine found its site's next cluster from the home's data, unless the site has changed since `seen`.
-    pub(crate) async fn rebuild(&self, seen: &Record) -> Result<()> {
-        let Self { local, hub, .. } = self;
-        let change =
-            |record: &mut Record| Ok(found_again(record, seen, &local.me, hub.newest_home())?);
-        local.change(&**hub, Commit::WithoutStandby, change).await?;
-        tracing::warn!("this site gets a new cluster with the home's data");
-        Ok(())
+#[async_trait]
+impl Duty<End> for Recovery {
+    type Facts = Option<Answer>;
+    type Step = Step;
+
+    const INTERVAL: Duration = Duration::from_millis(250);
+
+    fn subject(&self) -> &'static str {
+        "an operator's order"
     }
 
-    async fn execute(&self, order: &Order, report: &ProgressSender) -> Result<End> {
-        let ordering = self.driver.ordering.lock().await;
-        let facts = tokio::select! {
-            facts = self.settled_facts(order, report) => facts?,
-            () = report.output.closed() => bail!("the command was interrupted"),
+    async fn observe(&mut self) -> Result<Option<Answer>> {
+        let answer = match self.planner.question() {
+            None => return Ok(None),
+            Some(Question::Sites) => tokio::select! {
+                facts = self.facts() => Answer::Sites(Arc::new(facts?)),
+                () = self.report.output.closed() => bail!(INTERRUPTED),
+            },
+            Some(Question::Progress(goal)) => Answer::Progress(self.progress(goal).await),
         };
-        for line in facts.describe() {
-            report.note(MoveStep::Check, line).await;
-        }
-        let plan = plan(order, &facts)?;
-        for note in &plan.notes {
-            report.note(MoveStep::Check, note).await;
-        }
-        if let Some(launch) = self.driver.site_launch() {
-            for check in plan.checks() {
-                self.check(*check, &launch, report).await?;
+        Ok(Some(answer))
+    }
+
+    fn next(&mut self, answer: &Option<Answer>, now: Instant) -> Next<Step, End> {
+        self.planner.next(answer.as_ref(), now)
+    }
+
+    async fn perform(&mut self, step: Step, _: &Option<Answer>) -> Result<()> {
+        match step {
+            Step::Note(step, text) => self.report.note(step, text).await,
+            Step::AwaitFailover(delay) => tokio::select! {
+                () = sleep(delay) => {}
+                () = self.report.output.closed() => bail!(INTERRUPTED),
+            },
+            Step::Check(check) => self.check(check).await?,
+            Step::ShowTakeover => {
+                self.takeover = Some(self.machine.driver.orders.takeovers.subscribe());
+            }
+            Step::TakeOver(facts, origin) => {
+                let epoch = self.take_over(&facts, origin).await?;
+                self.stored(Goal::Home(epoch));
+            }
+            Step::Rebuild(seen) => {
+                rebuild(&self.machine, &seen).await?;
+                self.stored(Goal::Standby);
+            }
+            Step::Await(goal) => self.stored(goal),
+            Step::Remind(activity) => self.remind(activity).await,
+            Step::CheckWrites => {
+                let outlook = self.machine.hub.outlook().await;
+                if let Some(warning) = warning_of_blocked_writes(&outlook) {
+                    self.report.note(MoveStep::TakeOver, warning).await;
+                }
             }
         }
-        let step = plan.step(order, &facts)?;
-        let takes_over = matches!(step, Step::TakeOver(_) | Step::Await(Goal::Home(_)));
-        let _shown = takes_over.then(|| self.driver.takeovers.subscribe());
-        let goal = match step {
-            Step::Propose(proposal) => return Ok(End::Proposed(proposal)),
-            Step::TakeOver(origin) => Goal::Home(self.take_over(&facts, origin).await?),
-            Step::Rebuild => self.rebuild(&facts.record).await.map(|()| Goal::Standby)?,
-            Step::Await(goal) => goal,
-        };
-        drop(ordering);
-        self.reach(goal, report).await?;
-        let outlook = self.hub.outlook().await;
-        if outlook.requires_standby && outlook.working_home.is_none() {
-            let warning = "warning: writes wait for a standby. If none will return, run \
-                `meridian config set move.on_standby_loss=continue`";
-            report.note(MoveStep::TakeOver, warning).await;
-        }
-        Ok(End::Reached(goal, self.epoch()))
+        Ok(())
+    }
+}
+
+impl Recovery {
+    fn stored(&mut self, goal: Goal) {
+        self.deciding = None;
+        let region = &self.machine.local.me.region;
+        self.planner.stored(goal, region, Instant::now());
     }
 
-    async fn check(&self, check: Check, launch: &Launch, report: &ProgressSender) -> Result<()> {
+    async fn check(&self, check: Check) -> Result<()> {
+        let driver = &self.machine.driver;
+        // All checks concern the files of a managed member.
+        let Some(launch) = driver.site_launch() else {
+            return Ok(());
+        };
         match check {
-            Check::RestoreTool => self.driver.etcd.check_restore_tool(launch).await,
-            Check::Room => blocking(|| self.driver.files(launch).check_room()),
+            Check::RestoreTool => driver.etcd.check_restore_tool(&launch).await,
+            Check::Room => blocking(|| driver.files(&launch).check_room()),
             Check::RestoredData => {
-                report
+                self.report
                     .note(MoveStep::Check, "checking the restored data")
                     .await;
-                let tried = self.try_restore(launch).await;
+                let tried = self.try_restore(&launch).await;
                 tried.context("etcd cannot use the restored data; nothing was changed")?;
-                ensure!(!report.output.is_closed(), "the command was interrupted");
+                ensure!(!self.report.output.is_closed(), INTERRUPTED);
                 Ok(())
             }
         }
@@ -173,45 +249,33 @@ impl HubMachine {
     /// Fails if the disk or etcd's tool would fail later, when the home has already stopped.
     async fn try_restore(&self, launch: &Launch) -> Result<()> {
         const TRIAL: &str = "trial";
-        let files = self.driver.files(launch);
+        let driver = &self.machine.driver;
+        let files = driver.files(launch);
         let [offered, trial] = [OFFERED, TRIAL].map(|name| files.path(name));
         blocking(|| files.remove(TRIAL))?;
-        let result = self.driver.etcd.restore(launch, &offered, &trial).await;
+        let result = driver.etcd.restore(launch, &offered, &trial).await;
         result.and(blocking(|| files.remove(TRIAL)))
     }
 
-    async fn settled_facts(&self, order: &Order, report: &ProgressSender) -> Result<Facts> {
-        report
-            .note(MoveStep::Check, "asking the machines of all sites")
-            .await;
-        let facts = self.facts().await?;
-        let Some(wait) = facts.failover_wait(order) else {
-            return Ok(facts);
-        };
-        report
-            .note(MoveStep::Check, "waiting for an automatic failover")
-            .await;
-        sleep(wait).await;
-        self.facts().await
-    }
-
     async fn facts(&self) -> Result<Facts> {
-        let Self { driver, local, hub } = self;
+        let HubMachine { driver, local, hub } = &self.machine;
         let record = local.get();
         let missed = local.missed_removals();
-        let hubs = record
-            .hubs()
-            .into_iter()
-            .filter(|hub| !hub.is_among(&missed));
-        let answers =
-            hubs.map(|machine| async move { (machine.clone(), self.outlook_of(machine).await) });
+        let mut probes = Vec::new();
+        for site_hub in record.hubs() {
+            if !site_hub.is_among(&missed) {
+                probes.push(
+                    async move { (site_hub.clone(), self.machine.outlook_of(site_hub).await) },
+                );
+            }
+        }
         let (answers, is_paused, has_foreign_member) = tokio::join!(
-            join_all(answers),
+            join_all(probes),
             hub.is_paused(),
-            self.has_foreign_member(&record)
+            self.machine.has_foreign_member(&record)
         );
-        let has_quorum = answers.iter().any(|(one, outlook)| {
-            one.key == local.me.key && outlook.as_ref().is_some_and(|own| own.has_quorum)
+        let has_quorum = answers.iter().any(|(machine, outlook)| {
+            machine.key == local.me.key && outlook.as_ref().is_some_and(|own| own.has_quorum)
         });
         let generation = record.generation(Kind::Site, &local.me.region);
         let permit = blocking(|| driver.site_files()?.permit(generation));
@@ -222,10 +286,14 @@ impl HubMachine {
                     .is_some_and(|best| best.generation.is_none()),
             me: local.me.clone(),
             answers,
-            epoch: self.epoch(),
+            epoch: self.machine.epoch(),
             has_foreign_member: has_foreign_member?,
             is_paused,
-            permit: permit.filter(|_| !driver.site_member.borrow().has_failed_to_found),
+            permit: if driver.members.site.borrow().has_failed_to_found {
+                None
+            } else {
+                permit
+            },
             record,
         };
         facts.ignore_homes_of(&missed);
@@ -234,14 +302,14 @@ impl HubMachine {
 
     /// Stores the record that makes this site the home. Returns its epoch.
     async fn take_over(&self, facts: &Facts, origin: Option<Origin>) -> Result<Epoch> {
-        let Self { local, hub, .. } = self;
+        let HubMachine { local, hub, .. } = &self.machine;
         let record = local.get().next_version(local.now());
-        let keys = record.machines.iter().map(|one| one.key.clone());
+        let keys = record.machines.iter().map(|machine| machine.key.clone());
         let takeover = Takeover {
             refused: keys.filter(|key| local.has_refused(key)).collect(),
             record,
             claimed: hub.claimable_epoch(facts.unused_epoch(local.now())),
-            started: self.epoch(),
+            started: self.machine.epoch(),
             missed: local.missed_removals(),
             key: &local.key,
         };
@@ -260,13 +328,11 @@ impl HubMachine {
     }
 
     fn grant(&self, origin: Origin, generation: i64) -> Result<()> {
-        let files = self
-            .driver
-            .site_files()
-            .context("this machine runs no member")?;
+        let driver = &self.machine.driver;
+        let files = driver.site_files().context("this machine runs no member")?;
         if origin == Origin::Restored {
             let offered = files.path(OFFERED);
-            let is_readable = self.driver.etcd.revision(&offered).is_some();
+            let is_readable = driver.etcd.revision(&offered).is_some();
             ensure!(
                 is_readable,
                 "{} is not a database. Run the command on the node's machine",
@@ -278,37 +344,20 @@ impl HubMachine {
         files.grant(origin, generation)
     }
 
-    async fn reach(&self, goal: Goal, report: &ProgressSender) -> Result<()> {
-        let mut wait = Wait::new(goal, &self.local.me.region, Instant::now());
-        loop {
-            let seen = self.observe(goal, report).await;
-            match wait.next(&seen, Instant::now())? {
-                WaitStep::Finish => return Ok(()),
-                WaitStep::Announce(activity) => report.note(MoveStep::TakeOver, activity).await,
-                WaitStep::Remind(activity) => {
-                    // A thief may have changed the hubs' password.
-                    let _ = self.restore_login().await;
-                    let mut parts = vec![format!("still {activity}")];
-                    parts.extend(
-                        self.driver
-                            .problems
-                            .lock()
-                            .values()
-                            .map(|it| it.text.clone()),
-                    );
-                    report.note(MoveStep::TakeOver, parts.join("; ")).await;
-                }
-                WaitStep::Poll => {}
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    async fn remind(&self, activity: &str) {
+        // A thief may have changed the hubs' password.
+        let _ = self.machine.restore_login().await;
+        let mut parts = vec![format!("still {activity}")];
+        let problems = &self.machine.driver.problems;
+        parts.extend(problems.lock().values().map(|problem| problem.text.clone()));
+        self.report.note(MoveStep::TakeOver, parts.join("; ")).await;
     }
 
-    async fn observe(&self, goal: Goal, report: &ProgressSender) -> Observation {
-        let Self { driver, local, hub } = self;
+    async fn progress(&self, goal: Goal) -> Observation {
+        let HubMachine { driver, local, hub } = &self.machine;
         let generation = local.get().generation(Kind::Site, &local.me.region);
-        let member = *driver.site_member.borrow();
-        let started = self.epoch();
+        let member = *driver.members.site.borrow();
+        let started = self.machine.epoch();
         let mut outlook = None;
         if member.generation.is_none_or(|active| active == generation) {
             outlook = Some(hub.outlook().await);
@@ -317,17 +366,15 @@ impl HubMachine {
         Observation {
             started,
             follows_home: matches!(goal, Goal::Standby)
-                && outlook.as_ref().is_some_and(|it| it.has_quorum)
+                && outlook.as_ref().is_some_and(|outlook| outlook.has_quorum)
                 && matches!(hub.compare_with_home().await, Ok(Comparison::Following)),
             outlook,
-            failed_restore: driver.restore_progress().filter(|_| has_failed),
-            is_interrupted: report.output.is_closed(),
+            failed_restore: if has_failed {
+                driver.restore_progress()
+            } else {
+                None
+            },
+            is_interrupted: self.report.output.is_closed(),
         }
-    }
-
-    pub(crate) fn epoch(&self) -> Epoch {
-        self.hub
-            .newest_home()
-            .map_or(Epoch::ZERO, |(epoch, _)| epoch)
     }
 }

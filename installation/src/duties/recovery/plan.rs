@@ -1,13 +1,14 @@
 //! Decides what an operator's order does, and when it is complete.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use meridian_revlog::{Epoch, topology::clock_epoch};
-use meridian_site::{Outlook, Recovery};
+use meridian_site::{MoveStep, Outlook, Recovery};
 use tokio::time::Instant;
 
 use super::order::{Order, Proposal};
 use crate::{
+    duties::Next,
     etcd::{Kind, files::Origin},
     keys::{Key, PublicKey},
     record::{Machine, Record, removal::Removal},
@@ -65,6 +66,7 @@ pub(crate) enum OrderError {
     RestoreFails(&'static str),
 }
 
+#[derive(Debug)]
 pub(crate) struct Facts {
     pub(crate) record: Arc<Record>,
     pub(crate) me: Machine,
@@ -98,14 +100,14 @@ enum Action {
 }
 
 #[derive(Debug)]
-pub(crate) struct Plan {
+struct Plan {
     action: Action,
     /// What the operator must know before confirming it.
-    pub(crate) notes: Vec<String>,
+    notes: Vec<String>,
 }
 
 /// What must work before an order is stored.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Check {
     RestoreTool,
     /// There is room for one more data directory.
@@ -113,16 +115,66 @@ pub(crate) enum Check {
     RestoredData,
 }
 
-/// What a node does once the operator has seen the plan.
+/// What the plan has to know before its next step.
+pub(crate) enum Question {
+    /// What the machines of all sites have.
+    Sites,
+    /// How far the node is from this goal.
+    Progress(Goal),
+}
+
+/// The answer to the [`Question`] of the same name.
+pub(crate) enum Answer {
+    Sites(Arc<Facts>),
+    Progress(Observation),
+}
+
+#[derive(Debug)]
 pub(crate) enum Step {
-    Propose(Proposal),
-    TakeOver(Option<Origin>),
-    Rebuild,
+    /// Shows a line to the operator.
+    Note(MoveStep, String),
+    /// Gives an automatic failover this much time.
+    AwaitFailover(Duration),
+    Check(Check),
+    /// Shows in the node's status that this site is becoming the home, until the order ends.
+    ShowTakeover,
+    /// Stores the record that makes this site the home. With an origin, the site also gets a new cluster.
+    TakeOver(Arc<Facts>, Option<Origin>),
+    /// Stores the record that gives this site a new cluster, unless the site has changed since this record.
+    Rebuild(Arc<Record>),
+    /// Stores nothing, because an earlier order has.
     Await(Goal),
+    /// Shows that the node still does this, and its problems.
+    Remind(&'static str),
+    /// Shows the [`warning_of_blocked_writes`], if there is one.
+    CheckWrites,
+}
+
+/// How an order has succeeded.
+#[derive(Debug)]
+pub(crate) enum Success {
+    Proposed(Proposal),
+    Reached(Goal),
+}
+
+/// How an order has ended.
+pub(crate) type End = Result<Success, OrderError>;
+
+/// Leads one order through its stages.
+pub(crate) struct Planner {
+    order: Order,
+    stage: Stage,
+    /// What follows from the last answer. The next question comes after it.
+    queue: VecDeque<Next<Step, End>>,
+}
+
+enum Stage {
+    Deciding { has_waited: bool },
+    Waiting(Wait),
 }
 
 /// The state in which an order is complete.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Goal {
     Home(Epoch),
     Standby,
@@ -143,6 +195,98 @@ pub(crate) struct Takeover<'a> {
     pub(crate) key: &'a Key,
 }
 
+impl Planner {
+    pub(crate) fn new(order: Order) -> Self {
+        let mut planner = Self {
+            order,
+            stage: Stage::Deciding { has_waited: false },
+            queue: VecDeque::new(),
+        };
+        planner.note(MoveStep::Check, "asking the machines of all sites");
+        planner
+    }
+
+    /// Returns the question whose answer [`Self::next`] needs, if any.
+    pub(crate) fn question(&self) -> Option<Question> {
+        match &self.stage {
+            _ if !self.queue.is_empty() => None,
+            Stage::Deciding { .. } => Some(Question::Sites),
+            Stage::Waiting(wait) => Some(Question::Progress(wait.goal)),
+        }
+    }
+
+    pub(crate) fn next(&mut self, answer: Option<&Answer>, now: Instant) -> Next<Step, End> {
+        if let Some(answer) = answer
+            && let Err(error) = self.consider(answer, now)
+        {
+            self.queue.push_back(Next::End(Err(error)));
+        }
+        self.queue.pop_front().unwrap_or(Next::Idle)
+    }
+
+    /// Notes that the record is stored which leads the site in `region` to `goal`.
+    pub(crate) fn stored(&mut self, goal: Goal, region: &str, now: Instant) {
+        self.stage = Stage::Waiting(Wait::new(goal, region, now));
+    }
+
+    fn consider(&mut self, answer: &Answer, now: Instant) -> Result<(), OrderError> {
+        match (&mut self.stage, answer) {
+            (Stage::Deciding { has_waited }, Answer::Sites(facts)) => {
+                match facts.failover_wait(&self.order) {
+                    Some(delay) if !*has_waited => {
+                        *has_waited = true;
+                        self.note(MoveStep::Check, "waiting for an automatic failover");
+                        self.queue.push_back(Next::Do(Step::AwaitFailover(delay)));
+                    }
+                    Some(_) | None => self.decide(facts)?,
+                }
+            }
+            (Stage::Waiting(wait), Answer::Progress(seen)) => match wait.remaining(seen)? {
+                Some(activity) => {
+                    let note = wait.note(activity, seen, now)?;
+                    self.queue.extend(note.map(Next::Do));
+                    self.queue.push_back(Next::Idle);
+                }
+                None => {
+                    self.queue.push_back(Next::Do(Step::CheckWrites));
+                    self.queue
+                        .push_back(Next::End(Ok(Success::Reached(wait.goal))));
+                }
+            },
+            (Stage::Deciding { .. }, Answer::Progress(_))
+            | (Stage::Waiting(_), Answer::Sites(_)) => {
+                unreachable!("the driver answers the question of the current stage")
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues the steps up to the one that stores the order. Those that are queued before a failure are still performed.
+    fn decide(&mut self, facts: &Arc<Facts>) -> Result<(), OrderError> {
+        for line in facts.describe() {
+            self.note(MoveStep::Check, line);
+        }
+        let plan = plan(&self.order, facts)?;
+        for note in &plan.notes {
+            self.note(MoveStep::Check, note);
+        }
+        for check in plan.checks() {
+            self.queue.push_back(Next::Do(Step::Check(*check)));
+        }
+        let next = plan.conclude(&self.order, facts)?;
+        if let Next::Do(Step::TakeOver(..) | Step::Await(Goal::Home(_))) = next {
+            self.queue.push_back(Next::Do(Step::ShowTakeover));
+        }
+        self.queue.push_back(next);
+        Ok(())
+    }
+
+    fn note(&mut self, step: MoveStep, text: impl Into<String>) {
+        self.queue
+            .push_back(Next::Do(Step::Note(step, text.into())));
+    }
+}
+
 impl Facts {
     /// A hub that is locked out can still renew the home's lease, which other sites take for a working home.
     pub(crate) fn ignore_homes_of(&mut self, locked_out: &[Removal]) {
@@ -159,7 +303,7 @@ impl Facts {
     }
 
     /// Returns how long to wait and then ask again, if an automatic failover may be about to make `order` unnecessary.
-    pub(crate) fn failover_wait(&self, order: &Order) -> Option<Duration> {
+    fn failover_wait(&self, order: &Order) -> Option<Duration> {
         let may_fail_over = *order != Order::Restore
             && self.working_home().is_none()
             && !self.is_paused
@@ -218,7 +362,7 @@ impl Facts {
     }
 
     /// One line for each machine.
-    pub(crate) fn describe(&self) -> Vec<String> {
+    fn describe(&self) -> Vec<String> {
         let lines = self.answers.iter().map(|(machine, outlook)| {
             let id = machine.id();
             match outlook.as_ref().map(|outlook| outlook.copy) {
@@ -274,7 +418,7 @@ impl Facts {
 }
 
 impl Plan {
-    pub(crate) fn checks(&self) -> &'static [Check] {
+    fn checks(&self) -> &'static [Check] {
         match self.action {
             Action::TakeOver(Some(Origin::OwnData)) => &[Check::RestoreTool],
             Action::TakeOver(Some(Origin::Restored)) => {
@@ -289,30 +433,31 @@ impl Plan {
         }
     }
 
-    /// Fails if the operator has confirmed something else.
-    pub(crate) fn step(&self, order: &Order, facts: &Facts) -> Result<Step, OrderError> {
+    /// Returns what follows the checks. Fails if the operator has confirmed something else.
+    fn conclude(&self, order: &Order, facts: &Arc<Facts>) -> Result<Next<Step, End>, OrderError> {
+        let take_over = |origin| Step::TakeOver(facts.clone(), origin);
         let (proposal, step) = match self.action {
             Action::TakeOver(origin @ Some(Origin::SetAside)) => {
-                (Proposal::TakeOverWithOldData, Step::TakeOver(origin))
+                (Proposal::TakeOverWithOldData, take_over(origin))
             }
             Action::TakeOver(origin) => (
                 Proposal::TakeOver(facts.silent(|_| true)),
-                Step::TakeOver(origin),
+                take_over(origin),
             ),
-            Action::ReplaceArbiter => (Proposal::ReplaceArbiter, Step::TakeOver(None)),
-            Action::Rebuild => (Proposal::Rebuild, Step::Rebuild),
+            Action::ReplaceArbiter => (Proposal::ReplaceArbiter, take_over(None)),
+            Action::Rebuild => (Proposal::Rebuild, Step::Rebuild(facts.record.clone())),
             Action::AwaitTakeOver(epoch) => {
                 (Proposal::AwaitTakeOver, Step::Await(Goal::Home(epoch)))
             }
             Action::AwaitRebuild => (Proposal::AwaitRebuild, Step::Await(Goal::Standby)),
-            Action::Nothing => return Ok(Step::Await(Goal::Home(facts.epoch))),
+            Action::Nothing => return Ok(Next::Do(Step::Await(Goal::Home(facts.epoch)))),
         };
         match order {
-            Order::DryRun => Ok(Step::Propose(proposal)),
+            Order::DryRun => Ok(Next::End(Ok(Success::Proposed(proposal)))),
             Order::Confirmed(confirmed) if *confirmed != proposal => {
                 Err(OrderError::Changed(proposal.summary(&facts.me.region)))
             }
-            Order::Confirmed(_) | Order::Recover | Order::Restore => Ok(step),
+            Order::Confirmed(_) | Order::Recover | Order::Restore => Ok(Next::Do(step)),
         }
     }
 }
@@ -327,7 +472,7 @@ impl From<Action> for Plan {
 }
 
 /// Returns what to do, or why the order is refused.
-pub(crate) fn plan(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
+fn plan(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
     let mut plan = choose(order, facts)?;
     if matches!(plan.action, Action::TakeOver(_)) && !facts.silent(|_| true).is_empty() {
         let warning = "warning: if a machine that is left out has recovered too, the recovery that is later by its \
@@ -504,6 +649,17 @@ pub(crate) fn found_again(
     Ok(())
 }
 
+/// Returns what the operator has to do if the hub has `outlook` at the end of an order.
+pub(crate) fn warning_of_blocked_writes(outlook: &Outlook) -> Option<&'static str> {
+    if outlook.requires_standby && outlook.working_home.is_none() {
+        let warning = "warning: writes wait for a standby. If none will return, run \
+                `meridian config set move.on_standby_loss=continue`";
+        Some(warning)
+    } else {
+        None
+    }
+}
+
 /// Changes with every recovery that concerns the site in `region`.
 fn last_recovery(record: &Record, region: &str) -> (Epoch, i64) {
     (
@@ -525,42 +681,31 @@ pub(crate) struct Observation {
     pub(crate) is_interrupted: bool,
 }
 
-/// What a command does while it waits for its goal.
-pub(crate) enum WaitStep {
-    Finish,
-    /// Shows what the node has started to do.
-    Announce(&'static str),
-    /// Shows that it still does that, and its problems.
-    Remind(&'static str),
-    Poll,
-}
-
 /// A command's wait for its goal.
-pub(crate) struct Wait<'a> {
+struct Wait {
     goal: Goal,
-    region: &'a str,
+    region: String,
     deadline: Instant,
     last_note: Option<(&'static str, Instant)>,
 }
 
-impl<'a> Wait<'a> {
-    pub(crate) fn new(goal: Goal, region: &'a str, now: Instant) -> Self {
+impl Wait {
+    fn new(goal: Goal, region: &str, now: Instant) -> Self {
         Self {
             goal,
-            region,
+            region: region.to_owned(),
             deadline: now + FINISH_TIMEOUT,
             last_note: None,
         }
     }
 
-    pub(crate) fn next(
+    /// Returns the step that shows `activity`, if one is due. Fails if the command waits no longer.
+    fn note(
         &mut self,
+        activity: &'static str,
         seen: &Observation,
         now: Instant,
-    ) -> Result<WaitStep, OrderError> {
-        let Some(activity) = self.remaining(seen)? else {
-            return Ok(WaitStep::Finish);
-        };
+    ) -> Result<Option<Step>, OrderError> {
         if now >= self.deadline || seen.is_interrupted {
             return Err(OrderError::Unfinished(activity));
         }
@@ -569,13 +714,13 @@ impl<'a> Wait<'a> {
         }
         let step = match self.last_note {
             Some((last, at)) if last == activity && now - at < NOTE_INTERVAL => {
-                return Ok(WaitStep::Poll);
+                return Ok(None);
             }
-            Some((last, _)) if last == activity => WaitStep::Remind(activity),
-            Some(_) | None => WaitStep::Announce(activity),
+            Some((last, _)) if last == activity => Step::Remind(activity),
+            Some(_) | None => Step::Note(MoveStep::TakeOver, activity.to_owned()),
         };
         self.last_note = Some((activity, now));
-        Ok(step)
+        Ok(Some(step))
     }
 
     /// Returns what the node is still doing.
@@ -584,7 +729,7 @@ impl<'a> Wait<'a> {
             return Ok(Some("stopping etcd"));
         };
         Ok(match (self.goal, &outlook.working_home) {
-            (Goal::Home(epoch), Some(home)) if seen.started >= epoch && home != self.region => {
+            (Goal::Home(epoch), Some(home)) if seen.started >= epoch && *home != self.region => {
                 return Err(OrderError::OtherHome(home.clone()));
             }
             (Goal::Home(epoch), home)
@@ -620,6 +765,68 @@ mod tests {
             standbys: vec![standby.to_owned()],
             ..Outlook::default()
         })
+    }
+
+    /// Returns the steps of `order` on the only machine of an installation, up to the one that stores it or to its end.
+    fn steps_of(order: Order, outlook: Option<Outlook>) -> Vec<Next<Step, End>> {
+        let me = machine("us", "a", Role::Site);
+        let facts = Arc::new(Facts {
+            record: Arc::default(),
+            answers: vec![(me.clone(), outlook)],
+            me,
+            epoch: Epoch::new(1),
+            is_restored: false,
+            has_foreign_member: false,
+            is_paused: false,
+            has_only_set_aside_data: false,
+            permit: None,
+        });
+        let mut planner = Planner::new(order);
+        let mut steps = Vec::new();
+        while !matches!(
+            steps.last(),
+            Some(Next::End(_) | Next::Do(Step::TakeOver(..)))
+        ) {
+            let answer = match planner.question() {
+                Some(Question::Sites) => Some(Answer::Sites(facts.clone())),
+                Some(Question::Progress(_)) => panic!("no order is stored"),
+                None => None,
+            };
+            steps.push(planner.next(answer.as_ref(), Instant::now()));
+        }
+        steps.retain(|next| !matches!(next, Next::Do(Step::Note(..))));
+        steps
+    }
+
+    #[test]
+    fn order_waits_once_for_a_failover_and_is_stored_only_after_its_checks() {
+        let outlook = has(1, 9, false).map(|outlook| Outlook {
+            reaches_arbiter: true,
+            ..outlook
+        });
+        let steps = steps_of(Order::Recover, outlook);
+        assert!(
+            matches!(
+                steps[..],
+                [
+                    Next::Do(Step::AwaitFailover(_)),
+                    Next::Do(Step::Check(Check::RestoreTool)),
+                    Next::Do(Step::ShowTakeover),
+                    Next::Do(Step::TakeOver(_, Some(Origin::OwnData))),
+                ]
+            ),
+            "{steps:?}"
+        );
+    }
+
+    #[test]
+    fn dry_run_and_outdated_confirmation_store_nothing() {
+        let steps = steps_of(Order::DryRun, has(1, 9, true));
+        let is_proposed = matches!(steps[..], [Next::End(Ok(Success::Proposed(_)))]);
+        assert!(is_proposed, "{steps:?}");
+        let steps = steps_of(Order::Confirmed(Proposal::Rebuild), has(1, 9, true));
+        let is_refused = matches!(steps[..], [Next::End(Err(OrderError::Changed(_)))]);
+        assert!(is_refused, "{steps:?}");
     }
 
     #[test]

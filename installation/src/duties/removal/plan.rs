@@ -1,15 +1,111 @@
-//! Decides whether the installation can do without a machine.
+//! Decides whether the installation can do without a machine, and in which steps a hub removes it.
 
+#[cfg(test)]
+mod tests;
+
+use std::{collections::VecDeque, sync::Arc};
+
+use anyhow::ensure;
 use meridian_home::cluster::MemberInfo;
+use meridian_revlog::Epoch;
 use meridian_site::Outlook;
 
 use crate::{
-    etcd::{Kind, split_name},
+    duties::{Next, member::plan::needs_vote_to_remove},
+    etcd::{
+        Kind,
+        api::{View, client_address},
+        split_name,
+    },
     keys::PublicKey,
     local::Commit,
     protocol::Refusal,
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, removal::Removal},
 };
+
+/// What an operator has asked for.
+pub(super) enum Request {
+    /// This machine asks to be removed.
+    Leave(Machine),
+    /// The operator of `caller` removes another machine, or takes back what former machines still have.
+    Remove {
+        caller: Machine,
+        removals: Vec<Removal>,
+    },
+}
+
+/// A request, and what the hub has when it arrives.
+pub(super) struct Case {
+    pub(super) request: Request,
+    pub(super) commit: Commit,
+    /// The machine of the hub.
+    pub(super) me: Machine,
+    pub(super) record: Arc<Record>,
+    pub(super) home: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Starts a call beside those that have not returned yet.
+    Start(Call),
+    /// Hands this hub's roles over to other hubs.
+    HandOver,
+    /// Drops the calls that have not returned yet, and logs this reason.
+    AbandonCalls(String),
+    /// Changes the record. The result goes to [`Planner::stored`].
+    Store(Commit),
+}
+
+/// A call to other machines. It returns one [`Answer`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    ListHomeMembers,
+    ProbeVoters(Vec<Machine>),
+    FindSilentSeats,
+    AskStandbys(Vec<Machine>),
+    /// Probes the node of a machine whose member of the arbiter is silent.
+    ProbeHolder(Box<Machine>),
+    /// Asks the other members of this machine's cluster.
+    FindQuorum(Kind, Box<Machine>),
+    /// Goes to the member that has just reported an [`Answer::Quorum`].
+    RemoveMember(MemberInfo),
+}
+
+/// The results of the variants of [`Call`], in the same order.
+pub(super) enum Answer {
+    HomeMembers(Vec<MemberInfo>),
+    /// Whether each responds.
+    Voters(Vec<(Machine, bool)>),
+    /// The holders of seats whose member is not a voter in a quorum.
+    SilentSeats(Vec<PublicKey>),
+    Standbys(Vec<(Machine, Option<Outlook>)>),
+    /// Whether it responds.
+    Holder(Box<Machine>, bool),
+    Quorum(Kind, Option<Quorum>),
+    MemberRemoved(Result<(), String>),
+}
+
+/// A cluster with a quorum, as its members report it, apart from that of the machine in question.
+pub(super) struct Quorum {
+    pub(super) view: View,
+    /// How many of those members are part of the quorum.
+    pub(super) others: usize,
+}
+
+/// The record without the machine, or why the machine stays.
+pub(super) type End = Result<Record, Refusal>;
+
+/// Leads one request through its stages.
+pub(super) struct Planner {
+    case: Arc<Case>,
+    queue: VecDeque<Next<Step, End>>,
+    /// How many of the calls that were queued have not returned yet.
+    open_calls: usize,
+    /// How the record is changed once all calls have returned: first as a dry run, and then as requested.
+    commit: Commit,
+    /// The last [`Answer::SilentSeats`].
+    silent: Vec<PublicKey>,
+}
 
 /// Why a machine cannot be removed or replaced. Machines are named as `REGION/NAME`.
 #[derive(Debug, thiserror::Error)]
@@ -71,12 +167,259 @@ impl From<Obstacle> for Refusal {
     }
 }
 
+impl Case {
+    /// Returns `None` if the request concerns only former machines.
+    fn leaving(&self) -> Option<Leaving<'_>> {
+        let machine = match &self.request {
+            Request::Leave(machine) => machine,
+            Request::Remove { removals, .. } => {
+                let mut listed = self.record.machines.iter();
+                listed.find(|machine| machine.is_among(removals))?
+            }
+        };
+        Some(Leaving {
+            machine,
+            record: &self.record,
+            home: self.home.clone().unwrap_or_default(),
+        })
+    }
+
+    fn is_voluntary(&self) -> bool {
+        matches!(self.request, Request::Leave(_))
+    }
+
+    fn is_theft(&self) -> bool {
+        match &self.request {
+            Request::Leave(_) => false,
+            Request::Remove { removals, .. } => removals.iter().any(|removal| removal.is_stolen),
+        }
+    }
+}
+
+impl Planner {
+    pub(super) fn new(case: Arc<Case>) -> Self {
+        let mut planner = Self {
+            case: case.clone(),
+            queue: VecDeque::new(),
+            open_calls: 0,
+            commit: Commit::DryRun,
+            silent: Vec::new(),
+        };
+        if let Err(refusal) = planner.begin_checks(&case) {
+            planner.queue.push_back(Next::End(Err(refusal)));
+        }
+        planner
+    }
+
+    /// `answer` is that of the call which has just returned. The plan is idle only while it waits for another answer.
+    pub(super) fn next(&mut self, answer: Option<&Answer>) -> Next<Step, End> {
+        let case = self.case.clone();
+        if let Some((answer, leaving)) = answer.zip(case.leaving()) {
+            self.open_calls -= 1;
+            if let Err(refusal) = self.consider(answer, &leaving) {
+                return Next::End(Err(refusal));
+            }
+        }
+        match self.queue.pop_front() {
+            Some(next) => next,
+            None if self.open_calls > 0 => Next::Idle,
+            None => Next::Do(Step::Store(self.commit)),
+        }
+    }
+
+    /// Takes the result of [`Step::Store`].
+    pub(super) fn stored(&mut self, result: End) {
+        let case = self.case.clone();
+        if result.is_err() || self.commit == case.commit {
+            return self.queue.push_back(Next::End(result));
+        }
+        self.commit = case.commit;
+        if let Some(leaving) = case.leaving() {
+            // A hub that is removed while it is elected can hand nothing over, and its site would stall until the next election.
+            if leaving.machine.key == case.me.key {
+                self.queue.push_back(Next::Do(Step::HandOver));
+            }
+            self.remove_deciding_members(leaving.machine);
+        }
+    }
+
+    fn begin_checks(&mut self, case: &Case) -> Result<(), Refusal> {
+        if let Request::Remove { removals, .. } = &case.request
+            && case.me.is_among(removals)
+        {
+            return Err(Refusal::Unavailable(format!(
+                "{} cannot remove itself, because it would know what replaces its secrets",
+                case.me.id()
+            )));
+        }
+        let Some(leaving) = case.leaving() else {
+            return Ok(());
+        };
+        // The refusal to remove the home's last hub comes first, because no other advice would lead anywhere.
+        if let Some(home) = &case.home {
+            let left = leaving
+                .record
+                .clone()
+                .leave(&leaving.machine.key, Some(home));
+            left.map_err(Refusal::rejected)?;
+        }
+        if leaving.shrinks_home() {
+            self.start(Call::ListHomeMembers);
+        }
+        if leaving.shrinks_arbiter() && !case.is_theft() {
+            self.start(Call::FindSilentSeats);
+        }
+        Ok(())
+    }
+
+    fn consider(&mut self, answer: &Answer, leaving: &Leaving<'_>) -> Result<(), Refusal> {
+        match answer {
+            Answer::HomeMembers(members) => {
+                let voters = leaving.other_voters(members).into_iter().cloned();
+                self.start(Call::ProbeVoters(voters.collect()));
+            }
+            Answer::Voters(answers) => leaving.check_majority(answers)?,
+            Answer::SilentSeats(silent) => {
+                self.silent.clone_from(silent);
+                if leaving.ends_arbiter_quorum(silent) {
+                    let standbys = leaving.standby_hubs().into_iter().cloned();
+                    self.start(Call::AskStandbys(standbys.collect()));
+                }
+            }
+            Answer::Standbys(answers) => {
+                leaving.check_standbys(answers)?;
+                self.check_remaining_seats(leaving)?;
+            }
+            Answer::Holder(missing, responds) => {
+                return Err(leaving.needs_vote_of(missing, *responds).into());
+            }
+            Answer::Quorum(kind, Some(quorum)) => {
+                if let Some(member) = quorum.deciding_member(*kind, leaving.machine) {
+                    self.start(Call::RemoveMember(member.clone()));
+                }
+            }
+            Answer::Quorum(_, None) | Answer::MemberRemoved(Ok(())) => {}
+            Answer::MemberRemoved(Err(reason)) => {
+                // A thief can make that fail. A recovery replaces the cluster then.
+                let may_be_stolen = self.case.is_theft() || leaving.machine.role == Role::Witness;
+                if self.case.is_voluntary() || !may_be_stolen {
+                    return Err(Refusal::Unavailable(reason.clone()));
+                }
+                self.open_calls = 0;
+                self.queue
+                    .push_back(Next::Do(Step::AbandonCalls(reason.clone())));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a removal that leaves the arbiter one voter and one silent member: without a quorum, it could replace
+    /// neither. Also delays the arbiter's only voter, if that asks to leave, until the next holder of a seat has joined.
+    fn check_remaining_seats(&mut self, leaving: &Leaving<'_>) -> Result<(), Obstacle> {
+        match leaving.missing_voter(&self.silent) {
+            Some(missing) if missing.role == Role::Site => {
+                self.start(Call::ProbeHolder(missing.clone().into()));
+                Ok(())
+            }
+            Some(missing) => Err(leaving.needs_vote_of(missing, false)),
+            None if self.case.is_voluntary() => leaving.check_other_voter(&self.silent),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the members of `leaving` from those clusters that have no quorum without them.
+    ///
+    /// A removed machine never starts again, so its crash would stop such a cluster for good. A machine that stays in the
+    /// record after all joins its clusters again.
+    fn remove_deciding_members(&mut self, leaving: &Machine) {
+        planted!(RevokesADecidingMember, return);
+        for kind in [Kind::Site, Kind::Arbiter] {
+            if leaving.is_member(kind, &leaving.region) {
+                self.start(Call::FindQuorum(kind, leaving.clone().into()));
+            }
+        }
+    }
+
+    fn start(&mut self, call: Call) {
+        self.open_calls += 1;
+        self.queue.push_back(Next::Do(Step::Start(call)));
+    }
+}
+
+impl Quorum {
+    /// Whether the members that have responded are no majority by themselves.
+    pub(super) fn lacks_votes(&self) -> bool {
+        self.others * 2 <= self.view.voters().count()
+    }
+
+    /// Returns the member of `machine`, if the others need its vote to remove it.
+    fn deciding_member(&self, kind: Kind, machine: &Machine) -> Option<&MemberInfo> {
+        if !needs_vote_to_remove(&self.view, self.others) {
+            return None;
+        }
+        let address = Some(machine.client_address(kind));
+        let mut voters = self.view.voters();
+        voters.find(|voter| client_address(voter) == address)
+    }
+}
+
+/// Returns the `trusted` hubs of which [`apply_removals`] has to know whether they run. That matters only when the
+/// removal of a hub is stored, because those that miss it are suspended.
+pub(super) fn hubs_to_probe<'a>(
+    record: &Record,
+    mut trusted: Vec<&'a Machine>,
+    removals: &[Removal],
+    commit: Commit,
+) -> Vec<&'a Machine> {
+    let mut all = record.machines.iter().chain(&record.removed);
+    let removes_hub = all.any(|machine| machine.role == Role::Site && machine.is_among(removals));
+    if commit == Commit::DryRun || !removes_hub {
+        return Vec::new();
+    }
+    trusted.retain(|hub| !hub.is_among(removals));
+    trusted
+}
+
+/// Changes `record` for `removals`. `caller` is the machine of the operator, if there is one.
+pub(super) fn apply_removals(
+    record: &mut Record,
+    caller: Option<&Machine>,
+    removals: &[Removal],
+    home: Option<(Epoch, String)>,
+    running: &[PublicKey],
+) -> anyhow::Result<()> {
+    ensure!(
+        caller.is_none_or(|caller| record.machine(&caller.key).is_some()),
+        Refusal::Removed
+    );
+    let home = home
+        .as_ref()
+        .map(|(epoch, region)| (*epoch, region.as_str()));
+    record.remove(removals, home, running)?;
+    // Another gateway may have just pushed the last trace of this one out of the record.
+    ensure!(
+        caller.is_none()
+            || removals
+                .iter()
+                .any(|removal| record.has_revoked(&removal.key)),
+        "the list of machines has just changed. Repeat the command"
+    );
+    match caller {
+        Some(_) if removals.iter().any(|removal| removal.is_stolen) => {
+            record.is_rotation_unannounced = false
+        }
+        Some(_) => {}
+        None => record.note_unattended_rotation(),
+    }
+    Ok(())
+}
+
 /// The removal of one machine. Each check names the machines to ask, and then decides from their answers.
-pub(super) struct Leaving<'a> {
-    pub(super) machine: &'a Machine,
-    pub(super) record: &'a Record,
+struct Leaving<'a> {
+    machine: &'a Machine,
+    record: &'a Record,
     /// Empty if the hub knows of none.
-    pub(super) home: String,
+    home: String,
 }
 
 impl<'a> Leaving<'a> {
@@ -86,28 +429,28 @@ impl<'a> Leaving<'a> {
 
     fn others(&self, all: impl IntoIterator<Item = &'a Machine>) -> Vec<&'a Machine> {
         all.into_iter()
-            .filter(|one| one.key != self.machine.key)
+            .filter(|other| other.key != self.machine.key)
             .collect()
     }
 
     /// Whether the home's cluster continues without it, and so needs a majority of the others.
-    pub(super) fn shrinks_home(&self) -> bool {
+    fn shrinks_home(&self) -> bool {
         self.machine.state.has_started
             && self.machine.is_member(Kind::Site, &self.home)
             && !self.others(self.record.site(&self.home)).is_empty()
     }
 
     /// Returns the home's other machines that vote among `members`. One that has started may not have the data yet.
-    pub(super) fn other_voters(&self, members: &[MemberInfo]) -> Vec<&'a Machine> {
-        let votes = |one: &&Machine| {
+    fn other_voters(&self, members: &[MemberInfo]) -> Vec<&'a Machine> {
+        let votes = |machine: &&Machine| {
             let mut voters = members.iter().filter(|member| !member.is_learner);
-            voters.any(|voter| split_name(&voter.name).0 == one.member_name())
+            voters.any(|voter| split_name(&voter.name).0 == machine.member_name())
         };
         self.others(self.record.site(&self.home).filter(votes))
     }
 
     /// `answers` says which of the other voters respond.
-    pub(super) fn check_majority(&self, answers: &[(&Machine, bool)]) -> Result<(), Obstacle> {
+    fn check_majority(&self, answers: &[(Machine, bool)]) -> Result<(), Obstacle> {
         let silent: Vec<_> = answers.iter().filter(|(_, responds)| !responds).collect();
         match silent.first() {
             _ if silent.len() * 2 < answers.len() => Ok(()),
@@ -120,19 +463,19 @@ impl<'a> Leaving<'a> {
     }
 
     /// Whether the arbiter continues without it.
-    pub(super) fn shrinks_arbiter(&self) -> bool {
+    fn shrinks_arbiter(&self) -> bool {
         self.record.has_arbiter
             && self.machine.state.in_arbiter
             && !self.others(self.record.arbiter()).is_empty()
     }
 
     /// Whether the arbiter's quorum depends on it. The members of the `silent` holders do not vote.
-    pub(super) fn ends_arbiter_quorum(&self, silent: &[PublicKey]) -> bool {
+    fn ends_arbiter_quorum(&self, silent: &[PublicKey]) -> bool {
         !silent.contains(&self.machine.key)
             && silent.len() * 2 >= self.others(self.record.arbiter()).len()
     }
 
-    pub(super) fn standby_hubs(&self) -> Vec<&'a Machine> {
+    fn standby_hubs(&self) -> Vec<&'a Machine> {
         self.others(
             self.record
                 .hubs()
@@ -142,13 +485,10 @@ impl<'a> Leaving<'a> {
     }
 
     /// Without the arbiter's quorum, the home gets its lease only from all other sites. `answers` are those of their hubs.
-    pub(super) fn check_standbys(
-        &self,
-        answers: &[(&Machine, Option<Outlook>)],
-    ) -> Result<(), Obstacle> {
+    fn check_standbys(&self, answers: &[(Machine, Option<Outlook>)]) -> Result<(), Obstacle> {
         let works = |region: &str| {
             let mut site = answers.iter().filter(|(hub, _)| hub.region == region);
-            site.any(|(_, outlook)| outlook.as_ref().is_some_and(|it| it.has_quorum))
+            site.any(|(_, outlook)| outlook.as_ref().is_some_and(|outlook| outlook.has_quorum))
         };
         let failed = answers.iter().filter(|(hub, _)| !works(&hub.region));
         // The advice names a machine that does not respond, if there is one.
@@ -163,17 +503,20 @@ impl<'a> Leaving<'a> {
     }
 
     /// Returns the silent holder of a seat whose vote the arbiter's other voter would lack. `None` if there is no other voter.
-    pub(super) fn missing_voter(&self, silent: &[PublicKey]) -> Option<&'a Machine> {
+    fn missing_voter(&self, silent: &[PublicKey]) -> Option<&'a Machine> {
         let others = self.others(self.record.arbiter());
         if silent.len() == others.len() {
             return None;
         }
-        others.into_iter().find(|one| silent.contains(&one.key))
+        others
+            .into_iter()
+            .find(|holder| silent.contains(&holder.key))
     }
 
     /// Returns why the machine must stay while `missing` does not vote. One that `responds` is probably taking its seat.
-    pub(super) fn needs_vote_of(&self, missing: &Machine, responds: bool) -> Obstacle {
-        let (id, silent) = (self.id(), missing.id().to_string());
+    fn needs_vote_of(&self, missing: &Machine, responds: bool) -> Obstacle {
+        let id = self.id();
+        let silent = missing.id().to_string();
         if responds {
             Obstacle::SeatIsEmpty { id, silent }
         } else {
@@ -182,14 +525,14 @@ impl<'a> Leaving<'a> {
     }
 
     /// Delays the arbiter's only voter until the next holder of a seat has joined it.
-    pub(super) fn check_other_voter(&self, silent: &[PublicKey]) -> Result<(), Obstacle> {
+    fn check_other_voter(&self, silent: &[PublicKey]) -> Result<(), Obstacle> {
         let others = self.others(self.record.arbiter());
-        match others.first().filter(|_| silent.len() == others.len()) {
-            None => Ok(()),
-            Some(next) => Err(Obstacle::OnlyVoter {
+        match others.first() {
+            Some(next) if silent.len() == others.len() => Err(Obstacle::OnlyVoter {
                 id: self.id(),
                 next: next.id().to_string(),
             }),
+            Some(_) | None => Ok(()),
         }
     }
 }
@@ -223,7 +566,7 @@ pub(super) fn check_replacement(
     planted!(ReplacesARunningMachine, return Ok(Commit::Normal));
     let id = old.id().to_string();
     let is_whole_site =
-        old.role == Role::Site && record.site(&old.region).all(|one| one.key == old.key);
+        old.role == Role::Site && record.site(&old.region).all(|hub| hub.key == old.key);
     match life {
         Life::Responds => Err(Obstacle::Responds(id)),
         Life::Possible => Err(Obstacle::MayRun(id)),

@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::Duration,
 };
 
@@ -18,10 +18,25 @@ use tokio::{
 use super::plan::{Facts, Need, Outcome, Planner, Source, Step};
 use crate::{
     disk::blocking,
-    duties::{Driver, Duty, MemberState, Next, ReplacementRequest, member::plan::Replacement},
+    duties::{
+        Driver, Duty, Next,
+        member::{
+            plan::Replacement,
+            state::{MemberState, ReplacementRequest},
+        },
+    },
     etcd::{Launch, external::RepairCommand, files::DATA},
     hub::{Hub, SNAPSHOT},
 };
+
+/// What the repairs have left for an operator to do.
+#[derive(Default)]
+pub(crate) struct RepairStatus {
+    /// Whether the site differs from the home in a way that no repair removes.
+    pub(crate) needs_operator: bool,
+    /// The saved tails and the kept data directories.
+    pub(crate) unacknowledged: Vec<PathBuf>,
+}
 
 pub(crate) struct Repair {
     driver: Arc<Driver>,
@@ -82,9 +97,7 @@ impl Duty for Repair {
         let next = facts
             .as_ref()
             .map_or(Next::Idle, |facts| self.planner.next(facts, now));
-        self.driver
-            .repair_needs_operator
-            .store(self.planner.needs_operator(), Relaxed);
+        self.driver.repair.lock().needs_operator = self.planner.needs_operator();
         next
     }
 
@@ -104,7 +117,7 @@ impl Duty for Repair {
 impl Repair {
     pub(crate) fn new(driver: Arc<Driver>, hub: Arc<dyn Hub>) -> Self {
         Self {
-            member: driver.site_member.subscribe(),
+            member: driver.members.site.subscribe(),
             driver,
             hub,
             planner: Planner::default(),
@@ -196,6 +209,7 @@ impl Repair {
         };
         let (reply, result) = oneshot::channel();
         self.driver
+            .members
             .replacement
             .send_replace(Some(ReplacementRequest { replacement, reply }));
         result.await?

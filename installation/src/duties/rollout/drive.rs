@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use meridian_macros::async_trait;
-use meridian_runtime::TaskGroup;
 use meridian_site::{Origin, Problem};
 use tokio::{
     sync::{Notify, watch},
@@ -15,7 +14,6 @@ use tokio::{
 use super::{
     editor::{Editor, LocalNode},
     plan::{Facts, Health, Outcome, Planner, Step, stand_ins, uses_secrets},
-    serve::SettingsServer,
 };
 use crate::{
     disk::blocking,
@@ -31,48 +29,7 @@ use crate::{
 /// How often settings that wait are checked again. A port may have been taken or released.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Driver {
-    /// Applies the installation's settings to `node`. Returns when the node has to restart for them.
-    pub async fn follow_settings(
-        self: &Arc<Self>,
-        node: Arc<dyn LocalNode>,
-        tasks: &TaskGroup,
-    ) -> Result<()> {
-        let outage = self.clone().watch_outage(self.local.clone(), node.clone());
-        let must_restart = Arc::new(Notify::new());
-        let rollout = Rollout {
-            driver: self.clone(),
-            applied: self.local.dir.applied()?,
-            settings: self.exchange.settings.subscribe(),
-            overrides: node.overrides(),
-            editor: self.open_editor(node),
-            planner: Planner::new(Instant::now()),
-            last_check: None,
-            is_waiting: false,
-            has_failed: false,
-            digest: 0,
-            enforced: 0,
-            must_restart: must_restart.clone(),
-        };
-        let own = tasks.child("settings");
-        let _stop = own.token().drop_guard();
-        self.spawn("rollout", rollout, &own);
-        own.spawn_until_stopped("outage", outage);
-        must_restart.notified().await;
-        Ok(())
-    }
-
-    /// Lets this machine's hub, if it has one, change the settings and give turns.
-    pub(crate) fn open_editor(&self, node: Arc<dyn LocalNode>) -> Arc<Editor> {
-        let editor = Arc::new(Editor::new(self.local.dir.clone(), node));
-        let _ = self
-            .settings_server
-            .set(SettingsServer::new(editor.clone()));
-        editor
-    }
-}
-
-struct Rollout {
+pub(crate) struct Rollout {
     driver: Arc<Driver>,
     editor: Arc<Editor>,
     settings: watch::Receiver<Arc<SharedSettings>>,
@@ -103,7 +60,6 @@ impl Duty for Rollout {
     type Step = Step;
 
     const INTERVAL: Duration = Duration::from_secs(1);
-    const RETRY_DELAY_MAX: Duration = Self::INTERVAL;
 
     fn subject(&self) -> &'static str {
         "settings"
@@ -219,6 +175,28 @@ impl Duty for Rollout {
 }
 
 impl Rollout {
+    /// Creates the duty. It notifies `must_restart` when `node` has to restart for new settings.
+    pub(crate) fn new(
+        driver: Arc<Driver>,
+        node: Arc<dyn LocalNode>,
+        must_restart: Arc<Notify>,
+    ) -> Result<Self> {
+        Ok(Self {
+            applied: driver.local.dir.applied()?,
+            settings: driver.exchange.settings.subscribe(),
+            overrides: node.overrides(),
+            editor: driver.open_editor(node),
+            driver,
+            planner: Planner::new(Instant::now()),
+            last_check: None,
+            is_waiting: false,
+            has_failed: false,
+            digest: 0,
+            enforced: 0,
+            must_restart,
+        })
+    }
+
     /// Returns why `wanted` would not work, according to a recent check.
     async fn objection(&mut self, wanted: &Values) -> Option<String> {
         let digest = self.digest;
@@ -264,11 +242,11 @@ impl Rollout {
 
     fn health(&self) -> Health {
         const FLAGS: &str = "etcd.flags";
-        if self.applied.is_trying(FLAGS) && self.driver.site_member.borrow().has_ended {
+        if self.applied.is_trying(FLAGS) && self.driver.members.site.borrow().has_ended {
             let problems = Problem::join(&self.driver.problems());
             return Health::Broken(format!("etcd ends with these {FLAGS}: {problems}"));
         }
-        self.driver.health(self.editor.node.health())
+        self.driver.readiness.health(self.editor.node.health())
     }
 
     fn store(&mut self, change: impl FnOnce(&mut Applied)) -> Result<()> {

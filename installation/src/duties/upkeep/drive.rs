@@ -1,6 +1,6 @@
 //! The duties of applying the record, of renewing the certificate, and of changing the record without an operator.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_home::Durability;
@@ -17,14 +17,15 @@ use super::plan::{
 };
 use crate::{
     disk::blocking,
-    duties::{Driver, Duty, HubMachine, MemberState, Next, RecordFollower},
+    duties::{
+        Driver, Duty, HubMachine, Next, RecordFollower, member::state::MemberState,
+        recovery::drive::rebuild, removal::drive::store_removals,
+    },
     etcd::Kind,
     local::{CHANGE_TIMEOUT, Commit, KEEP_ONE_HOME, LocalRecord},
     protocol::HubRequest,
     record::Record,
 };
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Configuration {
     driver: Arc<Driver>,
@@ -44,7 +45,7 @@ impl Configuration {
     ) -> Self {
         Self {
             records: local.subscribe(),
-            member: driver.site_member.subscribe(),
+            member: driver.members.site.subscribe(),
             of_members: driver.initial_record.clone(),
             of_node: driver.initial_record.clone(),
             driver,
@@ -58,9 +59,6 @@ impl Configuration {
 impl Duty for Configuration {
     type Facts = ConfigurationFacts;
     type Step = ConfigurationStep;
-
-    const INTERVAL: Duration = CHECK_INTERVAL;
-    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
 
     fn subject(&self) -> &'static str {
         "cannot apply the installation's changes"
@@ -87,9 +85,9 @@ impl Duty for Configuration {
                 if let Some(hub) = self.driver.hub.get() {
                     hub.observe_epoch(record.recovery_epoch());
                 }
-                let options = &self.driver.member_options;
+                let options = &self.driver.members.options;
                 let members = self.local.dir.members(record, options)?;
-                self.driver.members.send_replace(members);
+                self.driver.members.configs.send_replace(members);
                 self.of_members = record.clone();
                 Ok(())
             }),
@@ -128,9 +126,6 @@ impl Duty for Certificate {
     /// Why it should be renewed.
     type Facts = Option<String>;
     type Step = ();
-
-    const INTERVAL: Duration = CHECK_INTERVAL;
-    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
 
     fn subject(&self) -> &'static str {
         "cannot renew this node's certificate"
@@ -224,9 +219,6 @@ impl Duty for RecordUpkeep {
     type Facts = RecordFacts;
     type Step = RecordStep;
 
-    const INTERVAL: Duration = CHECK_INTERVAL;
-    const RETRY_DELAY_MAX: Duration = CHECK_INTERVAL;
-
     fn subject(&self) -> &'static str {
         "cannot change the installation record"
     }
@@ -251,7 +243,7 @@ impl Duty for RecordUpkeep {
             .is_some_and(|me| me.state.suspended_in.is_some());
         self.epoch_when_suspended =
             is_suspended.then(|| self.epoch_when_suspended.unwrap_or(self.machine.epoch()));
-        let member = *driver.site_member.borrow();
+        let member = *driver.members.site.borrow();
         let is_current = member.generation == Some(record.generation(Kind::Site, &local.me.region));
         Ok(RecordFacts {
             is_paused: member.lacks_peers_since.is_some() && hub.is_paused().await,
@@ -281,10 +273,7 @@ impl Duty for RecordUpkeep {
                 self.machine.driver.exchange.rotate(facts.record.rotations)
             }
             RecordStep::Remove(removals) => {
-                let stored = self
-                    .machine
-                    .store_removals(None, &removals, Commit::Normal)
-                    .await;
+                let stored = store_removals(&self.machine, None, &removals, Commit::Normal).await;
                 stored.context("this hub refuses a machine that is still listed. If that has stopped the home, run `meridian recover`")?;
                 Ok(())
             }
@@ -312,7 +301,7 @@ impl Duty for RecordUpkeep {
                 local.change(&**hub, Commit::Normal, add).await?;
                 blocking(|| local.dir.remove_unlisted(&facts.unlisted))
             }
-            RecordStep::Rebuild => self.machine.rebuild(&facts.record).await,
+            RecordStep::Rebuild => rebuild(&self.machine, &facts.record).await,
         }
     }
 
