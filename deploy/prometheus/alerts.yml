@@ -20,7 +20,7 @@ groups:
         annotations:
           summary: "{{ $labels.region }}/{{ $labels.node }} does not respond"
           description: "`meridian status` on another machine shows the consequences, and the command that ends them"
-          runbook_url: docs/runbook.md#meridianmachinedown
+          runbook_url: docs/runbook.md#machines-down
 
   - name: meridian-home
     rules:
@@ -31,7 +31,7 @@ groups:
           severity: critical
         annotations:
           summary: "No site is the home"
-          runbook_url: docs/runbook.md#meridiannohome
+          runbook_url: docs/runbook.md#home-down
 
       - alert: MeridianMultipleHomes
         expr: count by (installation) (max by (installation, region) (meridian_site_is_home) == 1) > 1
@@ -49,7 +49,7 @@ groups:
           severity: critical
         annotations:
           summary: "No node in {{ $labels.region }} can reach the home"
-          runbook_url: docs/runbook.md#meridianhomeunavailable
+          runbook_url: docs/runbook.md#home-unavailable
 
       - alert: MeridianHomeLeaseExpired
         expr: meridian_home_lease_remaining_seconds == 0
@@ -58,7 +58,7 @@ groups:
           severity: critical
         annotations:
           summary: "The home {{ $labels.region }} has no lease and acknowledges nothing"
-          runbook_url: docs/runbook.md#meridianhomeleaseexpired
+          runbook_url: docs/runbook.md#lease-expired
 
       - alert: MeridianNoElectedHub
         expr: max by (installation, region) (meridian_hub_elected) == 0
@@ -67,7 +67,7 @@ groups:
           severity: critical
         annotations:
           summary: "Site {{ $labels.region }} has no elected hub"
-          runbook_url: docs/runbook.md#meridiannoelectedhub
+          runbook_url: docs/runbook.md#election-failed
 
       - alert: MeridianEtcdMemberUnhealthy
         expr: max by (installation, region) (meridian_etcd_members{state="unhealthy"}) > 0 unless on (installation, region) meridian:machine_down
@@ -76,7 +76,7 @@ groups:
           severity: warning
         annotations:
           summary: "etcd members used by {{ $labels.region }} are unhealthy"
-          runbook_url: docs/runbook.md#meridianetcdmemberunhealthy
+          runbook_url: docs/runbook.md#member-unhealthy
 
   - name: meridian-failover
     rules:
@@ -95,7 +95,7 @@ groups:
           severity: warning
         annotations:
           summary: "Clients bypass Meridian and write directly to the etcd of {{ $labels.region }}"
-          runbook_url: docs/runbook.md#meridiandirectwrites
+          runbook_url: docs/runbook.md#direct-writes
 
       - alert: MeridianNoUsableStandby
         expr: |
@@ -106,7 +106,7 @@ groups:
           severity: critical
         annotations:
           summary: "No standby can take over with less than 30 seconds of loss"
-          runbook_url: docs/runbook.md#meridiannousablestandby
+          runbook_url: docs/runbook.md#cannot-take-over
 
       - alert: MeridianStandbyBehind
         expr: meridian_failover_loss_seconds > 30 or meridian_mirror_lag_seconds > 30
@@ -115,7 +115,7 @@ groups:
           severity: warning
         annotations:
           summary: "The standby in {{ $labels.region }} cannot take over, or may lack more than 30 seconds of writes"
-          runbook_url: docs/runbook.md#meridianstandbybehind
+          runbook_url: docs/runbook.md#standby-behind
 
       - alert: MeridianMirrorStopped
         expr: meridian_mirror_needs_operator == 1
@@ -124,7 +124,7 @@ groups:
           severity: critical
         annotations:
           summary: "The mirror on {{ $labels.region }}/{{ $labels.node }} needs an operator"
-          runbook_url: docs/runbook.md#meridianmirrorstopped
+          runbook_url: docs/runbook.md#mirror-stopped
 
       - alert: MeridianStandbyDiffers
         expr: meridian_mirror_verified_differences > 0
@@ -132,7 +132,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} keys of the standby in {{ $labels.region }} differ from the home"
-          runbook_url: docs/runbook.md#meridianstandbydiffers
+          runbook_url: docs/runbook.md#verification-failed
 
       - alert: MeridianArbiterUnreachable
         expr: meridian_arbiter_reachable == 0
@@ -141,7 +141,7 @@ groups:
           severity: warning
         annotations:
           summary: "Site {{ $labels.region }} cannot reach the arbiter"
-          runbook_url: docs/runbook.md#meridianarbiterunreachable
+          runbook_url: docs/runbook.md#arbiter-unavailable
 
       - alert: MeridianNoStandbyInSync
         expr: meridian_standby_in_sync == 0 and meridian_site_is_home == 1 unless on (installation) meridian:machine_down
@@ -150,7 +150,7 @@ groups:
           severity: warning
         annotations:
           summary: "No standby may take over from {{ $labels.region }} automatically"
-          runbook_url: docs/runbook.md#meridiannostandbyinsync
+          runbook_url: docs/runbook.md#no-standby-in-sync
 
       - alert: MeridianFailoverPaused
         expr: max by (installation) (meridian_failover_paused_seconds) > 0
@@ -159,7 +159,7 @@ groups:
           severity: warning
         annotations:
           summary: "Automatic failover and repair are still paused"
-          runbook_url: docs/runbook.md#meridianfailoverpaused
+          runbook_url: docs/runbook.md#failover-paused
 
       - alert: MeridianSynchronousModeSuspended
         expr: meridian_synchronous_mode_active == 0
@@ -168,7 +168,7 @@ groups:
           severity: critical
         annotations:
           summary: "The home {{ $labels.region }} acknowledges writes that no standby has"
-          runbook_url: docs/runbook.md#meridiansynchronousmodesuspended
+          runbook_url: docs/runbook.md#synchronous-mode-suspended
 
   - name: meridian-clients
     rules:
@@ -247,7 +247,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.region }}/{{ $labels.node }} is not ready"
-          runbook_url: docs/runbook.md#meridiannodenotready
+          runbook_url: docs/runbook.md#not-ready
 
       - alert: MeridianReplicaStale
         expr: meridian_replica_staleness_seconds > 10
@@ -274,7 +274,7 @@ groups:
           severity: warning
         annotations:
           summary: "The keys take {{ $value | humanizePercentage }} of the memory of {{ $labels.region }}/{{ $labels.node }}"
-          runbook_url: docs/runbook.md#meridianmemorylow
+          runbook_url: docs/runbook.md#memory-low
 
       - alert: MeridianDiskSlow
         expr: meridian_disk_sync_seconds > 0.1
@@ -283,7 +283,7 @@ groups:
           severity: warning
         annotations:
           summary: "An fsync on {{ $labels.region }}/{{ $labels.node }} takes {{ $value | humanizeDuration }}"
-          runbook_url: docs/runbook.md#meridiandiskslow
+          runbook_url: docs/runbook.md#disk-slow
 
       - alert: MeridianCertificateExpiring
         expr: meridian_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -292,7 +292,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.file }} on {{ $labels.region }}/{{ $labels.node }} expires within 14 days"
-          runbook_url: docs/runbook.md#meridiancertificateexpiring
+          runbook_url: docs/runbook.md#certificate-expiring
 
       - alert: MeridianTopologyRecordRejected
         expr: max by (installation, reason) (increase(meridian_topology_rejected_total[30m])) > 0
@@ -308,7 +308,7 @@ groups:
           severity: warning
         annotations:
           summary: "The audit log of {{ $labels.region }}/{{ $labels.node }} lacks records"
-          runbook_url: docs/runbook.md#meridianauditrecordsdropped
+          runbook_url: docs/runbook.md#audit-records-dropped
 
       - alert: MeridianArchiveBehind
         expr: max by (installation) (meridian_archive_lag_seconds) > 30 or max by (installation) (meridian_archive_window_seconds) == 0
@@ -317,7 +317,7 @@ groups:
           severity: critical
         annotations:
           summary: "The newest writes cannot be restored from the archive"
-          runbook_url: docs/runbook.md#meridianarchivebehind
+          runbook_url: docs/runbook.md#archive-behind
 
       - alert: MeridianArchiveGap
         expr: time() - max by (installation) (meridian_archive_last_gap_timestamp_seconds) < 3600 or max by (installation) (meridian_archive_damaged) == 1
@@ -326,7 +326,7 @@ groups:
           severity: warning
         annotations:
           summary: "The archive has a new gap, has lost objects, or cannot be used"
-          runbook_url: docs/runbook.md#meridianarchivegap
+          runbook_url: docs/runbook.md#archive-gap
 
       - alert: MeridianArchiveTestFailed
         expr: time() - max by (installation) (meridian_archive_tested_timestamp_seconds) > 2 * 86400
@@ -334,4 +334,4 @@ groups:
           severity: warning
         annotations:
           summary: "The archive's last test restore has failed, or is more than two days old"
-          runbook_url: docs/runbook.md#meridianarchivetestfailed
+          runbook_url: docs/runbook.md#archive-test-failed

@@ -11,7 +11,7 @@
 //!
 //! A plan stores nothing on disk. After a crash, the facts alone decide whether an operation continues or starts again.
 //!
-//! Most duties last as long as the node. [`Driver::drive`] retries their failures, and shows them in the status. The
+//! Most duties last as long as the node, and also implement [`StandingDuty`]. [`Driver::drive`] retries their failures, and shows them in the status. The
 //! others have a result for which a caller waits: an operator's recovery or removal, and the exchange with one hub.
 //! [`complete`] runs those, and returns their first failure to the caller.
 //!
@@ -43,8 +43,8 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use meridian_link::route;
 use meridian_macros::async_trait;
+use meridian_problems::Problem;
 use meridian_runtime::{Backoff, Failure, TaskGroup};
-use meridian_site::{Origin, Problem};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
@@ -134,13 +134,8 @@ trait Duty<End = Infallible>: Send {
     const INTERVAL: Duration = Duration::from_secs(5);
     const RETRY_DELAY_MAX: Duration = Self::INTERVAL;
 
-    /// Starts the sentence that reports a problem.
+    /// Names the duty in the log. No two duties of a machine have the same one.
     fn subject(&self) -> &'static str;
-
-    /// What may have caused the duty's current problem.
-    fn origin(&self) -> Option<Origin> {
-        None
-    }
 
     async fn observe(&mut self) -> Result<Self::Facts>;
 
@@ -152,6 +147,12 @@ trait Duty<End = Infallible>: Send {
     async fn changed(&mut self) {
         pending().await
     }
+}
+
+/// A duty that lasts as long as the node. No caller waits for it, so the status has to show its failures.
+trait StandingDuty: Duty {
+    /// Returns the problem to report when a step has failed, or the plan waits, for `reason`.
+    fn problem(&self, reason: String) -> Problem;
 }
 
 struct CachedBackup {
@@ -428,9 +429,10 @@ impl Driver {
                     self.problems.lock().remove("backup");
                 }
                 Err(error) => {
-                    let problem =
-                        format!("the archive lacks the newest settings and CAs: {error:#}");
-                    self.problems.lock().insert("backup", Problem::new(problem));
+                    let error = format!("{error:#}");
+                    self.problems
+                        .lock()
+                        .insert("backup", Problem::ArchiveLacksSettings { error });
                 }
             }
         }
@@ -455,14 +457,14 @@ impl Driver {
     }
 
     /// Describes the restore that this machine is performing.
-    fn restore_progress(&self) -> Option<&'static str> {
+    fn restore_progress(&self) -> Option<Problem> {
         let member = *self.members.site.borrow();
-        let has_old_data = member.generation > Some(0);
-        member.is_restoring.then_some(if member.has_failed_to_found && has_old_data {
-            "a restore has failed, and is being repeated. To cancel it and keep the previous data, run `meridian recover` on that machine"
-        } else {
-            "a restore is replacing this site's data"
-        })
+        let can_cancel = member.generation > Some(0);
+        match (member.is_restoring, member.has_failed_to_found) {
+            (false, _) => None,
+            (true, false) => Some(Problem::Restoring),
+            (true, true) => Some(Problem::RestoreFailed { can_cancel }),
+        }
     }
 
     /// Whether `meridian recover` or `meridian restore` is making this site the home.
@@ -473,30 +475,18 @@ impl Driver {
     /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
-        let has_failed = self.members.site.borrow().has_failed_to_found;
-        problems.extend(self.restore_progress().map(|text| Problem {
-            text: text.to_owned(),
-            origin: (!has_failed).then_some(Origin::Repair),
-        }));
-        problems.extend(self.operator_tasks().into_iter().map(Problem::new));
-        problems
-    }
-
-    fn operator_tasks(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.local.rejoin_problem.lock().clone());
+        problems.extend(self.restore_progress());
+        problems.extend(self.local.rejoin_problem.lock().clone());
         problems.extend(self.local.second_home_problem());
         problems.extend(self.local.distrust_problems());
-        problems.extend(self.unacknowledged().iter().map(|path| {
-            let review = match path.extension() {
-                Some(_) => "list them with `meridian lost-writes`",
-                None => "examine or copy this etcd data directory (docs/runbook.md), which can be deleted once it is acknowledged",
-            };
-            format!(
-                "{} may have acknowledged writes that the home lacks. On that machine, {review}, then run \
-                 `meridian lost-writes --acknowledge`",
-                path.display()
-            )
-        }));
+        problems.extend(
+            self.unacknowledged()
+                .iter()
+                .map(|path| Problem::LostWrites {
+                    path: path.display().to_string(),
+                    is_data_directory: path.extension().is_none(),
+                }),
+        );
         problems
     }
 
@@ -615,13 +605,18 @@ impl Driver {
         work(&mut self.exchange.reports.lock(), at)
     }
 
-    fn spawn(self: &Arc<Self>, name: &str, mut duty: impl Duty + 'static, tasks: &TaskGroup) {
+    fn spawn(
+        self: &Arc<Self>,
+        name: &str,
+        mut duty: impl StandingDuty + 'static,
+        tasks: &TaskGroup,
+    ) {
         let this = self.clone();
         tasks.spawn_until_stopped(name, async move { this.drive(&mut duty).await });
     }
 
     /// Performs the steps of `duty`. A failure is one of the machine's problems until the duty is idle again. Never returns.
-    async fn drive<D: Duty>(&self, duty: &mut D) {
+    async fn drive<D: StandingDuty>(&self, duty: &mut D) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, D::RETRY_DELAY_MAX);
         let subject = duty.subject();
         loop {
@@ -643,11 +638,7 @@ impl Driver {
                 }
             };
             let delay = turn.await.unwrap_or_else(|error| {
-                let problem = Problem {
-                    text: format!("{subject}: {error:#}"),
-                    origin: duty.origin(),
-                };
-                self.report(subject, problem);
+                self.report(subject, duty.problem(format!("{error:#}")));
                 backoff.next()
             });
             tokio::select! {
@@ -660,8 +651,8 @@ impl Driver {
 
     fn report(&self, subject: &'static str, problem: Problem) {
         let before = self.problems.lock().insert(subject, problem.clone());
-        if before.is_none_or(|before| before.text != problem.text) {
-            tracing::warn!("{}", problem.text);
+        if before.as_ref() != Some(&problem) {
+            tracing::warn!("{problem}");
         }
     }
 

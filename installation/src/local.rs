@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
+use meridian_problems::Problem;
 use meridian_revlog::topology::epoch_max;
 use meridian_runtime::address::Host;
 use meridian_site::Outlook;
@@ -47,9 +48,6 @@ pub(crate) const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A witness that runs asks each hub for the record more often than this.
 const WITNESS_SILENCE: Duration = RESPONSE_TIMEOUT.saturating_add(OUTLOOK_TIMEOUT);
-
-/// What an operator does about two homes that do not accept each other.
-pub(crate) const KEEP_ONE_HOME: &str = "Decide whose data to keep. Stop the machines of the other side, and join them again with empty directories";
 
 /// Returns the time in Unix milliseconds.
 pub(crate) type Clock = Box<dyn Fn() -> i64 + Send + Sync>;
@@ -93,9 +91,9 @@ pub struct LocalRecord {
     /// When this hub has last had contact with each transient gateway.
     gateways: parking_lot::Mutex<BTreeMap<PublicKey, Instant>>,
     /// Why this transient gateway cannot join again.
-    pub(crate) rejoin_problem: parking_lot::Mutex<Option<String>>,
+    pub(crate) rejoin_problem: parking_lot::Mutex<Option<Problem>>,
     /// The last sign of a second home, and its time.
-    second_home: parking_lot::Mutex<Option<(String, Instant)>>,
+    second_home: parking_lot::Mutex<Option<(Problem, Instant)>>,
 }
 
 /// The value in etcd.
@@ -321,16 +319,15 @@ impl LocalRecord {
     }
 
     /// Describes the hubs whose record this node refuses.
-    pub(crate) fn distrust_problems(&self) -> Vec<String> {
+    pub(crate) fn distrust_problems(&self) -> Vec<Problem> {
         let record = self.get();
         let refused = self.refused.lock();
         let describe = |hub: &Machine| {
             let reason = refused.get(&hub.key)?;
-            Some(format!(
-                "{0} has another list of machines, which this node refuses: {reason}. Stop {0}, run `meridian remove {0}`, and join it \
-                 again with an empty directory",
-                hub.id()
-            ))
+            Some(Problem::RecordRefused {
+                machine: hub.id().to_string(),
+                reason: reason.to_string(),
+            })
         };
         record.machines.iter().filter_map(describe).collect()
     }
@@ -351,11 +348,10 @@ impl LocalRecord {
 
     /// Reports that `removed` follows a recovery which `remover` has missed. Neither accepts the other's record.
     pub(crate) fn report_second_home(&self, removed: &Machine, remover: &Machine) {
-        let problem = format!(
-            "there may be two homes: {0} has removed {1}, and {1} follows a recovery that {0} has missed. {KEEP_ONE_HOME}",
-            remover.id(),
-            removed.id()
-        );
+        let problem = Problem::SecondHome {
+            remover: remover.id().to_string(),
+            removed: removed.id().to_string(),
+        };
         if self.second_home_problem().is_none() {
             tracing::error!("{problem}");
         }
@@ -363,7 +359,7 @@ impl LocalRecord {
     }
 
     /// Returns that report for as long as the two machines reach each other.
-    pub(crate) fn second_home_problem(&self) -> Option<String> {
+    pub(crate) fn second_home_problem(&self) -> Option<Problem> {
         let (problem, at) = self.second_home.lock().clone()?;
         (at.elapsed() < RETRY_DELAY_MAX * 2).then_some(problem)
     }

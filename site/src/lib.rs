@@ -58,9 +58,8 @@ pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};
 pub use role::arbiter::FailoverStatus;
 pub use role::election::close_election;
-pub use role::health::{DIRECT_RENEWAL, MemberHealth, SiteHealth};
+pub use role::health::{MemberHealth, SiteHealth};
 pub use role::machine::Stage;
-pub use role::problem::{Origin, Problem};
 pub use role::state::StateError;
 pub use serve::holds::{LocalReads, LocalReadsStatus};
 pub use site::{

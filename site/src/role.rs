@@ -8,7 +8,6 @@ pub(crate) mod hedge;
 pub(crate) mod machine;
 pub(crate) mod pause;
 pub(crate) mod peers;
-pub(crate) mod problem;
 pub(crate) mod record;
 pub(crate) mod refusal;
 pub(crate) mod shared_state;

@@ -23,6 +23,7 @@ use meridian_home::{
 };
 use meridian_link::{NodeName, OpenError};
 use meridian_macros::async_trait;
+use meridian_problems::Problem;
 use meridian_relay::{
     Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, StandbyPosition,
 };
@@ -45,7 +46,6 @@ use crate::{
         recovery::{self, Outlook},
     },
     parts::{Clusters, Parts, Threads},
-    role::problem::Problem,
     role::{shared_state::StateDir, state::StateError},
     serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
@@ -62,8 +62,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 pub const FORWARDED: &str = "forwarded?";
 
 const USERS_REQUEST: &str = "users";
-
-const PAUSED: &str = "automatic failover and repair are paused. Run `meridian move resume` when the maintenance is over";
 
 /// Runs an operator's command on this hub, and returns the lines of its output.
 pub type CommandHandler = Box<dyn Fn(&str) -> mpsc::Receiver<String> + Send + Sync>;
@@ -297,7 +295,9 @@ impl Site {
             .problems
             .extend(self.siblings.problems(&status.region));
         status.paused_seconds = self.parts.pause.seconds();
-        (status.problems).extend(status.paused_seconds.map(|_| Problem::new(PAUSED)));
+        if status.paused_seconds.is_some() {
+            status.problems.push(Problem::FailoverPaused);
+        }
         let config = self.config();
         let hubs = config.sites.get(&config.region).map(Vec::len);
         status.machines = hubs.filter(|_| config.failover.sites_can_change);

@@ -2,6 +2,7 @@
 
 use meridian_home::HomeStatus;
 use meridian_keyspace::Revision;
+use meridian_problems::Problem;
 use meridian_revlog::{
     Epoch,
     topology::{EpochEntry, Phase, Topology},
@@ -14,12 +15,7 @@ use crate::{
         adopt::RESTORE_GAP,
         takeover::{self, Takeover},
     },
-    role::{
-        arbiter::FailoverStatus,
-        health::SiteHealth,
-        machine::Stage,
-        problem::{Origin, Problem},
-    },
+    role::{arbiter::FailoverStatus, health::SiteHealth, machine::Stage},
     serve::holds::{Holds, LocalReadsStatus},
     tenure::{
         context::{Context, Divergence},
@@ -203,31 +199,35 @@ fn standby_status(cx: &Context) -> MirrorStatus {
 }
 
 fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
-    let of_cluster = |text| Origin::Site(site.region.clone()).problem(text);
-    let mut problems = Vec::from_iter(site.problem.clone().map(of_cluster));
-    problems.extend(local_problems(cx, site).into_iter().map(Problem::new));
-    problems.extend(storage_problems(site));
+    let region = &site.region;
+    let blocked = site.problem.clone().map(|reason| Problem::SiteBlocked {
+        site: region.clone(),
+        reason,
+    });
+    let mut problems = Vec::from_iter(blocked);
+    problems.extend(local_problems(cx, site));
+    if site.stage == Stage::Leading {
+        problems.extend(site.health.write_problem(region));
+    }
+    problems.extend(site.health.quota_warning(region, None));
     problems.extend(cx.arbiter.problems());
-    problems.extend(site.health.users_problem.clone().map(of_cluster));
+    if let Some(reason) = site.health.users_problem.clone() {
+        problems.push(Problem::UsersNotMirrored {
+            site: Some(region.clone()),
+            reason,
+        });
+    }
     if site.stage != Stage::Leading {
         return problems;
     }
-    problems.extend(
-        cx.parts
-            .gate
-            .leases
-            .problem()
-            .map(|text| Origin::Home.problem(text)),
-    );
-    for region in cx.parts.config.others() {
-        let problem = match cx.parts.standbys.position(region) {
-            None => "is not connected. Check its machines, and the network path to them",
-            Some(Revision::ZERO) => "has no usable copy",
-            Some(_) => continue,
-        };
-        problems.push(
-            Origin::Site(region.to_owned()).problem(format!("standby site {region} {problem}")),
-        );
+    problems.extend(cx.parts.gate.leases.problem());
+    for other in cx.parts.config.others() {
+        let standby = other.to_owned();
+        match cx.parts.standbys.position(other) {
+            None => problems.push(Problem::StandbyDisconnected { standby }),
+            Some(Revision::ZERO) => problems.push(Problem::StandbyWithoutCopy { standby }),
+            Some(_) => {}
+        }
     }
     problems.extend(unconfirmed_history(cx, site));
     problems
@@ -242,31 +242,13 @@ fn unconfirmed_history(cx: &Context, site: &SiteStatus) -> Option<Problem> {
         && cx.parts.standbys.is_synchronous()
         && cx.parts.standbys.position(region).is_none()
         && cx.tenure.read(|tenure| tenure.history.is_none());
-    is_waiting.then(|| {
-        Problem::new(format!(
-            "writes wait for {region}, because only that standby can confirm that the home has every acknowledged write. \
-             Start it. If it is lost, run `meridian config set move.on_standby_loss=continue`, and set that back afterwards"
-        ))
+    is_waiting.then(|| Problem::HistoryUnconfirmed {
+        standby: region.clone(),
     })
 }
 
-fn storage_problems(site: &SiteStatus) -> impl Iterator<Item = Problem> {
-    let SiteStatus { health, region, .. } = site;
-    let of_writes = health
-        .write_problem(region)
-        .filter(|_| site.stage == Stage::Leading);
-    let of_writes = of_writes.map(|text| Problem {
-        text,
-        origin: health.is_out_of_space().then_some(Origin::Space),
-    });
-    let of_quota = health.quota_warning(region, None);
-    let of_quota =
-        of_quota.map(|text| Origin::Space.problem(format!("{text}. {}", health.space_advice())));
-    of_writes.into_iter().chain(of_quota)
-}
-
 /// The problems that no failure elsewhere explains.
-fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
+fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(cx.continuity.lock().problems());
     problems.extend(cx.failover_problem.lock().clone());
@@ -276,20 +258,15 @@ fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<String> {
             .as_ref()
             .is_none_or(|record| record.epoch < site.epoch);
         if is_outdated && site.home.as_ref() == Some(&site.region) {
-            problems.push(
-                "this site should be the home, but its etcd is older than its last move. To keep this data, run \
-                 `meridian recover`. Otherwise run `meridian move failover` at another site".to_owned(),
-            );
+            problems.push(Problem::HomeOutdated);
         } else if let (false, Some(mirror), Some(record)) =
             (is_outdated, &site.mirror, &site.record)
             && mirror.state.needs_operator()
             && mirror.home_revision - mirror.standby_revision.max(record.base) > RESTORE_GAP
         {
-            problems.push(format!(
-                "the home seems to have been restored from a backup, and was not adopted. Run `meridian recover` at {} \
-                 before you rebuild this site, so that it saves the later writes",
-                record.home
-            ));
+            problems.push(Problem::RestoreNotAdopted {
+                home: record.home.clone(),
+            });
         }
     }
     if site.stage != Stage::Leading {

@@ -654,9 +654,11 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
     // The older window must not expire before it is read.
     it.gateway.process().kill();
     ensure!(
-        problems
-            .concat()
-            .contains(&format!("revisions {} to {}", before + 1, before + 2)),
+        meridian_problems::Problem::join(&problems).contains(&format!(
+            "revisions {} to {}",
+            before + 1,
+            before + 2
+        )),
         "{problems:?}"
     );
     for (offset, exists) in [(0, true), (1, false), (3, true)] {

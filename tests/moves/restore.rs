@@ -103,8 +103,10 @@ async fn a_restored_cluster_is_adopted_with_or_without_a_pause_and_new_revisions
         sites.hubs[home].run(&["move", "pause"]).await?;
         let backup = sites.clusters[home].snapshot()?;
         restore(&mut sites.clusters[home], &backup, BUMP)?;
-        let warns =
-            |status: &serde_json::Value| status["problems"].to_string().contains("was not adopted");
+        let warns = |status: &serde_json::Value| {
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.any(|problem| problem["code"] == "restore-not-adopted")
+        };
         sites.hubs[in_sync]
             .wait_until("a standby reports the restore", warns)
             .await

@@ -79,15 +79,14 @@ function showVerdict({ level, title, detail }, facts = []) {
     h(`div.${level}`, h("dt", label), h("dd", h("strong", value), h("small.muted", detail)))));
 }
 
-function findingItem({ level, text, nodes, names_nodes, consequences, fix, command: line, run_on, help }) {
+function findingItem({ level, text, nodes, names_nodes, consequences, fix, command: line, run_on, code }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
-  const [file, section] = (help ?? "runbook.md#Find what to fix").split("#");
-  const href = `docs/${file}#:~:text=${encodeURIComponent(`# ${section}`)}`;
+  const href = `docs/runbook.md#:~:text=${encodeURIComponent(`### ${code}`).replaceAll("-", "%2D")}`;
   return h("li",
     h(`p.status.${level}`, { title: level }, names_nodes ? h("strong", text) : [names && h("strong", `${names}: `), withCode(text)]),
     consequences.length > 0 && h("ul.consequences", consequences.map((one) => h("li", withCode(one)))),
     h("div.row", fix && h("small", withCode(fix)), line && command(line), line && run_on && h("small.muted", `on ${run_on}`),
-      h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${section}` }, "Help")));
+      h("a", { href, target: "_blank", rel: "noopener", "aria-label": `Help: ${code}` }, "Help")));
 }
 
 function etcdFields({ members, database_bytes, quota_bytes, free_disk_bytes }) {

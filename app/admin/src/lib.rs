@@ -14,6 +14,6 @@ pub mod server;
 mod status;
 pub mod verification;
 
-pub use finding::{Check, Finding, Level};
-pub use observation::{ListedMachine, Observation, ObservedNode};
+pub use finding::{Check, Finding, Level, ReportItem};
+pub use observation::{ListedMachine, MachineRole, Observation, ObservedNode};
 pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, Rollout, describe_mirror};

@@ -45,8 +45,8 @@ pub struct ListedMachine {
     pub name: String,
     /// Its region.
     pub region: String,
-    /// `site`, `gateway` or `witness`.
-    pub role: String,
+    /// What it runs.
+    pub role: MachineRole,
     /// The DNS name or IP address at which others reach it.
     pub host: String,
     /// Whether it runs a member of the arbiter.
@@ -57,6 +57,19 @@ pub struct ListedMachine {
     pub is_transient: bool,
     /// For a witness, whether its port has just responded to the observer, if that has tested it.
     pub is_reachable: Option<bool>,
+}
+
+/// What a machine of an installation runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MachineRole {
+    /// A hub and a gateway.
+    Site,
+    /// Only a member of the arbiter.
+    Witness,
+    /// Only a gateway.
+    #[default]
+    Gateway,
 }
 
 /// A node and its last status.
@@ -144,13 +157,13 @@ impl Observation {
     pub(crate) fn unobserved(&self) -> impl Iterator<Item = (&ListedMachine, Option<bool>)> {
         let is_absent = |machine: &&ListedMachine| self.node(&machine.name).is_none();
         self.machines.iter().filter(is_absent).map(|machine| {
-            let runs = match &*machine.role {
-                "witness" => self.witness_runs(machine),
-                "site" => self
+            let runs = match machine.role {
+                MachineRole::Witness => self.witness_runs(machine),
+                MachineRole::Site => self
                     .trusted()
                     .any(|node| node.has_hub_right)
                     .then_some(false),
-                _ => self.incomplete.is_none().then_some(false),
+                MachineRole::Gateway => self.incomplete.is_none().then_some(false),
             };
             (machine, runs)
         })
@@ -182,7 +195,7 @@ impl Observation {
         let mut seats = self
             .machines
             .iter()
-            .filter(|one| one.in_arbiter && one.role == "site");
+            .filter(|one| one.in_arbiter && one.role == MachineRole::Site);
         let lacks_hub =
             seats.any(|one| self.node(&one.name).is_none_or(|hub| hub.missing.is_some()));
         let mut reports = sites
@@ -204,10 +217,9 @@ impl Observation {
     pub(crate) fn machine_at(&self, region: &str, url: &str) -> Option<&ListedMachine> {
         let url: http::Uri = url.parse().ok()?;
         let host = url.host()?.trim_matches(['[', ']']);
-        let mut all = self
-            .machines
-            .iter()
-            .filter(|one| one.role == "site" && one.region == region && one.host == host);
+        let mut all = self.machines.iter().filter(|one| {
+            one.role == MachineRole::Site && one.region == region && one.host == host
+        });
         // Nodes can share a host.
         all.next().filter(|_| all.next().is_none())
     }

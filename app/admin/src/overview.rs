@@ -1,6 +1,6 @@
 //! Judges an installation: whether it would survive the loss of a region, and what needs attention.
 //!
-//! `installation` combines the documents of an [`Observation`]. `verdict`, `recovery`, `findings`, `causes` and `regions`
+//! `installation` combines the documents of an [`Observation`]. `verdict`, `outage`, `recovery`, `findings`, `causes` and `regions`
 //! derive the `model` from that. There is no I/O here.
 
 mod archive;
@@ -9,17 +9,18 @@ mod etcd;
 mod findings;
 mod installation;
 mod model;
+mod outage;
 mod recovery;
 mod regions;
 mod verdict;
 
 use std::cmp::Reverse;
 
-pub use findings::{MTU_FIX, etcd_bugs};
 use installation::Installation;
+use meridian_problems::{Problem, Remedy};
 pub use model::*;
 
-use crate::{Finding, HostReport, Level, Observation, history};
+use crate::{Finding, HostReport, Level, Observation, ReportItem, history};
 
 const ATTENTION_MAX: usize = 50;
 
@@ -28,6 +29,14 @@ pub fn assess(observation: &Observation) -> Overview {
     let installation = Installation::new(observation);
     let (verdict, mut findings) = judge(&installation, None, Vec::new());
     findings.retain(|finding| !matches!(finding.level, Level::Ok | Level::Unknown));
+    let regions = regions::regions(&installation, &findings);
+    // A green verdict leaves only the critical findings of gateways, which may be hostile and so must not change it. What
+    // does not work there is no outage of the installation.
+    if verdict.level == Level::Ok {
+        for finding in &mut findings {
+            finding.level = finding.level.min(Level::Warning);
+        }
+    }
     // The causes come first already. One with consequences stays there, even if it ends by itself.
     findings.sort_by_key(|found| {
         Reverse(
@@ -50,8 +59,8 @@ pub fn assess(observation: &Observation) -> Overview {
         key_figures: verdict::key_figures(&installation, &verdict),
         backup: archive::key_figure(observation),
         verdict,
-        regions: regions::regions(&installation, &findings),
-        attention: Finding::merge(findings, ATTENTION_MAX),
+        regions,
+        attention: ReportItem::merge(findings.iter().map(Finding::report), ATTENTION_MAX),
         moves: regions::moves(observation),
         history: history::charts(histories.collect(), observation.now_unix),
     }
@@ -65,35 +74,34 @@ pub fn review(
     observation: &Observation,
     local: Option<(&str, &HostReport)>,
     probes: Vec<Finding>,
-) -> Vec<Finding> {
+) -> Vec<ReportItem> {
     let installation = Installation::new(observation);
     if observation.responding().next().is_none() {
-        return [probes, findings::of_nodes(&installation, local, false)].concat();
+        let findings = [probes, findings::of_nodes(&installation, local, false)].concat();
+        return findings.iter().map(Finding::report).collect();
     }
     let (verdict, mut findings) = judge(&installation, local, probes);
-    // The caller has just made these checks here.
-    for finding in &mut findings {
-        let is_here =
-            local.is_some_and(|(name, _)| finding.run_on.as_ref().is_none_or(|node| node == name));
-        finding
-            .command
-            .take_if(|command| is_here && command == findings::DOCTOR);
-    }
+    let has_error = findings.iter().any(|found| found.level == Level::Critical);
     // To run without a standby is a choice, and no fault.
     let is_choice = verdict.answer == Survivability::No && installation.has_no_standby();
-    let text = format!(
-        "would the service survive the loss of a region? {}. {}",
-        verdict.title, verdict.detail
-    );
-    findings.push(crate::Check::Health.found(
-        if is_choice {
-            Level::Notice
-        } else {
-            verdict.level
-        },
-        text,
-    ));
-    findings
+    let level = if is_choice || (has_error && verdict.level == Level::Ok) {
+        Level::Notice
+    } else {
+        verdict.level
+    };
+    let Verdict { title, detail, .. } = verdict;
+    findings.push(crate::Check::Health.found(level, Problem::Verdict { title, detail }));
+    let report = |finding: &Finding| {
+        let mut item = finding.report();
+        let is_here =
+            local.is_some_and(|(name, _)| finding.run_on.as_ref().is_none_or(|node| node == name));
+        // The caller has just made these checks here.
+        if is_here && finding.remedy.as_ref().is_some_and(Remedy::is_diagnosis) {
+            item.command = None;
+        }
+        item
+    };
+    findings.iter().map(report).collect()
 }
 
 fn judge(
@@ -129,13 +137,13 @@ fn judge(
         verdict.detail += &if found.names_nodes {
             " But not all machines respond.".to_owned()
         } else {
-            format!(" But this needs attention: {}", found.headline())
+            format!(" But this needs attention: {}", found.report().headline())
         };
     }
     (verdict, findings)
 }
 
-/// Whether the verdict must not be green beside `found`. What a gateway reports never counts, because it may be hostile.
+/// Whether the verdict must not be green beside `found`. What another gateway reports never counts, because it may be hostile.
 fn affects_failover(installation: &Installation<'_>, found: &Finding) -> bool {
     let successor = installation.successor().map(|next| &next.node.name);
     let matters = |name: &String| {
@@ -144,12 +152,16 @@ fn affects_failover(installation: &Installation<'_>, found: &Finding) -> bool {
     };
     match found.level {
         Level::Critical => {
-            found.names_nodes || found.nodes.is_empty() || found.nodes.iter().any(matters)
+            let is_own = found.nodes.contains(&installation.observation.observer);
+            is_own || found.names_nodes || found.nodes.is_empty() || found.nodes.iter().any(matters)
         }
         Level::Warning => {
+            let is_slow = matches!(
+                found.problem(),
+                Some(Problem::DiskSlow { .. } | Problem::RoundTripTooLong { .. })
+            );
             !found.consequences.is_empty()
-                || (found.help.as_deref() == Some(findings::SLOW)
-                    && found.nodes.iter().any(matters))
+                || (is_slow && found.nodes.iter().any(matters))
                 || (found.check == crate::Check::Configuration && found.nodes.is_empty())
         }
         Level::Ok | Level::Notice | Level::Unknown => false,

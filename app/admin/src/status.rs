@@ -7,11 +7,12 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use meridian_archive::ArchiveStatus;
 use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
 use meridian_home::{HomeStatus, audit::DIRECT_WRITE_WINDOW};
+use meridian_problems::{Description, OutageHint, Problem};
 use meridian_relay::{LinkRole, LinkStatus};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::RejectedRecords;
 use meridian_runtime::telemetry::requests::RequestTotals;
-use meridian_site::{ElectionRole, MoveStatus, Origin, Problem, SiteStatus, Takeover};
+use meridian_site::{ElectionRole, MoveStatus, SiteStatus, Takeover};
 use meridian_standby::status::{MirrorStatus, State};
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +40,8 @@ pub struct NodeStatus {
     pub not_ready: Option<String>,
     /// Why `/serving` fails. On a witness, why it does not vote.
     pub not_serving: Option<String>,
-    /// The texts of [`Self::find_problems`].
-    pub problems: Vec<String>,
+    /// The result of [`Self::find_problems`], in words.
+    pub problems: Vec<Description>,
     /// The replica and the home.
     #[serde(flatten)]
     pub engine: EngineStatus,
@@ -60,8 +61,8 @@ pub struct NodeStatus {
     pub archive: Option<ArchiveStatus>,
     /// The usage of the first quotas.
     pub quotas: Vec<meridian_engine::quota::QuotaStatus>,
-    /// One message for each of the node's logins that etcd rejects.
-    pub rejected_logins: Vec<String>,
+    /// One problem for each of the node's logins that etcd rejects.
+    pub rejected_logins: Vec<Problem>,
     /// The problems of the node's managed etcd members, a repair in progress, and lost writes to acknowledge.
     pub repairs: Vec<Problem>,
     /// The files of lost writes and the kept data directories that no operator has acknowledged.
@@ -176,155 +177,144 @@ impl NodeStatus {
             .filter(|found| found.level == Level::Critical);
         let mut all = self.outage_problems();
         all.extend(self.other_problems());
-        all.extend(
-            self.archive
-                .iter()
-                .flat_map(|archive| &archive.problems)
-                .map(Problem::new),
-        );
-        all.extend(host.map(|found| Problem::new(&found.text)));
+        if let Some(archive) = &self.archive {
+            all.extend_from_slice(&archive.problems);
+        }
+        all.extend(host.filter_map(Finding::problem).cloned());
         all
     }
 
     /// Sets [`Self::problems`].
     pub fn list_problems(&mut self) {
-        let all = self.find_problems().into_iter();
-        self.problems = all.map(|problem| problem.text).collect();
+        self.problems = self.find_problems().iter().map(Problem::describe).collect();
     }
 
     /// The problems that any outage of the home causes.
     pub(crate) fn outage_problems(&self) -> Vec<Problem> {
+        let mut all = Vec::new();
         // Without a login the home seems unavailable, although its etcd is healthy.
-        let error = self
-            .engine
-            .home_error
-            .iter()
-            .filter(|_| self.rejected_logins.is_empty());
-        let unavailable = error.map(|error| {
-            let advice = match &self.link {
-                _ if self.site.as_ref().is_some_and(|site| site.is_moving()) => {
-                    "The home is moving"
-                }
-                _ if self.lacks_hub() => {
-                    "No hub is reachable, or none is elected: check the home's machines and the network path to them"
-                }
-                Some(link) if link.role != LinkRole::Hub => "Check the home's machines and its etcd",
-                Some(_) if self.site.is_some() => {
-                    "If its etcd has lost quorum for good and no standby can take over, run `meridian recover`"
-                }
-                Some(_) | None => "If its etcd has lost quorum for good, promote a standby or restore a backup",
-            };
-            Origin::Home.problem(format!("the home is unavailable: {error}. {advice}"))
-        });
-        let idle = self
-            .mirror
-            .iter()
-            .filter(|mirror| mirror.state != State::Following && !mirror.state.needs_operator());
-        let idle =
-            idle.map(|mirror| self.site_problem(format!("mirror {}", describe_mirror(mirror))));
-        unavailable.chain(idle).collect()
+        if let Some(error) = &self.engine.home_error
+            && self.rejected_logins.is_empty()
+        {
+            all.push(Problem::HomeUnavailable {
+                error: error.clone(),
+                hint: self.outage_hint(),
+            });
+        }
+        if let Some(mirror) = &self.mirror
+            && mirror.state != State::Following
+            && !mirror.state.needs_operator()
+        {
+            all.push(Problem::MirrorWaiting {
+                site: self.site_region(),
+                state: describe_mirror(mirror),
+            });
+        }
+        all
+    }
+
+    fn outage_hint(&self) -> OutageHint {
+        match &self.link {
+            _ if self.site.as_ref().is_some_and(SiteStatus::is_moving) => OutageHint::Moving,
+            _ if self.lacks_hub() => OutageHint::NoHub,
+            Some(link) if link.role != LinkRole::Hub => OutageHint::HubFails,
+            Some(_) if self.site.is_some() => OutageHint::OwnSite,
+            Some(_) | None => OutageHint::OwnEtcd,
+        }
     }
 
     /// The other problems, apart from those of the machine and the archive.
     pub(crate) fn other_problems(&self) -> Vec<Problem> {
-        let mut all = self
-            .rejected_logins
-            .iter()
-            .map(Problem::new)
-            .collect::<Vec<_>>();
+        let mut all = self.rejected_logins.clone();
         all.extend_from_slice(&self.repairs);
         if self.engine.home_has_leader {
-            all.extend(member_problems("home", &self.engine.home));
+            all.extend(member_problems(&self.engine.home, true));
         }
-        all.extend(self.standby_problem().map(|text| self.site_problem(text)));
+        all.extend(self.standby_problem());
         if let Some(site) = &self.site {
             if !self.is_home_hub() {
-                all.extend(member_problems("local etcd", &site.etcd));
+                all.extend(member_problems(&site.etcd, false));
             }
             all.extend_from_slice(&site.problems);
         }
-        all.extend(self.local_problems().into_iter().map(Problem::new));
+        all.extend(self.local_problems());
         all
     }
 
-    /// Returns a problem that a failure of the node's site would explain.
-    fn site_problem(&self, text: String) -> Problem {
-        let origin = self
-            .site
-            .as_ref()
-            .map(|site| Origin::Site(site.region.clone()));
-        Problem { text, origin }
+    fn site_region(&self) -> Option<String> {
+        Some(self.site.as_ref()?.region.clone())
     }
 
-    fn standby_problem(&self) -> Option<String> {
+    fn standby_problem(&self) -> Option<Problem> {
         let mirror = self.mirror.as_ref()?;
+        let site = self.site_region();
         if mirror.state.needs_operator() {
-            Some(format!("mirror {}", describe_mirror(mirror)))
-        } else if let Some(failed) = mirror
-            .last_verify
-            .as_ref()
-            .filter(|last| last.is_different())
+            Some(Problem::MirrorStopped {
+                site,
+                state: describe_mirror(mirror),
+            })
+        } else if let Some(last) = &mirror.last_verify
+            && last.is_different()
         {
-            Some(format!("the last verification failed: {}", failed.result))
+            Some(Problem::VerificationFailed {
+                site,
+                result: last.result.clone(),
+            })
         } else {
-            let obstacle = self.takeover.as_ref()?.obstacle.as_ref()?;
-            Some(format!("this standby cannot take over: {obstacle}"))
+            let reason = self.takeover.as_ref()?.obstacle.clone()?;
+            Some(Problem::CannotTakeOver { site, reason })
         }
     }
 
     /// The problems that no failure elsewhere explains.
-    fn local_problems(&self) -> Vec<String> {
+    fn local_problems(&self) -> Vec<Problem> {
         let mut all = Vec::new();
-        all.extend(self.link.iter().flat_map(|link| &link.via).map(|via| {
-            format!(
-                "this node reaches its hub only through {via}. Check the network path to the hubs"
-            )
-        }));
+        for via in self.link.iter().flat_map(|link| &link.via) {
+            all.push(Problem::Detour { via: via.clone() });
+        }
         for region in self.link.iter().flat_map(|link| &link.regions).flatten() {
             all.extend(region.nodes.iter().filter_map(|node| {
                 let [connected, refused] = node.duplicate?;
-                Some(format!(
-                    "two nodes have the same name, {}/{}: the one at {connected} is connected, and the one at {refused} \
-                     is refused. Stop the clone, empty its directory and join it with a name of its own",
-                    region.region, node.name
-                ))
+                let machine = format!("{}/{}", region.region, node.name);
+                Some(Problem::DuplicateName {
+                    machine,
+                    connected,
+                    refused,
+                })
             }));
         }
         if let Some(mirror) = &self.mirror {
-            all.extend(mirror.users_problem.clone());
+            if let Some(reason) = mirror.users_problem.clone() {
+                all.push(Problem::UsersNotMirrored { site: None, reason });
+            }
             // The warning is refreshed twice a minute; the mirror may have caught up since.
-            all.extend(
-                mirror
-                    .compaction
-                    .warning
-                    .clone()
-                    .filter(|_| mirror.eta_seconds != Some(0.0)),
-            );
-        }
-        if let Some(site) = &self.site {
-            let in_sync = site
-                .takeover
-                .as_ref()
-                .filter(|_| site.failover.in_sync.as_ref() == Some(&site.region));
-            let refusal = in_sync.and_then(|takeover| takeover.needs_operator.as_ref());
-            all.extend(
-                refusal.map(|reason| {
-                    format!("this standby would not take over automatically: {reason}")
-                }),
-            );
-            if site.direct_writes > 0 {
-                all.push(format!(
-                    "clients wrote directly to this site's etcd in the last {} minutes, and a move or failover can lose such \
-                     writes. Point them at a gateway. `meridian move switchover --dry-run` shows their keys",
-                    DIRECT_WRITE_WINDOW.as_secs() / 60
-                ));
+            if let Some(reason) = mirror.compaction.warning.clone()
+                && mirror.eta_seconds != Some(0.0)
+            {
+                all.push(Problem::CompactionNear { reason });
             }
         }
-        all.extend(
-            self.frontends
-                .values()
-                .filter_map(|frontend| frontend.problem.clone()),
-        );
+        if let Some(site) = &self.site {
+            if let Some(takeover) = &site.takeover
+                && let Some(reason) = takeover.needs_operator.clone()
+                && site.failover.in_sync.as_ref() == Some(&site.region)
+            {
+                all.push(Problem::TakeoverNeedsOperator { reason });
+            }
+            if site.direct_writes > 0 {
+                all.push(Problem::DirectWrites {
+                    minutes: DIRECT_WRITE_WINDOW.as_secs() / 60,
+                });
+            }
+        }
+        for (protocol, frontend) in &self.frontends {
+            if let Some(reason) = frontend.problem.clone() {
+                all.push(Problem::Frontend {
+                    protocol: protocol.clone(),
+                    reason,
+                });
+            }
+        }
         all
     }
 
@@ -390,12 +380,16 @@ pub fn describe_mirror(mirror: &MirrorStatus) -> String {
     }
 }
 
-/// One problem for each unhealthy member of `cluster`. `role` names the cluster in the messages.
-fn member_problems(role: &str, cluster: &HomeStatus) -> impl Iterator<Item = Problem> {
+/// One problem for each unhealthy member of `cluster`, which is the home or else the node's own site.
+fn member_problems(cluster: &HomeStatus, is_of_home: bool) -> impl Iterator<Item = Problem> {
     let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
-    unhealthy.map(move |member| {
-        let error = member.last_error.as_deref().unwrap_or("not connected");
-        let url = &member.url;
-        Origin::Member(url.clone()).problem(format!("{role} member {url} is unhealthy: {error}"))
+    unhealthy.map(move |member| Problem::MemberUnhealthy {
+        is_of_home,
+        url: member.url.clone(),
+        error: member
+            .last_error
+            .as_deref()
+            .unwrap_or("not connected")
+            .to_owned(),
     })
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use meridian_admin::{
-    Check, Finding, Level, ListedMachine, Observation,
+    Check, Level, ListedMachine, MachineRole, Observation, ReportItem,
     client::{self, AdminClient},
     overview::review,
     printable::printable_line,
@@ -15,6 +15,7 @@ use meridian_admin::{
 use meridian_conf::LoadError;
 use meridian_installation::Directory;
 use meridian_node::{NodeSpec, host};
+use meridian_problems::Problem;
 use meridian_runtime::{TaskGroup, unix_secs};
 use serde_json::json;
 
@@ -57,20 +58,25 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
         Some(Err(LoadError::Invalid(_, problems))) => (Vec::new(), problems),
         Some(Err(error)) => (Vec::new(), vec![error.to_string()]),
     };
-    let fix = "Correct the file. See docs/reference/configuration.md.";
-    findings.extend(
-        invalid
-            .iter()
-            .map(|problem| Check::Configuration.error(problem, fix)),
-    );
+    for reason in invalid.iter().cloned() {
+        findings.push(
+            Check::Configuration
+                .error(Problem::ConfigurationInvalid { reason })
+                .report(),
+        );
+    }
     if config.is_some() && invalid.is_empty() {
-        findings.push(Check::Configuration.ok("the configuration is valid"));
+        findings.push(
+            Check::Configuration
+                .ok("the configuration is valid")
+                .report(),
+        );
     }
     findings.sort();
     findings.dedup();
     let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&findings, level));
     let listed: Vec<_> = findings.iter().map(|one| {
-        json!({"check": one.check, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "consequences": one.consequences, "fix": advice(one)})
+        json!({"check": one.check, "code": one.code, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "consequences": one.consequences, "fix": advice(one)})
     }).collect();
     report(
         &format!(
@@ -89,34 +95,33 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     })
 }
 
-async fn check_remote(admin: &AdminClient) -> Vec<Finding> {
+async fn check_remote(admin: &AdminClient) -> Vec<ReportItem> {
     match client::get_json(admin, "/status-all.json").await {
-        Err(error) => vec![Check::Health.error(
-            format!("{error:#}"),
-            "To check a node that is not running, pass its --dir or --config.",
-        )],
+        Err(error) => {
+            let error = format!("{error:#}");
+            vec![
+                Check::Health
+                    .error(Problem::NodeUnreachable { error })
+                    .report(),
+            ]
+        }
         Ok(observation) => {
-            let skipped = Check::Ports.finding(
-                Level::Unknown,
-                "hubs, etcd and the arbiter were not probed",
-                "Run `meridian doctor` on the node's machine, as its user.",
-            );
+            let skipped = Check::Ports.found(Level::Unknown, Problem::PeersNotProbed);
             review(&observation, None, vec![skipped])
         }
     }
 }
 
-async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) -> Vec<Finding> {
+async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) -> Vec<ReportItem> {
     let name = format!("{}/{}", spec.conf.node.region, spec.conf.node.name);
     let mut findings = Vec::new();
     let mut observation = Observation::default();
     let mut is_stopped = false;
     observation.restart(unix_secs());
     let inconclusive = |error| {
-        Check::Health.warning(
-            format!("{error:#}"),
-            "Run this as the node's user, or pass --admin and its credentials.",
-        )
+        Check::Health.warning(Problem::NodeNotQueried {
+            error: format!("{error:#}"),
+        })
     };
     match admin.or_configured(&spec.conf.admin) {
         Err(error) => findings.push(inconclusive(error)),
@@ -125,10 +130,7 @@ async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) ->
             Err(error) if client::is_inconclusive(&error) => findings.push(inconclusive(error)),
             Ok(_) | Err(_) => {
                 is_stopped = true;
-                findings.push(Check::Health.warning(
-                    "the node is not running",
-                    "Start its service, or use `meridian run`.",
-                ));
+                findings.push(Check::Health.warning(Problem::NodeStopped));
                 findings.extend(host::check_ports_free(spec));
             }
         },
@@ -162,11 +164,11 @@ async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) ->
 fn essential_machines(spec: &NodeSpec) -> Option<Vec<ListedMachine>> {
     let dir = Directory::new(spec.conf.node.installation.as_ref()?).ok()?;
     let mut machines = meridian_node::listed_machines(&dir.record().ok()?.0);
-    machines.retain(|one| one.role != "gateway");
+    machines.retain(|one| one.role != MachineRole::Gateway);
     Some(machines)
 }
 
-fn count(findings: &[Finding], level: Level) -> usize {
+fn count(findings: &[ReportItem], level: Level) -> usize {
     findings
         .iter()
         .filter(|finding| finding.level == level)
@@ -174,8 +176,8 @@ fn count(findings: &[Finding], level: Level) -> usize {
 }
 
 /// Counts a finding that several nodes share once, as [`render`] lists it.
-fn totals(findings: &[Finding]) -> String {
-    let merged = Finding::merge(findings.iter().cloned(), usize::MAX);
+fn totals(findings: &[ReportItem]) -> String {
+    let merged = ReportItem::merge(findings.iter().cloned(), usize::MAX);
     let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&merged, level));
     format!("errors: {errors}, warnings: {warnings}")
 }
@@ -191,7 +193,7 @@ fn label(level: Level) -> &'static str {
 }
 
 /// Returns what to do about a finding.
-pub(crate) fn advice(finding: &Finding) -> Option<String> {
+pub(crate) fn advice(finding: &ReportItem) -> Option<String> {
     let place = finding
         .run_on
         .as_ref()
@@ -201,10 +203,9 @@ pub(crate) fn advice(finding: &Finding) -> Option<String> {
         .as_ref()
         .map(|command| format!("Run `{command}`{place}."));
     let help = finding
-        .help
+        .code
         .as_ref()
-        .and_then(|help| help.split('#').next())
-        .map(|file| format!("See docs/{file}."));
+        .map(|code| format!("See docs/runbook.md#{code}."));
     [finding.fix.clone(), command, help]
         .into_iter()
         .flatten()
@@ -212,10 +213,10 @@ pub(crate) fn advice(finding: &Finding) -> Option<String> {
 }
 
 /// Formats sorted findings, the causes of others first. A finding that several nodes share is listed once.
-fn render(findings: &[Finding], verbose: bool) -> String {
-    let is_cause = |finding: &&Finding| finding.names_nodes || !finding.consequences.is_empty();
+fn render(findings: &[ReportItem], verbose: bool) -> String {
+    let is_cause = |finding: &&ReportItem| finding.names_nodes || !finding.consequences.is_empty();
     let mut lines: Vec<_> =
-        Finding::merge(findings.iter().rev().filter(is_cause).cloned(), usize::MAX)
+        ReportItem::merge(findings.iter().rev().filter(is_cause).cloned(), usize::MAX)
             .iter()
             .flat_map(describe)
             .collect();
@@ -230,7 +231,7 @@ fn render(findings: &[Finding], verbose: bool) -> String {
             .iter()
             .filter(|finding| !is_cause(finding) && (verbose || finding.level != Level::Ok));
         lines.extend(
-            Finding::merge(shown.cloned(), usize::MAX)
+            ReportItem::merge(shown.cloned(), usize::MAX)
                 .iter()
                 .flat_map(describe),
         );
@@ -242,7 +243,7 @@ fn render(findings: &[Finding], verbose: bool) -> String {
         .collect()
 }
 
-fn describe(finding: &Finding) -> Vec<String> {
+fn describe(finding: &ReportItem) -> Vec<String> {
     let level = label(finding.level).to_uppercase();
     let mut lines = vec![format!("  {level:<8} {}", finding.headline())];
     lines.extend(
@@ -262,21 +263,34 @@ mod tests {
     #[test]
     fn report_lists_problems_without_control_characters() {
         let findings = [
-            Check::Disk.ok("free"),
+            Check::Disk.ok("free").report(),
             Check::Disk
-                .error("full\x1b[2J", "Free\nspace.")
-                .about("eu/a"),
+                .error(Problem::FailoverRefused {
+                    reason: "full\x1b[2J".into(),
+                    fix: "Free\nspace".into(),
+                })
+                .about("eu/a")
+                .report(),
         ];
-        let expected = "disk           1 of 2 passed\n  ERROR    eu/a: full [2J\n           Fix: Free space.\n";
+        let expected = "disk           1 of 2 passed\n  ERROR    eu/a: automatic failover refused: full [2J\n           \
+            Fix: Free space. See docs/runbook.md#failover-refused.\n";
         assert_eq!(render(&findings, false), expected);
     }
 
     #[test]
     fn warning_that_several_nodes_share_is_listed_once() {
-        let findings = [("eu/a", "low"), ("eu/a", "slow"), ("us/b", "low")]
-            .map(|(node, message)| Check::Disk.warning(message, "Replace it.").about(node));
+        let slow = Problem::DiskSlow { sync_ms: 200 };
+        let findings = [
+            ("eu/a", Problem::Starting),
+            ("eu/a", slow),
+            ("us/b", Problem::Starting),
+        ]
+        .map(|(node, problem)| Check::Disk.warning(problem).about(node).report());
         let report = render(&findings, false);
-        assert!(report.contains("WARNING  eu/a, us/b: low\n"), "{report}");
+        assert!(
+            report.contains("WARNING  eu/a, us/b: it is starting\n"),
+            "{report}"
+        );
         assert_eq!(report.matches("WARNING").count(), 2, "{report}");
         assert_eq!(totals(&findings), "errors: 0, warnings: 2");
     }

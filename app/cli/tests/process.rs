@@ -180,7 +180,7 @@ fn status_of_an_unreachable_node_exits_with_1() {
 fn text_from_other_nodes_cannot_control_the_terminal() {
     let hostile = "\x1b[2J\r\u{9b}\u{202e}marker";
     let status = serde_json::json!({
-            "node": hostile, "problems": [hostile], "version": "1", "uptime_seconds": 0,
+            "node": hostile, "problems": [{"code": hostile, "text": hostile, "fix": hostile}], "version": "1", "uptime_seconds": 0,
     })
     .to_string();
     for (command, code, body) in [

@@ -15,6 +15,7 @@ use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
 use meridian_installation::LinkLayout;
 use meridian_keyspace::{HistoryLimits, KeyRange, KeyScope};
 use meridian_link::{Congestion, LinkConfig, NodeName};
+use meridian_problems::{LoginKind, Problem};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
     limits::{ClientLimits, Limit, Resource},
@@ -241,21 +242,21 @@ pub(super) fn read_login(login: Option<&Login>, cluster: &str) -> Result<Option<
 }
 
 /// One problem for each login whose password etcd rejects.
-pub(super) fn rejected_logins() -> Vec<String> {
+pub(super) fn rejected_logins() -> Vec<Problem> {
     let logins = LOGINS.lock();
     let rejected = logins
         .iter()
         .filter(|(.., credentials)| credentials.is_rejected());
-    let describe = |(cluster, login, _): &(String, Login, _)| {
-        let fix = match login.user.as_str() {
-            FRONTEND_USER => "The home's hub corrects that by itself".to_owned(),
-            HUB_USER => "Name a user with the role root: `meridian config set home.user=USER home.password_file=FILE`".to_owned(),
-            _ => format!("Make the password in {} and in etcd the same; no restart is needed. In an installation, change that file with `meridian config set KEY=FILE`", login.password_file.display()),
-        };
-        format!(
-            "{cluster} rejects the login of user {:?}. {fix}",
-            login.user
-        )
+    let describe = |(cluster, login, _): &(String, Login, _)| Problem::LoginRejected {
+        cluster: cluster.clone(),
+        user: login.user.clone(),
+        login: match login.user.as_str() {
+            FRONTEND_USER => LoginKind::Frontend,
+            HUB_USER => LoginKind::Hub,
+            _ => LoginKind::Configured {
+                password_file: login.password_file.display().to_string(),
+            },
+        },
     };
     rejected.map(describe).collect()
 }

@@ -15,6 +15,7 @@ use indicatif::HumanBytes;
 use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
 use meridian_installation::{Directory, etcd::Kind};
+use meridian_problems::Problem;
 use meridian_relay::SPOOL_DIR;
 use meridian_runtime::{
     log_queue,
@@ -32,7 +33,6 @@ const DISK_BYTES_MIN: u64 = 16 << 20;
 const DISK_BYTES_LOW: u64 = 1 << 30;
 /// etcd exits unless it can allocate the next file of its log, which has this size.
 const ETCD_BYTES_MIN: u64 = 64_000_000;
-const FREE_SPACE: &str = "Free space on that file system, or enlarge it.";
 
 /// A reader of the log that is only busy takes less time for a line.
 const LOG_BLOCKED_AFTER: Duration = Duration::from_secs(5);
@@ -77,10 +77,7 @@ fn check_log() -> Option<Finding> {
     if log_queue::started()?.blocked_for() < LOG_BLOCKED_AFTER {
         return None;
     }
-    Some(Check::Health.warning(
-        "the node cannot write its log, and drops lines when its buffer is full",
-        "Check what reads the node's stderr, such as journald or the container runtime.",
-    ))
+    Some(Check::Health.warning(Problem::LogBlocked))
 }
 
 /// Checks the files and directories that `spec` names. Blocks the thread.
@@ -97,29 +94,29 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
             Contents::State => check_disk(&key, &path).map(Some),
         };
         report.findings.extend(result.unwrap_or_else(|error| {
-            let fix = "Make sure that the path exists and that the node's user has access.";
-            Some(Check::Configuration.error(format!("cannot use {key}: {error}"), fix))
+            Some(Check::Configuration.error(Problem::FileUnusable {
+                key,
+                error: error.to_string(),
+            }))
         }));
     }
     if let Some(Err(error)) = spec.conf.audit.as_ref().map(audit::check_writable) {
-        report.findings.push(Check::Disk.warning(
-            format!("audit records are dropped: {error:#}"),
-            "Correct the path or its permissions. The node needs no restart.",
-        ));
+        let error = format!("{error:#}");
+        report
+            .findings
+            .push(Check::Disk.warning(Problem::AuditRecordsDropped { error }));
     }
-    report.findings.extend(expiring_clients(spec).into_iter().map(|(name, ms)| {
-        let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()));
-        Check::Certificates.warning(
-            format!("the certificate of the client {name} is valid until {date}"),
-            &format!("Give it a new one from `meridian credentials {name} --out DIR`. If it is gone, run `meridian credentials {name} --revoke`."),
+    for (client, ms) in expiring_clients(spec) {
+        let at = humantime::format_rfc3339_seconds(
+            UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()),
         )
-    }));
+        .to_string();
+        report
+            .findings
+            .push(Check::Certificates.warning(Problem::ClientCertificateExpiring { client, at }));
+    }
     if spec.layout.site().is_some() {
-        let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR));
-        report.findings.extend(found.map(|found| Finding {
-            level: found.level.min(Level::Warning),
-            ..found
-        }));
+        report.findings.extend(check_spool());
         let mut shared = settings(&spec.conf);
         shared.retain(|key, _| ["move.durability", "move.on_standby_loss"].contains(&key.as_str()));
         // A duration can be written in several ways.
@@ -134,11 +131,24 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
             .free_disk_bytes
             .filter(|free| *free < ETCD_BYTES_MIN && !is_reported)
         {
-            let text = format!("etcd's disk is full: it has {} free", HumanBytes(free));
-            report.findings.push(Check::Disk.error(text, FREE_SPACE));
+            report.findings.push(Check::Disk.error(Problem::DiskFull {
+                key: "etcd's disk".to_owned(),
+                space: HumanBytes(free).to_string(),
+            }));
         }
     }
     report
+}
+
+/// A hub needs this directory only to send a snapshot, so a fault there stops nothing else.
+fn check_spool() -> Option<Finding> {
+    let found = check_disk(SPOOL_DIR, Path::new(SPOOL_DIR)).ok()?;
+    Some(match found.problem() {
+        Some(problem) => Check::Disk.warning(Problem::SpoolUnusable {
+            reason: problem.describe().text,
+        }),
+        None => found,
+    })
 }
 
 /// Returns `None` unless the node runs a member of its site's cluster.
@@ -238,58 +248,59 @@ fn check_certificate(key: &str, path: &Path, contents: Contents) -> Result<Findi
 
 /// Checks a certificate's validity period. All times are Unix seconds.
 fn check_validity(key: &str, from: i64, until: i64, now: i64) -> Finding {
-    let fix = match key {
-        NODE_CERTIFICATE => {
-            "The node renews it when it reaches a hub. If your own CA expires, see docs/security.md#use-your-own-ca."
-        }
-        _ => "Replace the file. See docs/security.md#encrypt-client-ports.",
-    };
+    let renews_itself = key == NODE_CERTIFICATE;
+    let key = key.to_owned();
     let left = until - now;
-    let date = humantime::format_rfc3339_seconds(
+    let at = humantime::format_rfc3339_seconds(
         UNIX_EPOCH + Duration::from_secs(until.max(0).unsigned_abs()),
-    );
+    )
+    .to_string();
     if now < from {
-        Check::Certificates.error(
-            format!("{key} is not valid yet"),
-            "Check the clocks of this machine and of the CA.",
-        )
+        Check::Certificates.error(Problem::CertificateNotValidYet { key })
     } else if left < 0 {
-        Check::Certificates.error(format!("{key} expired at {date}"), fix)
+        Check::Certificates.error(Problem::CertificateExpired {
+            key,
+            at,
+            renews_itself,
+        })
     } else {
         // Short-lived certificates are normally renewed with a third of their lifetime left, so warn only at a quarter.
         let level = Level::Warning.when(left < RENEWAL_SECONDS.min((until - from) / 4));
-        Check::Certificates.finding(level, format!("{key} expires at {date}"), fix)
+        Check::Certificates.found(
+            level,
+            Problem::CertificateExpiring {
+                key,
+                at,
+                renews_itself,
+            },
+        )
     }
 }
 
 fn check_secret(key: &str, path: &Path) -> Result<Option<Finding>> {
     let is_public = fs::metadata(path)?.permissions().mode() & 0o006 != 0;
-    let message = format!("all users have access to the file in {key}");
-    Ok(is_public.then(|| Check::Certificates.warning(message, "Run `chmod o= FILE`.")))
+    let key = key.to_owned();
+    Ok(is_public.then(|| Check::Certificates.warning(Problem::SecretPublic { key })))
 }
 
 /// Checks that the directory `path`, which messages call `key`, is writable and has space.
 pub fn check_disk(key: &str, path: &Path) -> Result<Finding> {
     // The node creates missing directories.
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
+    let key = key.to_owned();
     if let Err(error) = access(existing, Access::WRITE_OK) {
-        return Ok(Check::Disk.error(
-            format!("{key} is not writable: {error}"),
-            "Give the node's user write access.",
-        ));
+        let error = error.to_string();
+        return Ok(Check::Disk.error(Problem::DirectoryNotWritable { key, error }));
     }
     let stats = statvfs(existing)?;
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     let total = stats.f_blocks.saturating_mul(stats.f_frsize);
-    let level = Level::Critical
-        .when(free < DISK_BYTES_MIN)
-        .max(Level::Warning.when(free < DISK_BYTES_LOW.min(total / 10)));
-    let message = format!(
-        "{key} has {} of {} free",
-        HumanBytes(free),
-        HumanBytes(total)
-    );
-    Ok(Check::Disk.finding(level, message, FREE_SPACE))
+    let space = format!("{} of {}", HumanBytes(free), HumanBytes(total));
+    if free < DISK_BYTES_MIN {
+        return Ok(Check::Disk.error(Problem::DiskFull { key, space }));
+    }
+    let level = Level::Warning.when(free < DISK_BYTES_LOW.min(total / 10));
+    Ok(Check::Disk.found(level, Problem::DiskLow { key, space }))
 }
 
 /// Checks that a stopped node could bind its ports.
@@ -307,10 +318,11 @@ pub fn check_ports_free(spec: &NodeSpec) -> Vec<Finding> {
         };
         Some(match bound {
             Ok(()) => Check::Ports.ok(format!("{address} ({key}) is free")),
-            Err(error) => Check::Ports.error(
-                format!("cannot bind {address} ({key}): {error}"),
-                "Stop the process that uses it, or choose another address of this machine.",
-            ),
+            Err(error) => Check::Ports.error(Problem::PortInUse {
+                key,
+                address: address.to_string(),
+                error: error.to_string(),
+            }),
         })
     };
     let mut all = settings(&spec.conf);

@@ -13,16 +13,16 @@ use futures_util::{
     future::{BoxFuture, OptionFuture, join_all},
 };
 use meridian_admin::{
-    Journal, ListedMachine, NodeStatus, Observation, Role, Rollout,
+    Journal, ListedMachine, MachineRole, NodeStatus, Observation, Role, Rollout,
     history::History,
     overview,
     server::{Action, Documents, KeysAction, Routes},
 };
 use meridian_engine::Engine;
 use meridian_frontend::Frontend;
-use meridian_home::cluster::FRONTEND_USER;
 use meridian_installation::{Driver, Health, Record, RolloutProgress};
 use meridian_link::NodeName;
+use meridian_problems::{LoginKind, Problem};
 use meridian_relay::{LinkRole, LinkStatus, NodeDocument};
 use meridian_runtime::{Stall, TaskGroup, limits::Limiter, telemetry::Metrics, unix_ms, unix_secs};
 use meridian_site::{RecordStatus, SiteStatus, Takeover};
@@ -104,11 +104,19 @@ impl Components {
     pub(crate) fn health(&self) -> Health {
         // Later, a node goes on with the last password that etcd has accepted.
         if self.started.elapsed() < FIRST_LOGIN_TIMEOUT
-            && let Some(reason) = crate::config::rejected_logins()
+            && let Some(problem) = crate::config::rejected_logins()
                 .into_iter()
-                .find(|text| !text.contains(FRONTEND_USER))
+                .find(|problem| {
+                    !matches!(
+                        problem,
+                        Problem::LoginRejected {
+                            login: LoginKind::Frontend,
+                            ..
+                        }
+                    )
+                })
         {
-            return Health::Broken(reason);
+            return Health::Broken(problem.to_string());
         }
         if let Some(reason) = self.not_serving() {
             return Health::Down(reason);
@@ -437,7 +445,11 @@ pub fn listed_machines(record: &Record) -> Vec<ListedMachine> {
     let machines = record.machines.iter().map(|machine| ListedMachine {
         name: machine.id().to_string(),
         region: machine.region.clone(),
-        role: machine.role.to_string(),
+        role: match machine.role {
+            meridian_installation::Role::Site => MachineRole::Site,
+            meridian_installation::Role::Witness => MachineRole::Witness,
+            meridian_installation::Role::Gateway => MachineRole::Gateway,
+        },
         host: machine.host.to_string(),
         in_arbiter: machine.state.in_arbiter,
         has_started: machine.state.has_started,

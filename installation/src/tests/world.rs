@@ -330,7 +330,7 @@ impl World {
                 driver
                     .problems()
                     .iter()
-                    .any(|problem| problem.text.contains(text))
+                    .any(|problem| problem.to_string().contains(text))
             };
             present
                 .iter()

@@ -8,6 +8,7 @@ mod world;
 
 use std::{cell::Cell, panic::catch_unwind, sync::Arc, time::Duration};
 
+use meridian_problems::Problem;
 use meridian_runtime::simulation::{Process, setting};
 use tokio::time::{Instant, sleep};
 
@@ -203,10 +204,7 @@ fn only_a_restore_of_the_end_inherits_from_a_dead_owner() {
         let status = world.status();
         assert!(
             !status.is_restorable
-                && status
-                    .problems
-                    .concat()
-                    .contains("Choose another archive.url")
+                && Problem::join(&status.problems).contains("Choose another archive.url")
         );
     });
 }
@@ -317,7 +315,7 @@ fn an_emptied_bucket_is_reported_and_filled_again() {
             sleep(secs(16)).await;
             assert!(world.status().is_damaged);
             world.check().await;
-            assert!(world.status().problems.concat().contains("vanished"));
+            assert!(Problem::join(&world.status().problems).contains("vanished"));
             world.bucket.faults.lock().percent = 100;
             sleep(secs(36)).await;
             assert!(!world.status().is_restorable);
@@ -338,7 +336,7 @@ fn the_test_restore_finds_wrong_users_and_leases() {
             world.etcd.change_all_but_keys().await;
             sleep(secs(135)).await;
             PLANTED.set(None);
-            let problems = world.status().problems.concat();
+            let problems = Problem::join(&world.status().problems);
             assert!(problems.contains(expected), "{problems}");
         });
     }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use meridian_problems::Problem;
 use meridian_revlog::Position;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -46,7 +47,7 @@ pub struct ArchiveStatus {
     /// The last test restore.
     pub last_test: Option<TestRestore>,
     /// What needs an operator's attention.
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
 }
 
 impl ArchiveStatus {
@@ -208,18 +209,16 @@ impl Tracker {
         let lag = self
             .pending
             .map_or(Duration::ZERO, |(_, since)| since.elapsed());
-        let mut problems = Vec::from_iter((lag > GRACE).then(|| {
-            format!(
-                "the archive lacks the writes of the last {} s",
-                lag.as_secs()
-            )
-        }));
+        let mut problems = Vec::new();
+        if lag > GRACE {
+            problems.push(Problem::ArchiveBehind {
+                seconds: lag.as_secs(),
+            });
+        }
         let mut is_restorable = self.status.is_restorable;
         if self.listed.is_some_and(|at| at.elapsed() > LISTING_AGE_MAX) {
             is_restorable = false;
-            problems.push(
-                "the archive cannot be listed in time, so it may not be restorable".to_owned(),
-            );
+            problems.push(Problem::ArchiveNotListed);
         }
         for (activity, (error, since)) in &self.errors {
             let grace = if matches!(error, ArchiveError::Home(_)) {
@@ -232,9 +231,14 @@ impl Tracker {
                 ArchiveError::Owned(_) | ArchiveError::OwnerMayBeAlive(_)
             );
             if let ArchiveError::Owned(owner) = error {
-                problems.push(format!("{owner}. Choose another archive.url"));
+                problems.push(Problem::ArchiveOwned {
+                    owner: owner.to_string(),
+                });
             } else if since.elapsed().max(lag) > grace {
-                problems.push(format!("the archive cannot {activity}: {error}"));
+                problems.push(Problem::ArchiveFailed {
+                    activity: (*activity).to_owned(),
+                    error: error.to_string(),
+                });
             }
         }
         let mut damage = Vec::new();
@@ -251,30 +255,27 @@ impl Tracker {
         problems.extend(
             damage
                 .iter()
-                .map(|problem| format!("the archive is damaged: {problem}")),
+                .cloned()
+                .map(|damage| Problem::ArchiveDamaged { damage }),
         );
         if self.skew_ms != 0 {
-            problems.push(format!(
-                "the clocks of the archive's bucket and of {} differ by {} s, so a restore by time may be refused",
-                self.status.writer,
-                self.skew_ms.abs() / 1000
-            ));
+            problems.push(Problem::ArchiveClockSkew {
+                writer: self.status.writer.clone(),
+                seconds: self.skew_ms.unsigned_abs() / 1000,
+            });
         }
         let status = &self.status;
         let now_ms = status.windows.last().map_or(0, |window| window.until_ms);
         let recent = status
             .gaps()
             .filter(|(_, after)| Duration::from_millis(now_ms.abs_diff(after.from_ms)) < REPORTED);
-        problems.extend(recent.last().map(|(before, after)| {
-            format!(
-                "the archive has a gap: revisions {} to {} cannot be restored",
-                before.last + 1,
-                after.first - 1
-            )
+        problems.extend(recent.last().map(|(before, after)| Problem::ArchiveGap {
+            first: before.last + 1,
+            last: after.first - 1,
         }));
         if (status.last_test.iter()).any(|test| test.failure.is_some()) {
             let test = status.describe_test();
-            problems.push(format!("the archive's test restore of {test}"));
+            problems.push(Problem::ArchiveTestFailed { test });
         }
         ArchiveStatus {
             url: url.to_owned(),

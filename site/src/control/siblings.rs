@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::{StreamExt, future::BoxFuture, stream, stream::BoxStream};
 use meridian_link::StreamError;
+use meridian_problems::Problem;
 use meridian_relay::{Reach, Sibling};
 use meridian_runtime::tick;
 use parking_lot::Mutex;
@@ -24,7 +25,6 @@ use tokio::{
 use crate::{
     control::handle::SiteHandle,
     parts::Parts,
-    role::problem::{Origin, Problem},
     role::{
         pause::Setting,
         shared_state::{StateCopy, StateDir},
@@ -305,15 +305,15 @@ impl Siblings {
 
     pub(crate) fn problems(&self, region: &str) -> Vec<Problem> {
         let election = self.election_problem.lock().clone();
-        let mut problems =
-            Vec::from_iter(election.map(|text| Origin::Site(region.to_owned()).problem(text)));
-        if let Some(down) = self.unresponsive() {
-            problems.push(Origin::HubOf(region.to_owned()).problem(format!(
-                "a hub of this site does not respond at {}. Start it, or run `meridian remove` for it once the home works",
-                down.join(", ")
-            )));
-        }
-        problems
+        let election = election.map(|reason| Problem::ElectionFailed {
+            site: region.to_owned(),
+            reason,
+        });
+        let down = self.unresponsive().map(|addresses| Problem::HubDown {
+            site: region.to_owned(),
+            addresses,
+        });
+        election.into_iter().chain(down).collect()
     }
 
     /// The configured addresses that do not respond. `None` if all respond, or if the only one that does not

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use meridian_problems::Problem;
 use meridian_runtime::tick;
 use tokio::time::{Instant, sleep};
 
@@ -78,7 +79,7 @@ async fn fail_over_when_due(cx: &Context) {
             continue;
         }
         if let Err(Refusal { reason, fix }) = fail_over(cx).await {
-            let problem = format!("automatic failover refused: {reason}. {fix}");
+            let problem = Problem::FailoverRefused { reason, fix };
             if cx.failover_problem.lock().replace(problem.clone()).as_ref() != Some(&problem) {
                 tracing::warn!("{problem}");
             }

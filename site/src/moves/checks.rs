@@ -8,6 +8,7 @@ use meridian_home::{
     cluster::{Cluster, DIRECT_ROLE, RangeRead},
 };
 use meridian_keyspace::{KeyRange, Revision};
+use meridian_problems::DIRECT_RENEWAL;
 use meridian_revlog::topology::{Phase, Topology};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -18,7 +19,6 @@ use crate::{
         takeover,
     },
     role::{
-        health::DIRECT_RENEWAL,
         machine::{Role, Stage},
         peers,
         record::{self, with_timeout},

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_problems::Problem;
 use meridian_revlog::Epoch;
 use meridian_runtime::{next_tick, tick, ticker, unix_ms};
 
@@ -25,7 +26,6 @@ use self::{
 use crate::{
     config::{ARBITER_PREFIX, CurrentConfig, FailoverConfig, SiteConfig, Timeouts, with_drift},
     load::ClusterLoad,
-    role::problem::{Origin, Problem},
     role::{
         authority::{Policy, TenureHandle},
         hedge::first_response,
@@ -595,31 +595,25 @@ impl ArbiterClient {
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let status = self.status();
         let arbiter = match self.error() {
-            Some(error) => Some(format!(
-                "the arbiter is unavailable, so writes stop if a site fails. Start its machines, or repair the network path to them ({error})"
-            )),
-            None => status.arbiter_lacks_member.then(|| {
-                "the arbiter has fewer than three working members, so it would fail with a region. Start its machines, or join a site or a witness in a third region".to_owned()
+            Some(error) => Some(Problem::ArbiterUnavailable {
+                error: error.to_string(),
             }),
+            None if status.arbiter_lacks_member => Some(Problem::ArbiterLacksMember),
+            None => None,
         };
         let has_record = self.state.lock().machine.record().is_some();
         let home = match status.lease_seconds {
-            Some(0.0) => Some(Origin::Home.problem(
-                "the home has no lease, so writes and linearizable reads wait. Check its etcd, and its connections to the arbiter and the other sites",
-            )),
+            Some(0.0) => Some(Problem::LeaseExpired),
             _ if !self.has_standbys => None,
-            _ if status.without_standby && status.durability == Durability::Standby => Some(
-                Origin::Standbys.problem("no standby is in sync, so writes are stored only at the home"),
-            ),
-            Some(_) if status.in_sync.is_none() => Some(
-                Origin::Standbys.problem("no standby is in sync, so a failover needs an operator"),
-            ),
-            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => Some(Problem::new(
-                "the arbiter has no record of the home, so this site cannot take over. Check the network path from the home to the arbiter",
-            )),
+            _ if status.without_standby && status.durability == Durability::Standby => {
+                Some(Problem::SynchronousModeSuspended)
+            }
+            Some(_) if status.in_sync.is_none() => Some(Problem::NoStandbyInSync),
+            None if status.arbiter_reachable && !has_record && self.receives_heartbeats() => {
+                Some(Problem::ArbiterLacksRecord)
+            }
             Some(_) | None => None,
         };
-        let arbiter = arbiter.map(|text| Origin::Arbiter.problem(text));
         arbiter.into_iter().chain(home).collect()
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_home::cluster::RequestLimits;
+use meridian_problems::Problem;
 use meridian_runtime::unix_secs;
 use meridian_standby::status::VerifySummary;
 use serde::{Deserialize, Serialize};
@@ -18,11 +19,6 @@ const VERIFICATION_DAYS_MAX: u64 = 7;
 const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry";
 const FREE_MANAGED_SPACE: &str =
     "Delete keys, or raise --quota-backend-bytes in the setting etcd.flags";
-
-/// Why clients must not use an external home directly once the home has moved. etcd cannot change a lease's TTL, and the
-/// hub cannot reliably tell such a renewal from its own, so Meridian can only warn.
-pub const DIRECT_RENEWAL: &str = "a client that takes a lease from a gateway and renews it directly at etcd is told a TTL of 47 years. \
-    It then stops renewing, and loses the lease without an error";
 
 /// The health of a site's cluster, as reported to the other sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,7 +151,7 @@ impl SiteHealth {
             // The clients of a full home lose nothing.
             && !home.is_full
         {
-            return refuse(problem, self.space_advice());
+            return refuse(problem.describe().text, self.space_advice());
         }
         self.check_writable(region)?;
         if self.is_different() {
@@ -203,28 +199,27 @@ impl SiteHealth {
     }
 
     /// Returns why the site cannot store a write or a topology record.
-    pub fn write_problem(&self, region: &str) -> Option<String> {
+    pub fn write_problem(&self, region: &str) -> Option<Problem> {
+        let out_of_space = Problem::OutOfSpace {
+            site: region.to_owned(),
+            is_managed: self.space_quota.is_some(),
+        };
         if self.is_full {
-            return Some(format!(
-                "{region}'s etcd is out of space (NOSPACE). {FREE_MANAGED_SPACE}"
-            ));
+            return Some(out_of_space);
         }
         if !self.short_of_memory.is_empty() {
-            let sites: Vec<_> = self.short_of_memory.iter().cloned().collect();
-            let sites = sites.join(" and ");
-            return Some(format!(
-                "clients can only read and delete (NOSPACE), because the keys nearly fill the memory of a machine in {sites}. \
-                 Delete keys, or give that machine more memory"
-            ));
+            let sites = self.short_of_memory.iter().cloned().collect();
+            return Some(Problem::OutOfMemory { sites });
         }
-        self.check_writable(region)
-            .err()
-            .map(|refusal| refusal.reason)
+        match self.check_intact(region) {
+            Err(Refusal { reason, .. }) => Some(Problem::SiteNotWritable { reason }),
+            Ok(()) => self.is_at_quota().then_some(out_of_space),
+        }
     }
 
-    /// Whether the quota stops the writes of clients.
-    pub(crate) fn is_out_of_space(&self) -> bool {
-        self.is_full || self.has_alarm("NOSPACE") || self.responding().any(MemberHealth::is_full)
+    /// Whether etcd's own quota stops all writes.
+    fn is_at_quota(&self) -> bool {
+        self.has_alarm("NOSPACE") || self.responding().any(MemberHealth::is_full)
     }
 
     /// Returns a warning if a member is close to its quota, or would be with the data of `home`.
@@ -232,12 +227,24 @@ impl SiteHealth {
         &self,
         region: &str,
         home: Option<&MemberHealth>,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         self.space_problem(region, home, QUOTA_WARNING_PERCENT)
     }
 
     /// Checks that the site can sign and store what a move writes.
     pub(crate) fn check_writable(&self, region: &str) -> Result<(), Refusal> {
+        self.check_intact(region)?;
+        if self.is_at_quota() {
+            return refuse(
+                format!("{region}'s etcd is out of space (NOSPACE)"),
+                self.space_advice(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks everything that [`Self::check_writable`] does, apart from the quota.
+    fn check_intact(&self, region: &str) -> Result<(), Refusal> {
         if let Some(problem) = &self.disk_problem {
             refuse(
                 format!("the hub of {region} cannot write to {problem}"),
@@ -254,11 +261,6 @@ impl SiteHealth {
             refuse(
                 format!("{region}'s etcd has a CORRUPT alarm"),
                 "Replace the corrupt member, run `etcdctl alarm disarm`, then retry",
-            )
-        } else if self.has_alarm("NOSPACE") || self.responding().any(MemberHealth::is_full) {
-            refuse(
-                format!("{region}'s etcd is out of space (NOSPACE)"),
-                self.space_advice(),
             )
         } else {
             Ok(())
@@ -279,7 +281,10 @@ impl SiteHealth {
         let warnings = errors
             .map(|error| format!("a member of {region}'s etcd: {error}"))
             .chain(home.and_then(|home| self.version_warning(region, "the home", home)))
-            .chain(self.quota_warning(region, home))
+            .chain(
+                self.quota_warning(region, home)
+                    .map(|problem| problem.describe().text),
+            )
             .map(|warning| format!("warning: {warning}"));
         let mut lines: Vec<_> = summary.into_iter().chain(warnings).collect();
         lines.dedup();
@@ -328,7 +333,7 @@ impl SiteHealth {
     }
 
     /// Describes what clients of this home would miss at the `standby` in `region`, and the flags that it needs.
-    pub fn settings_warning(&self, region: &str, standby: &Self) -> Option<String> {
+    pub fn settings_warning(&self, region: &str, standby: &Self) -> Option<Problem> {
         let mut effects = Vec::new();
         let mut flags = Vec::new();
         if self.tokens_rejected_by.get(region) == Some(&TokenRejection::Signature) {
@@ -352,12 +357,12 @@ impl SiteHealth {
         if effects.is_empty() {
             return None;
         }
-        let flags = flags.join(", and ");
-        let fix = match standby.space_quota {
-            Some(_) => format!("Add {flags} to the setting etcd.flags (see docs/adopt.md)"),
-            None => format!("Restart its members with {flags}"),
-        };
-        Some(format!("{region}'s etcd {}. {fix}", effects.join(", and ")))
+        Some(Problem::StandbySettingsDiffer {
+            standby: region.to_owned(),
+            effects: effects.into_iter().map(str::to_owned).collect(),
+            flags,
+            is_managed: standby.space_quota.is_some(),
+        })
     }
 
     /// Returns a warning if this site's etcd has an older minor version than `member`, which belongs to `other`.
@@ -374,7 +379,7 @@ impl SiteHealth {
             .then(|| format!("{region}'s etcd ({old}) is older than {other}'s ({new})"))
     }
 
-    pub(crate) fn space_advice(&self) -> &'static str {
+    fn space_advice(&self) -> &'static str {
         match self.space_quota {
             Some(_) => FREE_MANAGED_SPACE,
             None => FREE_SPACE,
@@ -386,17 +391,18 @@ impl SiteHealth {
         region: &str,
         home: Option<&MemberHealth>,
         percent: u64,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         self.responding().find_map(|member| {
             let quota = self.space_quota.or(member.db_quota)?;
             let needed = match home {
                 Some(home) if home.db_in_use > quota => home.db_in_use,
                 _ => member.db_bytes,
             };
-            (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| {
-                let needed = needed >> 20;
-                let quota = quota >> 20;
-                format!("{region}'s etcd is short of space: it needs {needed} MiB of a quota of {quota} MiB")
+            (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| Problem::ShortOfSpace {
+                site: region.to_owned(),
+                needed_mib: needed >> 20,
+                quota_mib: quota >> 20,
+                is_managed: self.space_quota.is_some(),
             })
         })
     }
@@ -468,7 +474,7 @@ mod tests {
             space_quota: Some(1),
             ..healthy()
         };
-        let warning = home.settings_warning("eu", &standby).unwrap();
+        let warning = home.settings_warning("eu", &standby).unwrap().to_string();
         for part in [
             "--auth-token",
             "--max-txn-ops=256",

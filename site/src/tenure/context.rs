@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
+use meridian_problems::Problem;
 use meridian_revlog::{Epoch, Position, topology::Topology};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
@@ -130,18 +131,13 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        self.ahead.iter().map(|region| if self.blocking.as_ref() == Some(region) {
-            format!(
-                "this site's etcd has lost revisions that {region} has stored, so it does not serve. Let {region} take over, \
-                 with `meridian move failover` unless it does so by itself. To keep this site's data instead, run \
-                 `meridian recover`"
-            )
-        } else {
-            format!(
-                "this site's etcd has lost revisions that only {region} has, and has continued without them. Save a snapshot \
-                 of {region}'s etcd before you rebuild it"
-            )
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.ahead.iter().cloned().map(|standby| {
+            if self.blocking.as_ref() == Some(&standby) {
+                Problem::HomeBehindStandby { standby }
+            } else {
+                Problem::RevisionsLost { standby }
+            }
         })
     }
 }
@@ -193,7 +189,7 @@ pub(crate) struct Context {
     pub(crate) lockout: Lockout,
     pub(crate) arbiter: ArbiterClient,
     /// Why an automatic failover that is due cannot start.
-    pub(crate) failover_problem: Mutex<Option<String>>,
+    pub(crate) failover_problem: Mutex<Option<Problem>>,
     pub(crate) verification: LastVerification,
     pub(crate) inputs: mpsc::Sender<Input>,
     /// Wakes the task that reads the record.

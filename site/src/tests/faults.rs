@@ -360,7 +360,7 @@ pub(super) async fn recover(world: &World) -> Checked {
     let needs_operator = || {
         let has_lost_data = |site| {
             world.hub(site).driver().is_some_and(|driver| {
-                let problems = crate::Problem::join(&driver.status().problems);
+                let problems = meridian_problems::Problem::join(&driver.status().problems);
                 problems.contains("so it does not serve")
                     || problems.contains("older than its last move")
             })

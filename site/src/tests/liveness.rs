@@ -6,6 +6,7 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use meridian_home::cluster::RangeRead;
 use meridian_keyspace::KeyRange;
+use meridian_problems::Problem;
 use meridian_revlog::Epoch;
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +21,7 @@ use super::{
     run_seeds, scenario, simulate,
     world::{ARBITER, EU, Mode, REGIONS, Setup, US, World},
 };
-use crate::{Problem, SiteStatus, config::ARBITER_PREFIX};
+use crate::{SiteStatus, config::ARBITER_PREFIX};
 
 /// The recommended installation.
 pub(super) const THREE_MACHINES: Setup = Setup {
@@ -208,7 +209,7 @@ async fn lose_all_but(survivors: Survivors, world: &World, random: &mut Rng) -> 
 
 /// Checks the status of a home whose new hub must wait for a lost standby (decision 0018).
 async fn names_the_way_out(world: &World, home: usize) -> Checked {
-    let advises = |problem: &Problem| problem.text.contains("on_standby_loss=continue");
+    let advises = |problem: &Problem| problem.to_string().contains("on_standby_loss=continue");
     let has_advice = |status: SiteStatus| status.problems.iter().any(advises);
     world
         .until_site(home, "names the way out", has_advice)

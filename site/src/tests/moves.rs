@@ -757,7 +757,7 @@ fn home_that_waits_does_not_serve_without_a_write_that_any_standby_has_confirmed
             world
                 .until("us refuses to serve", || {
                     world.hub(US).driver().is_some_and(|driver| {
-                        crate::Problem::join(&driver.status().problems)
+                        meridian_problems::Problem::join(&driver.status().problems)
                             .contains("so it does not serve")
                     })
                 })

@@ -14,6 +14,7 @@ use meridian_etcd_api::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest,
 };
 use meridian_home::{Call, EtcdError, Method, cluster::Cluster};
+use meridian_problems::Problem;
 use meridian_revlog::Epoch;
 use parking_lot::Mutex;
 use prost::Message;
@@ -30,7 +31,7 @@ use super::{
     run_seeds, scenario, simulate,
     world::{AP, EU, Mode, REGIONS, SA, Setup, US, World},
 };
-use crate::{Problem, SiteStatus};
+use crate::SiteStatus;
 
 const AUTOMATIC: Setup = Setup {
     mode: Mode::Continue,

@@ -99,7 +99,10 @@ async fn assert_full(world: &World, is_full: bool) {
     let listed: AlarmResponse = client.call(Method::MaintenanceAlarm, &list).await.unwrap();
     assert_eq!(listed.alarms.len(), usize::from(is_full));
     let problems = world.status(world.home().unwrap()).unwrap().problems;
-    assert_eq!(crate::Problem::join(&problems).contains("NOSPACE"), is_full);
+    assert_eq!(
+        meridian_problems::Problem::join(&problems).contains("NOSPACE"),
+        is_full
+    );
 }
 
 #[test]

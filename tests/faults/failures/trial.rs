@@ -163,7 +163,9 @@ pub(super) async fn problems(admin: SocketAddr) -> Result<Vec<String>> {
     let status = within(Duration::from_secs(3), "status", request)
         .await??
         .json()?;
-    let mut problems: Vec<String> = serde_json::from_value(status["problems"].clone())?;
+    let listed: Vec<meridian_problems::Description> =
+        serde_json::from_value(status["problems"].clone())?;
+    let mut problems: Vec<_> = listed.iter().map(ToString::to_string).collect();
     problems.extend(
         status["not_serving"]
             .as_str()

@@ -13,9 +13,11 @@ const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "test-features", "fuzz", "b
 
 /// Each component and the components that it may depend on. See ARCHITECTURE.md.
 const COMPONENTS: &[(&str, &str)] = &[
+    ("advice", ""),
     ("conf", "runtime"),
     ("keyspace", ""),
     ("macros", ""),
+    ("problems", ""),
     ("runtime", ""),
     ("testkit", ""),
     // It checks the prerequisites of the tests before anything large is compiled.
@@ -27,21 +29,24 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "etcd-api etcd-client home keyspace link relay standby revlog runtime",
+        "etcd-api etcd-client home keyspace link problems relay standby revlog runtime",
     ),
     (
         "admin",
-        "archive conf engine history home keyspace link relay standby revlog runtime site",
+        "archive conf engine history home keyspace link problems relay standby revlog runtime site",
     ),
     (
         "installation",
-        "conf etcd-api etcd-client home keyspace link relay standby revlog runtime site",
+        "conf etcd-api etcd-client home keyspace link problems relay standby revlog runtime site",
     ),
     ("link", "keyspace runtime"),
     ("relay", "home keyspace link revlog runtime"),
     ("standby", "home keyspace revlog runtime"),
     ("history", "home keyspace revlog runtime"),
-    ("archive", "history home keyspace standby revlog runtime"),
+    (
+        "archive",
+        "history home keyspace problems standby revlog runtime",
+    ),
     ("engine", "home keyspace revlog runtime"),
     (
         "gateway-etcd",
@@ -131,7 +136,7 @@ fn may_depend(component: &str, dependency: &str) -> bool {
         Some(names.split(' ').any(|listed| listed == name))
     };
     match dependency.strip_prefix("meridian-") {
-        Some("macros") => true,
+        Some("macros" | "advice") => true,
         Some(ours) => lists(COMPONENTS, component, ours).unwrap_or(TOP_LEVEL.contains(&component)),
         None => lists(RESTRICTED, dependency, component).unwrap_or(true),
     }

@@ -1,8 +1,9 @@
 //! The age of the newest backup.
 
 use meridian_archive::{ArchiveStatus, format_time};
+use meridian_problems::duration;
 
-use super::model::{KeyFigure, duration};
+use super::model::KeyFigure;
 use crate::{Level, Observation};
 
 /// Describes the archive that reaches furthest. Another gateway must not be able to claim that there is one.

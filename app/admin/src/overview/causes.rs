@@ -1,20 +1,23 @@
 //! Finds what has failed, and lists the findings that follow from it as its consequences (decision 0046).
+//!
+//! A stopped machine reports nothing, while its healthy peers each report several problems. So the observer looks for
+//! causes in a fixed order, from the most to the least certain. Each cause knows which [`Origin`]s it has stopped, and takes
+//! the findings and the advice with those origins. A finding that no cause takes stays an item of its own.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use meridian_site::{Origin, Stage};
+use meridian_problems::{Consequence, Origin, Problem, Remedy};
+use meridian_site::Stage;
 
 use super::{
-    findings::{DOCTOR, LOST, SETTLE_SECONDS},
+    findings::SETTLE_SECONDS,
     installation::{HomeState, Installation},
     recovery::{has_quorum, is_arbiter_lost},
 };
 use crate::{
-    Check, Finding, Level, ListedMachine, Observation, Rollout, observation::NOT_CONNECTED,
+    Check, Finding, Level, ListedMachine, MachineRole, Observation, ObservedNode, Rollout,
+    observation::NOT_CONNECTED,
 };
-
-const NAMES_MAX: usize = 8;
-const CONSEQUENCES_MAX: usize = 12;
 
 /// A failure, and the parts of the installation that it stops.
 struct Cause {
@@ -36,7 +39,7 @@ pub(super) fn group(
     let observation = installation.observation;
     let (gateways, essential): (Vec<_>, Vec<_>) = silent_machines(observation)
         .into_iter()
-        .partition(|one| one.role == "gateway");
+        .partition(|one| one.role == MachineRole::Gateway);
     let mut known = [essential, gateways]
         .into_iter()
         .filter_map(|machines| Cause::of_loss(installation, &machines))
@@ -44,7 +47,9 @@ pub(super) fn group(
     let mut causes = Vec::from_iter(take_recovery(observation, &mut advice, &mut findings));
     // A full home is more urgent than the warnings that lead up to it.
     let write_problem = installation.write_problem();
-    findings.sort_by_key(|finding| Some(&finding.text) != write_problem.as_ref());
+    if write_problem.is_some() {
+        findings.sort_by_key(|finding| finding.problem() != write_problem.as_ref());
+    }
     while let Some(mut cause) = known
         .next()
         .or_else(|| Cause::of_disk(installation, &mut findings))
@@ -68,18 +73,17 @@ fn take_recovery(
 ) -> Option<Finding> {
     let hub = observation.trusted().find(|hub| hub.status.is_recovering)?;
     advice.clear();
-    let of_sites = observation
-        .responding()
-        .filter_map(|node| node.site())
-        .flat_map(|site| &site.problems);
-    let of_sites: BTreeSet<_> = of_sites.map(|problem| &problem.text).collect();
-    findings.retain(|finding| finding.origin.is_none() && !of_sites.contains(&finding.text));
-    let text = format!("a recovery or a restore is making {} the home", hub.region);
-    let found = Check::Health.warning(text, "The command that has started it shows its progress.");
-    Some(Finding {
-        consequences: vec!["writes and the other sites wait for it".to_owned()],
-        ..found.about(&hub.name)
-    })
+    let sites = observation.responding().filter_map(|node| node.site());
+    let of_sites: Vec<_> = sites.flat_map(|site| &site.problems).collect();
+    findings.retain(|finding| {
+        finding
+            .problem()
+            .is_none_or(|problem| problem.origin().is_none() && !of_sites.contains(&problem))
+    });
+    let site = hub.region.clone();
+    let mut found = Check::Health.warning(Problem::Recovering { site });
+    found.consequences.push(Consequence::WaitForRecovery);
+    Some(found.about(&hub.name))
 }
 
 impl Cause {
@@ -99,27 +103,31 @@ impl Cause {
         cause
             .restated_by
             .extend(lost.iter().map(|one| Origin::Machine(one.name.clone())));
-        let hubs = || lost.iter().filter(|one| one.role == "site");
+        let hubs = || lost.iter().filter(|one| one.role == MachineRole::Site);
         for region in hubs().map(|hub| &hub.region).collect::<BTreeSet<_>>() {
             let all = observation
                 .machines
                 .iter()
-                .filter(|one| one.role == "site" && one.region == *region && one.has_started)
+                .filter(|one| {
+                    one.role == MachineRole::Site && one.region == *region && one.has_started
+                })
                 .count();
             let running = all.saturating_sub(hubs().filter(|hub| hub.region == *region).count());
             let is_stopped = !has_working_hub(observation, region);
             if all > 1 && is_stopped && running * 2 <= all {
-                let task = if installation.home == Some(region) {
-                    "serve"
-                } else {
-                    "take over"
-                };
-                cause.add_consequence(format!(
-                    "{region} has {running} of its {all} machines, so it cannot {task}"
-                ));
+                cause.add_consequence(Consequence::MajorityLost {
+                    site: region.clone(),
+                    running,
+                    all,
+                    is_home: installation.home == Some(region),
+                });
                 cause.restated_by.insert(Origin::Site(region.clone()));
             } else if all > 1 {
-                cause.add_consequence(format!("{region} has {running} of its {all} machines"));
+                cause.add_consequence(Consequence::MachinesLeft {
+                    site: region.clone(),
+                    running,
+                    all,
+                });
             }
             cause.restated_by.insert(Origin::HubOf(region.clone()));
             let is_on_lost = |url: &&str| {
@@ -160,8 +168,8 @@ impl Cause {
         let rollout = rollout(installation.observation)?;
         let mut cause = Self::new(describe_rollout(rollout));
         let machines = installation.observation.machines.iter();
-        for hub in
-            machines.filter(|one| one.role == "site" && rollout.restarting.contains(&one.name))
+        for hub in machines
+            .filter(|one| one.role == MachineRole::Site && rollout.restarting.contains(&one.name))
         {
             cause.finding.level = Level::Warning;
             cause.restated_by.insert(Origin::HubOf(hub.region.clone()));
@@ -176,12 +184,13 @@ impl Cause {
     fn of_disk(installation: &Installation<'_>, findings: &mut Vec<Finding>) -> Option<Self> {
         let observation = installation.observation;
         let candidates = findings.iter().enumerate().filter_map(|(index, finding)| {
-            let name = finding
-                .nodes
-                .first()
-                .filter(|_| finding.origin == Some(Origin::Disk))?;
+            if finding.origin() != Some(Origin::Disk) {
+                return None;
+            }
+            let name = finding.nodes.first()?;
             let mut machines = observation.machines.iter();
-            let machine = machines.find(|one| one.name == *name && one.role != "gateway")?;
+            let machine =
+                machines.find(|one| one.name == *name && one.role != MachineRole::Gateway)?;
             Some((Reverse(finding.level), index, machine))
         });
         let (_, index, machine) = candidates.min_by_key(|(level, index, _)| (*level, *index))?;
@@ -190,7 +199,7 @@ impl Cause {
         cause
             .explains
             .extend(machine.in_arbiter.then_some(Origin::Arbiter));
-        if machine.role == "site" {
+        if machine.role == MachineRole::Site {
             let region = &machine.region;
             let is_own = |url: &&str| {
                 let at = observation.machine_at(region, url);
@@ -220,12 +229,8 @@ impl Cause {
             let hub = observation
                 .node(finding.nodes.first()?)
                 .filter(|node| node.site().is_some())?;
-            let is_own = hub
-                .status
-                .repairs
-                .iter()
-                .any(|own| own.text == finding.text);
-            (finding.origin == Some(Origin::Arbiter)).then_some((
+            let is_own = is_about_own_member(hub, finding);
+            (finding.origin() == Some(Origin::Arbiter)).then_some((
                 is_own != has_quorum,
                 index,
                 is_own,
@@ -236,12 +241,7 @@ impl Cause {
             .trusted()
             .find_map(|hub| hub.status.unready_witnesses.first());
         let mut cause = Self::new(match witness.filter(|_| has_quorum && !is_own) {
-            Some(name) => {
-                let fix = "Read the log of that witness, and restart it.";
-                Check::Arbiter
-                    .error("its member of the arbiter does not work", fix)
-                    .about(name)
-            }
+            Some(name) => Check::Arbiter.error(Problem::WitnessFailed).about(name),
             None => findings.remove(index),
         });
         cause.is_advised = has_quorum && (is_own || witness.is_some());
@@ -252,7 +252,7 @@ impl Cause {
     /// Removes the first finding of a hub about the quota. All sites have the same data, so they fill up together.
     fn of_space(observation: &Observation, findings: &mut Vec<Finding>) -> Option<Self> {
         let index = findings.iter().position(|finding| {
-            finding.origin == Some(Origin::Space)
+            finding.origin() == Some(Origin::Space)
                 && observation
                     .trusted()
                     .any(|hub| finding.nodes.contains(&hub.name))
@@ -265,10 +265,10 @@ impl Cause {
     /// Removes the finding of a machine on which new settings have failed. The others only wait for it.
     fn of_settings(findings: &mut Vec<Finding>) -> Option<Self> {
         let index = findings.iter().position(|finding| {
-            matches!(&finding.origin, Some(Origin::SettingsOf(name)) if finding.nodes.contains(name))
+            matches!(finding.origin(), Some(Origin::SettingsOf(name)) if finding.nodes.contains(&name))
         })?;
         let mut cause = Self::new(findings.remove(index));
-        cause.restated_by.extend(cause.finding.origin.take());
+        cause.restated_by.extend(cause.finding.origin());
         Some(cause)
     }
 
@@ -287,17 +287,9 @@ impl Cause {
                 .node(finding.nodes.first()?)
                 .filter(|node| node.site().is_some())?;
             // A member's own machine knows best why it has failed.
-            let rank = match &finding.origin {
+            let rank = match &finding.origin() {
                 Some(Origin::Repair) => 0,
-                Some(Origin::Member(_))
-                    if hub
-                        .status
-                        .repairs
-                        .iter()
-                        .any(|own| own.text == finding.text) =>
-                {
-                    1
-                }
+                Some(Origin::Member(_)) if is_about_own_member(hub, finding) => 1,
                 Some(Origin::Member(url))
                     if member_urls(observation, &hub.region).any(|own| own == url) =>
                 {
@@ -309,19 +301,20 @@ impl Cause {
         });
         let (_, index, region) = candidates.min()?;
         let mut cause = Self::new(findings.remove(index));
-        if let Some(Origin::Member(url)) = cause.finding.origin.take() {
+        if let Some(Origin::Member(url)) = cause.finding.origin() {
             let machine = observation.machine_at(region, &url);
             cause.finding.nodes = vec![machine.map_or(region, |one| &one.name).clone()];
             cause.restated_by.insert(Origin::Member(url));
             // That machine's hub uses no other member.
             let of_site = Some(Origin::Site(region.clone()));
-            findings.retain(|other| other.nodes != cause.finding.nodes || other.origin != of_site);
+            findings
+                .retain(|other| other.nodes != cause.finding.nodes || other.origin() != of_site);
             if !has_working_hub(observation, region) {
                 cause.stop_site(installation, region);
             }
         } else {
             cause.finding.level = Level::Warning;
-            cause.finding.fix = Some("This ends by itself.".to_owned());
+            cause.finding.remedy = Some(Remedy::Wait);
             cause.is_advised = true;
             cause.stop_site(installation, region);
         }
@@ -344,13 +337,18 @@ impl Cause {
         if !is_among(advice, &self.explains) {
             return false;
         }
-        let is_useful = advice.command.as_deref() != Some(DOCTOR) || self.finding.command.is_none();
+        let is_diagnosis = advice.remedy.as_ref().is_some_and(Remedy::is_diagnosis);
+        let has_command = self
+            .finding
+            .remedy
+            .as_ref()
+            .and_then(Remedy::command)
+            .is_some();
+        let is_useful = !is_diagnosis || !has_command;
         if is_useful && !self.is_advised {
             self.is_advised = true;
-            self.finding.fix = Some(advice.text.clone());
-            self.finding.command.clone_from(&advice.command);
+            self.finding.remedy.clone_from(&advice.remedy);
             self.finding.run_on.clone_from(&advice.run_on);
-            self.finding.help.clone_from(&advice.help);
         }
         true
     }
@@ -358,7 +356,7 @@ impl Cause {
     /// Returns whether this cause covers `finding`.
     fn take_finding(&mut self, observation: &Observation, finding: &Finding) -> bool {
         if is_among(finding, &self.restated_by)
-            || (is_among(finding, &self.explains) && finding.text == self.finding.text)
+            || (is_among(finding, &self.explains) && finding.problem() == self.finding.problem())
         {
             return true;
         }
@@ -366,36 +364,33 @@ impl Cause {
             return false;
         }
         // A gateway could put any words here.
-        if let Some(node) = observation
-            .trusted()
-            .find(|node| finding.nodes.contains(&node.name))
+        let mut trusted = observation.trusted();
+        if let Some(node) = trusted.find(|node| finding.nodes.contains(&node.name))
+            && let Some(problem) = finding.problem().cloned()
         {
-            let text = finding.text.split(". ").next().unwrap_or_default();
-            let is_about_own_site = finding.origin == Some(Origin::Site(node.region.clone()));
-            self.add_consequence(
-                if node
-                    .status
-                    .repairs
-                    .iter()
-                    .any(|own| own.text == finding.text)
-                {
-                    format!("{}: {text}", node.name)
-                } else if is_about_own_site {
-                    format!("{}: {text}", node.region)
-                } else {
-                    text.to_owned()
-                },
-            );
+            let place = if is_about_own_member(node, finding) {
+                Some(node.name.clone())
+            } else if problem.origin() == Some(Origin::Site(node.region.clone())) {
+                Some(node.region.clone())
+            } else {
+                None
+            };
+            self.add_consequence(Consequence::Problem { place, problem });
         }
         true
     }
 
-    fn add_consequence(&mut self, text: String) {
-        let all = &mut self.finding.consequences;
-        if all.len() < CONSEQUENCES_MAX && !all.contains(&text) {
-            all.push(text);
-        }
+    fn add_consequence(&mut self, consequence: Consequence) {
+        self.finding.consequences.push(consequence);
     }
+}
+
+/// Whether `finding` comes from the part of `node` that runs its etcd members and repairs its site.
+fn is_about_own_member(node: &ObservedNode, finding: &Finding) -> bool {
+    let own = &node.status.repairs;
+    finding
+        .problem()
+        .is_some_and(|problem| own.contains(problem))
 }
 
 /// Whether the home is moving, or has just moved.
@@ -417,18 +412,16 @@ fn explains_arbiter(installation: &Installation<'_>, lost: &[ListedMachine]) -> 
     let is_unexplained = hubs.all(|hub| hub.status.unready_witnesses.is_empty());
     let may_have_seat = lost
         .iter()
-        .any(|one| one.in_arbiter || (one.role == "site" && is_unexplained));
+        .any(|one| one.in_arbiter || (one.role == MachineRole::Site && is_unexplained));
     may_have_seat
         && (!is_arbiter_lost(installation)
             || seats(lost) * 2 >= seats(&installation.observation.machines))
 }
 
 fn is_among(finding: &Finding, origins: &BTreeSet<Origin>) -> bool {
-    finding.level != Level::Ok
-        && finding
-            .origin
-            .as_ref()
-            .is_some_and(|origin| origins.contains(origin))
+    finding
+        .origin()
+        .is_some_and(|origin| origins.contains(&origin))
 }
 
 fn has_working_hub(observation: &Observation, region: &str) -> bool {
@@ -451,8 +444,11 @@ fn member_urls<'a>(observation: &'a Observation, region: &'a str) -> impl Iterat
                 .status
                 .repairs
                 .iter()
-                .filter_map(|problem| match &problem.origin {
-                    Some(Origin::Member(url)) => Some(url.as_str()),
+                .filter_map(|problem| match problem {
+                    Problem::MemberFailed {
+                        origin: Some(Origin::Member(url)),
+                        ..
+                    } => Some(url.as_str()),
                     _ => None,
                 });
             let connected = site.etcd.endpoints.iter().map(|member| &*member.url);
@@ -477,11 +473,10 @@ fn silent_machines(observation: &Observation) -> Vec<ListedMachine> {
                 name: node.name.clone(),
                 region: node.region.clone(),
                 role: if node.site().is_some() {
-                    "site"
+                    MachineRole::Site
                 } else {
-                    "gateway"
-                }
-                .to_owned(),
+                    MachineRole::Gateway
+                },
                 ..ListedMachine::default()
             })
         });
@@ -492,7 +487,7 @@ fn silent_machines(observation: &Observation) -> Vec<ListedMachine> {
         .chain(unobserved.map(|(one, _)| one.clone()))
         .collect();
     // Gateways are queried through the home's hub, so nothing is known about them without it.
-    all.retain(|one| one.role != "gateway" || observation.incomplete.is_none());
+    all.retain(|one| one.role != MachineRole::Gateway || observation.incomplete.is_none());
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all
 }
@@ -501,17 +496,15 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
     let observation = installation.observation;
     let first = lost.iter().min_by_key(|one| one.is_transient)?;
     let nodes: Vec<_> = lost.iter().map(|one| one.name.clone()).collect();
-    let verb = if lost.len() == 1 { "does" } else { "do" };
-    let mut text = format!("{} {verb} not respond", list(&nodes));
-    if let [name] = &nodes[..]
-        && let Some(reason) = observation
-            .node(name)
-            .and_then(|node| node.missing.as_ref())
-        && reason != NOT_CONNECTED
-    {
-        text += &format!(": {reason}");
-    }
-    let severity = if first.role == "gateway" {
+    let reason = match &nodes[..] {
+        [name] => observation.node(name).and_then(|node| node.missing.clone()),
+        _ => None,
+    };
+    let problem = Problem::MachinesDown {
+        machines: nodes.clone(),
+        reason: reason.filter(|reason| reason != NOT_CONNECTED),
+    };
+    let severity = if first.role == MachineRole::Gateway {
         Level::Warning
     } else {
         Level::Critical
@@ -522,48 +515,32 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
     };
     let is_restart = rollout(observation)
         .is_some_and(|it| nodes.iter().all(|name| it.restarting.contains(name)));
-    let (level, fix, remover) = if is_restart {
-        (
-            Level::Warning,
-            "It has stopped for new settings. Start it if it does not return by itself.",
-            None,
-        )
+    let mut finding = if is_restart {
+        Check::Health
+            .warning(problem)
+            .advise(Remedy::AwaitRestart, None)
     } else if first.is_transient {
-        (
-            Level::Notice,
-            "A gateway with a reusable token is removed by itself after it has stopped.",
-            None,
-        )
+        Check::Health
+            .found(Level::Notice, problem)
+            .advise(Remedy::AwaitRemoval, None)
     } else if has_link(first) {
-        (
-            severity,
-            "It is connected, but slow. Check its load, and the network path to it.",
-            None,
-        )
-    } else if let Some(hub) = installation
-        .home_hub
-        .filter(|_| installation.is_up() && first.has_started)
+        Check::Health
+            .found(severity, problem)
+            .advise(Remedy::CheckLoad, None)
+    } else if let Some(hub) = installation.home_hub
+        && installation.is_up()
+        && first.has_started
     {
-        (
-            severity,
-            "Start what has stopped, or repair the network path to it. Only if it is lost for good:",
-            Some(hub),
-        )
+        let remedy = Remedy::StartOrRemove(first.name.clone());
+        Check::Health
+            .found(severity, problem)
+            .advise(remedy, Some(&hub.name))
     } else {
-        (
-            severity,
-            "Start what has stopped, or repair the network path to it.",
-            None,
-        )
+        Check::Health.found(severity, problem)
     };
-    Some(Finding {
-        nodes,
-        names_nodes: true,
-        command: remover.map(|_| format!("meridian remove {}", first.name)),
-        run_on: remover.map(|hub| hub.name.clone()),
-        help: Some(LOST.to_owned()),
-        ..Check::Health.finding(level, text, fix)
-    })
+    finding.nodes = nodes;
+    finding.names_nodes = true;
+    Some(finding)
 }
 
 /// Prefers a hub that knows of a restart. One that has just started does not.
@@ -574,32 +551,13 @@ fn rollout(observation: &Observation) -> Option<&Rollout> {
     all.max_by_key(|rollout| (!rollout.restarting.is_empty(), rollout.applied))
 }
 
-fn describe_rollout(
-    Rollout {
-        applied,
-        machines,
-        restarting,
-    }: &Rollout,
-) -> Finding {
-    let mut text =
-        format!("a rollout of new settings has reached {applied} of {machines} machines");
-    if !restarting.is_empty() {
-        text += &format!(", and is restarting {}", list(restarting));
-    }
-    Finding {
-        command: Some("meridian config show".to_owned()),
-        ..Check::Health.found(Level::Notice, text)
-    }
-}
-
-fn list(names: &[String]) -> String {
-    match names {
-        _ if names.len() > NAMES_MAX => format!(
-            "{} and {} more",
-            names[..NAMES_MAX].join(", "),
-            names.len() - NAMES_MAX
-        ),
-        [] | [_] => names.concat(),
-        [others @ .., last] => format!("{} and {last}", others.join(", ")),
-    }
+fn describe_rollout(rollout: &Rollout) -> Finding {
+    let problem = Problem::Rollout {
+        applied: rollout.applied,
+        machines: rollout.machines,
+        restarting: rollout.restarting.clone(),
+    };
+    Check::Health
+        .found(Level::Notice, problem)
+        .advise(Remedy::WatchRollout, None)
 }

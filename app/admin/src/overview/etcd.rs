@@ -1,7 +1,7 @@
 //! Describes the etcd cluster of a site.
 
 use super::model::{EtcdCluster, EtcdMember};
-use crate::{Observation, ObservedNode};
+use crate::{MachineRole, Observation, ObservedNode};
 
 /// `nodes` are those of one region that respond.
 pub(super) fn cluster(observation: &Observation, nodes: &[&ObservedNode]) -> Option<EtcdCluster> {
@@ -32,7 +32,7 @@ pub(super) fn cluster(observation: &Observation, nodes: &[&ObservedNode]) -> Opt
     for machine in observation.machines.iter().filter(|_| is_managed) {
         // A hub learns the other members only from a quorum.
         if let Some(name) = machine.name.strip_prefix(&format!("{}/", hub.region))
-            && machine.role == "site"
+            && machine.role == MachineRole::Site
             && machine.has_started
             && members
                 .iter()

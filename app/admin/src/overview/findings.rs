@@ -2,17 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_problems::{Consequence, Origin, Problem, Remedy};
 use meridian_revlog::Epoch;
 use meridian_site::{
-    DIRECT_RENEWAL, ElectionRole, LocalReadsStatus, MEMORY_FULL_PERCENT, Origin, SiteStatus, Stage,
-    VERIFICATION_INTERVAL,
+    ElectionRole, LocalReadsStatus, MEMORY_FULL_PERCENT, SiteStatus, Stage, VERIFICATION_INTERVAL,
 };
 use meridian_standby::status::VerifyVerdict;
 
-use super::{
-    installation::{Installation, Standby},
-    model::{duration, revisions},
-};
+use super::installation::{Installation, Standby};
 use crate::{Check, Finding, HostReport, Level, NodeStatus, Observation, ObservedNode};
 
 /// For this long after its start, or after a move, a node may still be connecting.
@@ -30,30 +27,8 @@ const LEASE_ROUND_TRIPS: f64 = 5.0;
 /// A node should have four times the memory that its keys take, and its history takes up to an eighth.
 const MEMORY_WARNING_PERCENT: u64 = 40;
 
-const SLOW_DISK_FIX: &str = "Every write of its etcd waits for that. Check the volume's limits and credits, and what else writes to it.";
-
 /// Limits what one hostile node can add to a report, for each kind of check.
 const FINDINGS_MAX: usize = 16;
-
-/// The advice for a path with a small MTU.
-pub const MTU_FIX: &str =
-    "Raise the MTU of the interfaces and tunnels on this path. Links need at least 1280.";
-
-/// The advice where the cause is unknown. It changes nothing.
-pub(super) const DOCTOR: &str = "meridian doctor";
-
-pub(super) const RESTORE: &str = "runbook.md#Restore writes";
-pub(super) const LOST: &str = "runbook.md#Lost machines";
-pub(super) const REBUILD: &str = "runbook.md#Rebuild a site";
-pub(super) const RECOVER: &str = "runbook.md#Recover";
-pub(super) const PROMOTE: &str = "runbook.md#Without sites";
-pub(super) const ARBITER: &str = "failover.md#Fail over by hand";
-pub(super) const ADD_SITE: &str = "failover.md#Add a site";
-pub(super) const TEST_SITE: &str = "failover.md#Test a standby";
-pub(super) const FAILURES: &str = "failures.md#Failures";
-pub(super) const SLOW: &str = "failures.md#Slow machines and far regions";
-pub(super) const MEMORY: &str = "runbook.md#MeridianMemoryLow";
-pub(super) const STANDBY: &str = "runbook.md#MeridianStandbyBehind";
 
 /// Returns the findings for the nodes that respond, hubs first. With `hides_outage`, the verdict reports an outage of the home,
 /// so its effects on each node are left out.
@@ -75,12 +50,14 @@ pub(super) fn of_nodes(
         .unobserved()
         .filter(|(_, runs)| *runs == Some(true));
     all.extend(witnesses.filter_map(|(machine, _)| of_witness(observation, &machine.name)));
-    for standby in installation.candidates().filter(|_| installation.is_up()) {
-        all.extend(
-            of_standby(installation, standby)
-                .into_iter()
-                .map(|finding| finding.about(&standby.node.name)),
-        );
+    if installation.is_up() {
+        for standby in installation.candidates() {
+            all.extend(
+                of_standby(installation, standby)
+                    .into_iter()
+                    .map(|finding| finding.about(&standby.node.name)),
+            );
+        }
     }
     all.extend(of_distance(installation));
     let witnesses = installation.slow_witnesses().into_iter();
@@ -94,12 +71,9 @@ pub(super) fn of_nodes(
     let versions = observation
         .responding()
         .map(|node| (&*node.status.version, &*node.name));
-    all.extend(compare(
-        Check::Versions,
-        "Meridian",
-        versions,
-        "Finish the upgrade. See docs/upgrade.md.",
-    ));
+    all.extend(compare(Check::Versions, versions, |nodes_by_version| {
+        Problem::VersionsDiffer { nodes_by_version }
+    }));
     let hubs = observation
         .responding()
         .filter(|node| node.site().is_some());
@@ -112,9 +86,12 @@ pub(super) fn of_nodes(
         let values = hosts
             .clone()
             .filter_map(|(name, host)| Some((&**host.shared_settings.get(key)?, name)));
-        let fix =
-            "Remove it from the machines' own files, and use `meridian config set KEY=VALUE`.";
-        all.extend(compare(Check::Configuration, key, values, fix));
+        all.extend(compare(Check::Configuration, values, |nodes_by_value| {
+            Problem::SettingDiffers {
+                key: key.clone(),
+                nodes_by_value,
+            }
+        }));
     }
     all
 }
@@ -153,24 +130,15 @@ fn of_distance(installation: &Installation<'_>) -> Option<Finding> {
     if seconds * LEASE_ROUND_TRIPS <= lease {
         return None;
     }
-    let text = format!(
-        "a round trip to {peer} takes {:.0} ms, which is too long for a move.home_lease of {lease} s",
-        seconds * 1e3
-    );
-    let fix = "Writes can pause, and the home can move without a fault. A longer lease prevents that, and delays a failover:";
+    let problem = Problem::RoundTripTooLong {
+        peer: peer.to_owned(),
+        round_trip_ms: milliseconds(seconds),
+        lease_ms: milliseconds(lease),
+    };
     // The advice has room for a path that gets a little longer.
     let needed = (seconds * (LEASE_ROUND_TRIPS + 1.0)).ceil().min(60.0);
-    let command = format!("meridian config set move.home_lease={needed}s");
-    let found = Check::Arbiter.warning(text, fix).about(&hub.name);
-    Some(found.advise(Some(&command), SLOW))
-}
-
-/// Returns the warning for an etcd member whose version has known bugs.
-pub fn etcd_bugs(url: &str, bugs: &str) -> Finding {
-    Check::Versions.warning(
-        format!("{url}: {bugs}"),
-        "Upgrade etcd, one member at a time.",
-    )
+    let found = Check::Arbiter.warning(problem).about(&hub.name);
+    Some(found.advise(Remedy::LengthenLease(needed as u64), None))
 }
 
 /// If `is_local`, the caller repeats the checks of the node's machine, but possibly as a more privileged user. So
@@ -183,33 +151,27 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         status.outage_problems()
     };
     problems.extend(status.other_problems());
-    if let Some(why) = status
-        .not_serving
-        .as_ref()
-        .filter(|_| problems.is_empty() && !hides_outage)
+    if let Some(reason) = status.not_serving.clone()
+        && problems.is_empty()
+        && !hides_outage
     {
-        problems.push(Origin::Home.problem(format!("not ready: {why}")));
+        problems.push(Problem::NotReady { reason });
     }
     let is_starting = status.uptime_seconds < SETTLE_SECONDS
         && status.not_serving.is_some()
         && status.link.is_some();
-    problems.retain(|problem| !is_starting || problem.origin != Some(Origin::Home));
+    problems.retain(|problem| !is_starting || problem.origin() != Some(Origin::Home));
+    problems.truncate(FINDINGS_MAX);
     let mut all: Vec<_> = problems
         .into_iter()
-        .take(FINDINGS_MAX)
-        .map(|problem| {
-            let found = Check::Health.found(Level::Critical, problem.text);
-            found.due_to(problem.origin).advise(None, FAILURES)
-        })
+        .map(|problem| Check::Health.error(problem))
         .collect();
-    all.extend(
-        status
-            .not_serving
-            .is_none()
-            .then(|| Check::Health.ok("ready")),
-    );
-
-    all.extend(is_starting.then(|| Check::Health.found(Level::Warning, "it is starting")));
+    if status.not_serving.is_none() {
+        all.push(Check::Health.ok("ready"));
+    }
+    if is_starting {
+        all.push(Check::Health.warning(Problem::Starting));
+    }
     all.extend(
         status
             .archive
@@ -223,12 +185,7 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         .findings
         .iter()
         .filter(|found| !is_local || found.level == Level::Critical);
-    all.extend(host.take(2 * FINDINGS_MAX).map(|found| Finding {
-        fix: found.fix.clone(),
-        origin:
-            ((found.check, found.level) == (Check::Disk, Level::Critical)).then_some(Origin::Disk),
-        ..found.check.found(found.level, &found.text)
-    }));
+    all.extend(host.take(2 * FINDINGS_MAX).cloned());
     all.extend(of_memory(status));
     all.extend(status.disk_sync_seconds.map(|seconds| {
         if status.has_slow_disk {
@@ -243,41 +200,47 @@ fn of_node(node: &ObservedNode, is_local: bool, hides_outage: bool) -> Vec<Findi
         .map_or(&status.engine.home, |site| &site.etcd)
         .endpoints
         .iter();
+    let bugs = members.filter_map(|member| {
+        Some(Problem::EtcdBugs {
+            url: member.url.clone(),
+            bugs: member.warning.clone()?,
+        })
+    });
     all.extend(
-        members
-            .filter_map(|member| Some(etcd_bugs(&member.url, member.warning.as_ref()?)))
-            .take(FINDINGS_MAX),
+        bugs.take(FINDINGS_MAX)
+            .map(|problem| Check::Versions.warning(problem)),
     );
     let links = status.link.iter().flat_map(|link| &link.peers);
-    if let Some((bytes, peer)) = links.filter_map(|link| Some((link.mtu?, &link.peer))).min() {
-        let text = format!("the link to {peer} carries UDP payloads of {bytes} bytes");
-        all.push(Check::Mtu.finding(Level::Warning.when(bytes < UDP_PAYLOAD_LOW), text, MTU_FIX));
+    if let Some((payload_bytes, peer)) =
+        links.filter_map(|link| Some((link.mtu?, &link.peer))).min()
+    {
+        let level = Level::Warning.when(payload_bytes < UDP_PAYLOAD_LOW);
+        all.push(Check::Mtu.found(
+            level,
+            Problem::LinkMtuLow {
+                peer: peer.clone(),
+                payload_bytes,
+            },
+        ));
     }
-    all.push(match node.clock_skew_ms.unsigned_abs() {
-        ..=CLOCK_SKEW_MAX_MS => Check::Clocks.ok("the clock agrees with that of the queried node"),
-        skew => {
-            let direction = if node.clock_skew_ms > 0 {
-                "ahead of"
-            } else {
-                "behind"
-            };
-            let text = format!(
-                "the clock is {} {direction} that of the queried node",
-                duration(skew as f64 / 1e3)
-            );
-            Check::Clocks.warning(
-                text,
-                "Enable NTP on both machines. Certificate checks depend on the clock.",
-            )
-        }
+    all.push(if node.clock_skew_ms.unsigned_abs() <= CLOCK_SKEW_MAX_MS {
+        Check::Clocks.ok("the clock agrees with that of the queried node")
+    } else {
+        Check::Clocks.warning(Problem::ClockSkew {
+            ahead_ms: node.clock_skew_ms,
+        })
     });
     all
 }
 
 fn slow_disk(seconds: f64) -> Finding {
-    let text = format!("its disk is slow: an fsync takes {:.0} ms", seconds * 1e3);
-    let found = Check::Disk.warning(text, SLOW_DISK_FIX);
-    found.advise(None, SLOW).due_to(Origin::Disk)
+    Check::Disk.warning(Problem::DiskSlow {
+        sync_ms: milliseconds(seconds),
+    })
+}
+
+fn milliseconds(seconds: f64) -> u64 {
+    (seconds * 1e3).round() as u64
 }
 
 /// Returns the finding about a witness that runs.
@@ -290,11 +253,11 @@ fn of_witness(observation: &Observation, name: &str) -> Option<Finding> {
     if sites.any(|site| site.failover.automatic) {
         return None;
     }
-    let finding = Check::Arbiter.warning(
-        "its member has not joined the arbiter, so failover is not automatic yet",
-        "If this lasts, run `meridian status` on that witness.",
-    );
-    Some(finding.about(name))
+    Some(
+        Check::Arbiter
+            .warning(Problem::WitnessNotJoined)
+            .about(name),
+    )
 }
 
 /// Every node has all keys in memory, so nodes of the same size would be killed at the same time, and again at each start.
@@ -304,35 +267,30 @@ fn of_memory(status: &NodeStatus) -> Option<Finding> {
     let exceeds = |percent| used >= limit / 100 * percent;
     let level = (Level::Warning.when(exceeds(MEMORY_WARNING_PERCENT)))
         .max(Level::Critical.when(exceeds(MEMORY_FULL_PERCENT)));
-    let consequence = match status.site {
-        Some(_) => format!("From {MEMORY_FULL_PERCENT} % on, clients can only read and delete"),
-        None => "The node is killed when its memory is full".to_owned(),
+    let problem = Problem::MemoryLow {
+        used_mib: used >> 20,
+        limit_mib: limit >> 20,
+        read_only_percent: status.site.is_some().then_some(MEMORY_FULL_PERCENT),
     };
-    let text = format!(
-        "the keys take {} MiB of the node's {} MiB of memory",
-        used >> 20,
-        limit >> 20
-    );
-    let fix = format!("{consequence}. Give it four times what the keys take, or delete keys.");
-    (level != Level::Ok).then(|| {
-        Check::Health
-            .finding(level, text, &fix)
-            .advise(None, MEMORY)
-    })
+    (level != Level::Ok).then(|| Check::Health.found(level, problem))
 }
 
 /// A bucket that fails stops each activity of the archive.
-fn of_archive(problems: &[String]) -> Option<Finding> {
+fn of_archive(problems: &[Problem]) -> Option<Finding> {
     match problems {
         [] => None,
-        [problem] => Some(Check::Health.found(Level::Critical, problem)),
-        several => Some(Finding {
-            consequences: several.iter().take(FINDINGS_MAX).cloned().collect(),
-            ..Check::Health.error(
-                "the archive does not work",
-                "Check archive.url, its credentials and the network path to it.",
-            )
-        }),
+        [problem] => Some(Check::Health.error(problem.clone())),
+        several => {
+            let mut finding = Check::Health.error(Problem::ArchiveBroken);
+            let listed = several.iter().take(FINDINGS_MAX).cloned();
+            finding.consequences = listed
+                .map(|problem| Consequence::Problem {
+                    place: None,
+                    problem,
+                })
+                .collect();
+            Some(finding)
+        }
     }
 }
 
@@ -340,13 +298,8 @@ fn of_archive(problems: &[String]) -> Option<Finding> {
 fn of_external_home(site: &SiteStatus) -> Option<Finding> {
     let has_extended_ttls = site.health.is_external && site.epoch > Epoch::FIRST;
     let acts_as_home = site.stage == Stage::Leading && site.election.role == ElectionRole::Elected;
-    (has_extended_ttls && acts_as_home).then(|| {
-        Check::Health.finding(
-            Level::Notice,
-            format!("since the home has moved, {DIRECT_RENEWAL}"),
-            "Keep all clients on gateways. To use etcd directly again, first run `meridian leave --all`.",
-        )
-    })
+    (has_extended_ttls && acts_as_home)
+        .then(|| Check::Health.found(Level::Notice, Problem::DirectRenewal))
 }
 
 /// Warns of local reads that cost more than they save.
@@ -361,37 +314,32 @@ fn of_local_reads(site: &SiteStatus) -> Vec<Finding> {
     };
     // etcd's cache and mirror clients read one of these keys to learn the revision of the whole keyspace.
     let is_probed = |prefix: &&String| *prefix == "/" || "foo".starts_with(prefix.as_str());
-    let texts = [
-        (*held_share > HELD_SHARE_MAX).then(|| format!(
-            "the prefixes with local reads change so often that all writes wait {:.0} % of the time", held_share * 100.0
-        )),
-        (site.direct_writes > 0).then(|| "local reads are suspended, because clients write to etcd directly. Writes still wait".to_owned()),
-        (setting.prefixes.iter().find(is_probed)).map(|prefix| format!(
-            "with local reads of {prefix:?}, clients that read \"/\" or \"foo\" to learn the current revision can get an older one"
-        )),
-    ];
-    let fix = "Name other prefixes with `meridian config set local_reads.prefixes=PREFIX`, or run `meridian config unset local_reads`.";
-    texts
+    let mut problems = Vec::new();
+    if *held_share > HELD_SHARE_MAX {
+        let percent = (held_share * 100.0).round() as u64;
+        problems.push(Problem::LocalReadsDelayWrites { percent });
+    }
+    if site.direct_writes > 0 {
+        problems.push(Problem::LocalReadsSuspended);
+    }
+    if let Some(prefix) = setting.prefixes.iter().find(is_probed).cloned() {
+        problems.push(Problem::LocalReadsHideRevision { prefix });
+    }
+    problems
         .into_iter()
-        .flatten()
-        .map(|text| Check::Health.warning(text, fix))
-        .collect::<Vec<_>>()
+        .map(|problem| Check::Health.warning(problem))
+        .collect()
 }
 
 /// Checks a standby that can take over from a home that is up.
 fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Finding> {
     let region = standby.region();
     let mut all = Vec::new();
-    let mut add = |level, text, command, help| {
-        let found = Check::Health.found(level, text).advise(command, help);
-        all.push(found.due_to(Origin::Site(region.to_owned())));
-    };
     if standby.is_behind() {
-        let text = format!(
-            "{region} is not keeping up: it is {} behind",
-            revisions(installation.lag(standby))
-        );
-        add(Level::Warning, text, None, STANDBY);
+        all.push(Check::Health.warning(Problem::StandbyBehind {
+            standby: region.to_owned(),
+            revisions: installation.lag(standby),
+        }));
     }
     let sites = standby
         .site
@@ -399,12 +347,10 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
     if let Some(reason) =
         sites.and_then(|(site, home)| site.health.switchover_problem(region, &home.health))
     {
-        add(
-            Level::Warning,
-            format!("a switchover would be refused: {reason}"),
-            None,
-            STANDBY,
-        );
+        all.push(Check::Health.warning(Problem::SwitchoverRefused {
+            standby: region.to_owned(),
+            reason,
+        }));
     }
     if let Some(((site, home), home_region)) = sites.zip(installation.home) {
         let pairs = [
@@ -412,14 +358,20 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
             // This is the usual state of an adopted cluster.
             (Level::Notice, (home_region, home), (region, site)),
         ];
-        for (level, (region, site), (other_region, other)) in pairs {
-            if let Some(member) = other.health.oldest_member()
-                && let Some(warning) = site.health.version_warning(region, other_region, member)
+        for (level, (older_region, older), (newer_region, newer)) in pairs {
+            if let Some(member) = newer.health.oldest_member()
+                && let Some(comparison) =
+                    older
+                        .health
+                        .version_warning(older_region, newer_region, member)
             {
-                let text = format!(
-                    "{warning}. Upgrade it, because a rebuild after a failover would give it a newer snapshot"
-                );
-                add(level, text, None, REBUILD);
+                all.push(Check::Health.found(
+                    level,
+                    Problem::EtcdOlder {
+                        standby: region.to_owned(),
+                        comparison,
+                    },
+                ));
             }
         }
     }
@@ -439,46 +391,32 @@ fn of_standby(installation: &Installation<'_>, standby: Standby<'_>) -> Vec<Find
         .site
         .is_some_and(|site| site.stage_seconds < VERIFICATION_INTERVAL.as_secs());
     if is_overdue && !is_scheduled {
-        add(
-            Level::Notice,
-            format!("no verification in the last {VERIFICATION_DAYS_MAX} days"),
-            Some("meridian mirror verify"),
-            TEST_SITE,
+        let problem = Problem::VerificationOverdue {
+            standby: region.to_owned(),
+            days: VERIFICATION_DAYS_MAX,
+        };
+        all.push(
+            Check::Health
+                .found(Level::Notice, problem)
+                .advise(Remedy::Verify, None),
         );
     }
     all
 }
 
-/// Warns unless all nodes have the same value of `name`. `values` has pairs of a value and a node.
+/// Warns unless all nodes have the same value. `values` has pairs of a value and a node, and `problem` gets the nodes by value.
 fn compare<'a>(
     check: Check,
-    name: &str,
     values: impl Iterator<Item = (&'a str, &'a str)>,
-    fix: &str,
+    problem: impl FnOnce(BTreeMap<String, Vec<String>>) -> Problem,
 ) -> Option<Finding> {
-    let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
-    for (value, node) in values {
-        groups.entry(value).or_default().insert(node);
-    }
-    let describe = |(value, nodes): (&&str, &BTreeSet<&str>)| {
-        format!(
-            "{value} ({})",
-            nodes
-                .iter()
-                .copied()
-                .take(FINDINGS_MAX)
-                .collect::<Vec<_>>()
-                .join(", ")
-        )
-    };
-    let text = format!(
-        "{name} is {}",
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (value, node) in values.collect::<BTreeSet<_>>() {
         groups
-            .iter()
-            .take(FINDINGS_MAX)
-            .map(describe)
-            .collect::<Vec<_>>()
-            .join(" but ")
-    );
-    (!groups.is_empty()).then(|| check.finding(Level::Warning.when(groups.len() > 1), text, fix))
+            .entry(value.to_owned())
+            .or_default()
+            .push(node.to_owned());
+    }
+    let level = Level::Warning.when(groups.len() > 1);
+    (!groups.is_empty()).then(|| check.found(level, problem(groups)))
 }

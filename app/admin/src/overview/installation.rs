@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 
 use meridian_home::Durability;
+use meridian_problems::Problem;
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::Phase;
 use meridian_site::{FailoverStatus, MoveKind, SiteStatus, Stage, Takeover};
 use meridian_standby::status::{MirrorStatus, State};
 
-use crate::{ListedMachine, Observation, ObservedNode};
+use crate::{ListedMachine, MachineRole, Observation, ObservedNode};
 
 /// A standby counts as behind if a failover to it could lose more than this many seconds of writes.
 const LOSS_WARNING_SECONDS: f64 = 10.0;
@@ -262,8 +263,9 @@ impl<'a> Installation<'a> {
             .filter_map(ObservedNode::elected_site);
         // The sites need a few seconds to notice that a witness has ended.
         let mut unobserved = self.observation.unobserved();
-        let lacks_witness = unobserved
-            .any(|(one, runs)| one.role == "witness" && one.in_arbiter && runs == Some(false));
+        let lacks_witness = unobserved.any(|(one, runs)| {
+            one.role == MachineRole::Witness && one.in_arbiter && runs == Some(false)
+        });
         (lacks_witness && self.failover.automatic)
             || sites.any(|site| site.failover.arbiter_lacks_member)
             || self.too_slow_seat().is_some()
@@ -297,7 +299,7 @@ impl<'a> Installation<'a> {
     }
 
     /// Why a home that is up cannot store everything.
-    pub(super) fn write_problem(&self) -> Option<String> {
+    pub(super) fn write_problem(&self) -> Option<Problem> {
         let site = self.home_hub?.site().filter(|_| self.is_up())?;
         site.health.write_problem(self.home_name())
     }

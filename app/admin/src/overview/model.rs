@@ -1,10 +1,11 @@
 //! The contents of `/overview.json`. Nodes are named `region/name`. Text may quote commands in backticks.
 #![allow(missing_docs, reason = "documented only where the name is not enough")]
 
+use meridian_problems::duration;
 use meridian_revlog::Epoch;
 use serde::{Deserialize, Serialize};
 
-use crate::{Finding, Level, history::Charts};
+use crate::{Level, ReportItem, history::Charts};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Overview {
@@ -21,7 +22,7 @@ pub struct Overview {
     /// The newest backup, or that there is none. `None` if the nodes that would know do not respond.
     pub backup: Option<KeyFigure>,
     /// The causes of other problems first, and then by severity.
-    pub attention: Vec<Finding>,
+    pub attention: Vec<ReportItem>,
     /// The home first.
     pub regions: Vec<Region>,
     /// The newest first.
@@ -67,8 +68,7 @@ pub struct KeyFigure {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Region {
     pub name: String,
-    /// `home`, `standby`, `gateways` or `witness`. It is `site` if the home is unknown.
-    pub role: String,
+    pub role: RegionRole,
     pub level: Level,
     pub state: String,
     /// What the loss of this region would mean for the others.
@@ -81,6 +81,17 @@ pub struct Region {
     /// The cluster of its site, if a hub there reports on it.
     pub etcd: Option<EtcdCluster>,
     pub nodes: Vec<Node>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RegionRole {
+    Home,
+    Standby,
+    /// A site, while the home is unknown.
+    Site,
+    Gateways,
+    Witness,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -135,6 +146,8 @@ pub struct Node {
     pub responds: bool,
     pub is_hub: bool,
     pub is_gateway: bool,
+    pub is_witness: bool,
+    /// All that it runs, such as `elected hub, gateway, arbiter`.
     pub role: String,
     pub level: Level,
     pub state: String,
@@ -160,25 +173,9 @@ pub struct Move {
     pub result: String,
 }
 
-/// Formats a duration, rounded up so that an upper bound stays valid.
-pub fn duration(seconds: f64) -> String {
-    match seconds {
-        ..1.0 => format!("{} ms", (seconds.max(0.0) * 1e3).ceil()),
-        ..10.0 => format!("{:.1} s", (seconds * 10.0).ceil() / 10.0),
-        ..120.0 => format!("{} s", seconds.ceil()),
-        ..7200.0 => format!("{} min", (seconds / 60.0).ceil()),
-        ..172_800.0 => format!("{} h", (seconds / 3600.0).ceil()),
-        _ => format!("{} days", (seconds / 86_400.0).ceil() as u32),
-    }
-}
-
 pub fn ago(then_unix: u64, now_unix: u64) -> String {
     match now_unix.saturating_sub(then_unix) {
         ..60 => "just now".to_owned(),
         seconds => format!("{} ago", duration(seconds as f64)),
     }
-}
-
-pub(super) fn revisions(count: u64) -> String {
-    format!("{count} revision{}", if count == 1 { "" } else { "s" })
 }

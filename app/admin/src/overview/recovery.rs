@@ -2,19 +2,17 @@
 //!
 //! Only an operator knows whether a silent machine will return, so the advice states that condition.
 
-use meridian_site::{Origin, SiteStatus};
+use meridian_problems::{Problem, Remedy};
+use meridian_site::SiteStatus;
 use meridian_standby::status::State;
 
-use super::{
-    findings::{ARBITER, RECOVER},
-    installation::Installation,
-};
-use crate::{Check, Finding, Level, ObservedNode};
+use super::installation::Installation;
+use crate::{Check, Finding, ObservedNode};
 
 type Machine<'a> = (&'a ObservedNode, &'a SiteStatus);
 
 /// Advises to make the best copy the home. `None` if no machine of a site responds.
-pub(super) fn of_home(installation: &Installation<'_>, text: &str) -> Option<Finding> {
+pub(super) fn of_home(installation: &Installation<'_>, remedy: Remedy) -> Option<Finding> {
     let (node, _) = machines(installation).max_by_key(|(node, site)| {
         let revisions = site.etcd.endpoints.iter().map(|member| member.revision);
         let is_at_home = Some(&*node.region) == installation.home;
@@ -25,7 +23,7 @@ pub(super) fn of_home(installation: &Installation<'_>, text: &str) -> Option<Fin
             is_at_home,
         )
     })?;
-    Some(advise(text, node).due_to(Origin::Home))
+    Some(advise(Problem::HomeDown, remedy, node))
 }
 
 /// Advises to replace the arbiter and to rebuild the standbys that a working home cannot bring back.
@@ -35,12 +33,14 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
         return all;
     };
     if is_arbiter_lost(installation) && all_seats_respond(installation) {
-        let text = "No site reaches the arbiter, although all its machines respond. Check the logs of its members, their disks and the network between them.";
-        let found = Check::Arbiter.found(Level::Critical, text);
-        all.push(found.advise(None, ARBITER).due_to(Origin::Arbiter));
+        let found = Check::Arbiter.error(Problem::ArbiterLost);
+        all.push(found.advise(Remedy::CheckArbiterMembers, None));
     } else if is_arbiter_lost(installation) {
-        let text = "No site reaches the arbiter. Start its machines. If they are lost for good, recover to replace it.";
-        all.push(advise(text, home_hub).due_to(Origin::Arbiter));
+        all.push(advise(
+            Problem::ArbiterLost,
+            Remedy::ReplaceArbiter,
+            home_hub,
+        ));
     }
     for region in &installation.sites {
         let own: Vec<_> = machines(installation)
@@ -49,23 +49,23 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
         let is_minority = |(_, site): &Machine<'_>| !has_majority(site) && !has_quorum(site);
         // A site that knows where a failover has left it behind repairs itself.
         let differs = |(_, site): &Machine<'_>| has_diverged(site) && site.divergence.is_none();
-        let text = if own.iter().all(is_minority) {
-            format!(
-                "{region} has lost its majority. Start its machines. If they are lost for good, recover to rebuild it from the home."
-            )
-        } else if own.iter().all(differs) {
-            // `recover` cannot replace an operator's own etcd. The site's finding has the command for that.
-            if !own.iter().any(|(node, _)| node.status.host.manages_etcd()) {
-                continue;
-            }
-            format!("{region} differs from the home. Recover to rebuild it.")
-        } else {
+        let Some((first, _)) = own.first() else {
             continue;
         };
-        all.extend(
-            own.first()
-                .map(|(node, _)| advise(&text, node).due_to(Origin::Site((*region).to_owned()))),
-        );
+        let standby = (*region).to_owned();
+        // `recover` cannot replace an operator's own etcd. The site's finding has the command for that.
+        let is_managed = own.iter().any(|(node, _)| node.status.host.manages_etcd());
+        if own.iter().all(is_minority) {
+            let remedy = Remedy::StartOrRebuild(standby.clone());
+            all.push(advise(
+                Problem::StandbyWithoutMajority { standby },
+                remedy,
+                first,
+            ));
+        } else if own.iter().all(differs) && is_managed {
+            let remedy = Remedy::Rebuild(standby.clone());
+            all.push(advise(Problem::StandbyDiffers { standby }, remedy, first));
+        }
     }
     all
 }
@@ -125,10 +125,8 @@ fn machines<'a>(installation: &Installation<'a>) -> impl Iterator<Item = Machine
     all.filter_map(|node| Some((node, node.site().filter(|site| site.machines.is_some())?)))
 }
 
-fn advise(text: &str, node: &ObservedNode) -> Finding {
-    let found = Check::Health.found(Level::Critical, text);
-    Finding {
-        run_on: Some(node.name.clone()),
-        ..found.advise(Some("meridian recover --dry-run"), RECOVER)
-    }
+fn advise(problem: Problem, remedy: Remedy, node: &ObservedNode) -> Finding {
+    Check::Health
+        .error(problem)
+        .advise(remedy, Some(&node.name))
 }

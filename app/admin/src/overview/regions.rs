@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use meridian_problems::{duration, revisions};
 use meridian_relay::LinkRole;
 use meridian_site::{MoveKind, MoveProgress};
 use meridian_standby::status::VerifyVerdict;
@@ -9,9 +10,11 @@ use meridian_standby::status::VerifyVerdict;
 use super::{
     etcd,
     installation::{HomeState, Installation, Standby},
-    model::{Link, Move, Node, Region, StandbyState, ago, duration, revisions},
+    model::{Link, Move, Node, Region, RegionRole, StandbyState, ago},
 };
-use crate::{Finding, Level, ListedMachine, MOVES_MAX, Observation, ObservedNode, Role};
+use crate::{
+    Finding, Level, ListedMachine, MOVES_MAX, MachineRole, Observation, ObservedNode, Role,
+};
 
 pub(super) fn regions(installation: &Installation<'_>, findings: &[Finding]) -> Vec<Region> {
     let observed = installation
@@ -45,7 +48,12 @@ pub(super) fn regions(installation: &Installation<'_>, findings: &[Finding]) -> 
             "degraded".clone_into(&mut node.state);
         }
     }
-    regions.sort_by_key(|region| (region.role != "home", region.role != "standby"));
+    regions.sort_by_key(|region| {
+        (
+            region.role != RegionRole::Home,
+            region.role != RegionRole::Standby,
+        )
+    });
     regions
 }
 
@@ -63,7 +71,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .filter(|(machine, _)| machine.region == name);
     nodes.extend(unobserved.map(|(machine, runs)| unobserved_node(installation, machine, runs)));
     nodes.sort_by_key(|node| !node.is_hub);
-    let has_only_witnesses = nodes.iter().all(|node| node.role.starts_with("witness"));
+    let has_only_witnesses = nodes.iter().all(|node| node.is_witness);
     let witness = nodes
         .iter()
         .map(|node| node.level)
@@ -82,7 +90,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
             text(Level::Warning, "Is taking over")
         }
         (HomeState::Up, _) if is_home => match installation.write_problem() {
-            Some(problem) => (Level::Critical, problem),
+            Some(problem) => (Level::Critical, problem.to_string()),
             None if installation.needs_standby() && installation.successor().is_none() => {
                 text(Level::Critical, "Writes wait for a standby")
             }
@@ -123,15 +131,15 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         Some(_) | None => "writes stop".to_owned(),
     };
     let role = match is_site || standby.is_some() {
-        _ if is_home => "home",
-        true => "standby",
-        false if witness.is_some() => "witness",
-        false if nodes.iter().any(|node| node.is_hub) => "site",
-        false => "gateways",
+        _ if is_home => RegionRole::Home,
+        true => RegionRole::Standby,
+        false if witness.is_some() => RegionRole::Witness,
+        false if nodes.iter().any(|node| node.is_hub) => RegionRole::Site,
+        false => RegionRole::Gateways,
     };
     Region {
         name: name.to_owned(),
-        role: role.to_owned(),
+        role,
         level,
         state,
         if_lost: (installation.is_up() && !responding.is_empty()).then_some(if_lost),
@@ -239,6 +247,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         None => "hub",
     };
     let is_gateway = last.role == Role::Gateway;
+    let is_witness = last.role == Role::Witness;
     let is_delegate = current
         .and_then(|status| status.link.as_ref())
         .is_some_and(|link| link.role == LinkRole::Delegate);
@@ -246,7 +255,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
     let roles = [
         (is_hub, hub),
         (is_gateway, "gateway"),
-        (last.role == Role::Witness, "witness"),
+        (is_witness, "witness"),
         (has_mirror, "mirror"),
         (is_delegate, "delegate"),
         (machine.is_some_and(|one| one.in_arbiter), "arbiter"),
@@ -257,6 +266,7 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         responds: current.is_some(),
         is_hub,
         is_gateway,
+        is_witness,
         role: roles
             .into_iter()
             .filter_map(|(has, role)| has.then_some(role))
@@ -289,18 +299,19 @@ fn unobserved_node(
         Some(false) => (Level::Critical, "no response"),
         None => (Level::Unknown, "no status"),
     };
-    let is_hub = machine.role == "site";
-    let role = if is_hub {
-        "hub, gateway"
-    } else {
-        &machine.role
+    let is_hub = machine.role == MachineRole::Site;
+    let role = match machine.role {
+        MachineRole::Site => "hub, gateway",
+        MachineRole::Witness => "witness",
+        MachineRole::Gateway => "gateway",
     };
     Node {
         name: machine.name.clone(),
         host: Some(machine.host.clone()),
         responds: runs == Some(true),
         is_hub,
-        is_gateway: machine.role != "witness",
+        is_gateway: machine.role != MachineRole::Witness,
+        is_witness: machine.role == MachineRole::Witness,
         role: role.to_owned() + if machine.in_arbiter { ", arbiter" } else { "" },
         level,
         state: state.to_owned(),

@@ -3,18 +3,18 @@
 use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
 use meridian_link::NodeName;
+use meridian_problems::Origin;
 use meridian_relay::{LinkRole, LinkStatus, NodeDocument, PeerStatus};
 use meridian_revlog::Epoch;
 use meridian_revlog::topology::{Phase, Topology};
 use meridian_site::{
-    ElectionRole, FailoverStatus, MoveKind, MoveStatus, Origin, Problem, RecordStatus, SiteStatus,
-    Stage, Takeover,
+    ElectionRole, FailoverStatus, MoveKind, MoveStatus, RecordStatus, SiteStatus, Stage, Takeover,
 };
 use meridian_standby::status::{MirrorStatus, State};
 use serde_json::json;
 
 use super::{Survivability::*, *};
-use crate::{Check, ListedMachine, NodeStatus};
+use crate::{Check, ListedMachine, MachineRole, NodeStatus};
 
 const NOW: u64 = 1_800_000_000;
 const NOW_MS: i64 = NOW as i64 * 1000;
@@ -218,6 +218,34 @@ fn member(healthy: bool) -> EndpointStatus {
     }
 }
 
+fn full_disk() -> Finding {
+    Check::Disk.error(Problem::DiskFull {
+        key: "the disk".into(),
+        space: "0 B".into(),
+    })
+}
+
+fn disconnected_eu() -> Problem {
+    Problem::StandbyDisconnected {
+        standby: "eu".into(),
+    }
+}
+
+fn repairing() -> Problem {
+    Problem::Repairing {
+        activity: "copying".into(),
+    }
+}
+
+/// The problem of a machine whose own etcd member has ended.
+fn ended_member(origin: Origin) -> Problem {
+    Problem::MemberFailed {
+        is_of_arbiter: origin == Origin::Arbiter,
+        reason: "etcd ended".into(),
+        origin: Some(origin),
+    }
+}
+
 fn with_arbiter() -> FailoverStatus {
     FailoverStatus {
         automatic: true,
@@ -384,7 +412,11 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
     let faults: [(Fault, usize, &str); 8] = [
         (|hubs| hubs.site(US).direct_writes = 3, US, "directly"),
         (
-            |hubs| hubs.site(US).problems.push(Problem::new("lost revisions")),
+            |hubs| {
+                hubs.site(US).problems.push(Problem::RevisionsLost {
+                    standby: "eu".into(),
+                })
+            },
             US,
             "lost revisions",
         ),
@@ -409,14 +441,9 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
             "BLOCKED",
         ),
         (
-            |hubs| {
-                hubs.node(AP)
-                    .host
-                    .findings
-                    .push(Check::Disk.error("disk full", ""))
-            },
+            |hubs| hubs.node(AP).host.findings.push(full_disk()),
             AP,
-            "disk full",
+            "disk is full",
         ),
         (
             |hubs| {
@@ -433,7 +460,7 @@ fn every_view_shows_a_problem_that_any_hub_knows() {
         let mut hubs = after(&with_arbiter(), fault);
         let overview = hubs.assess();
         let doctor = review(&hubs.observe(Vec::new()), None, Vec::new());
-        let is_listed = |all: &[Finding]| {
+        let is_listed = |all: &[ReportItem]| {
             all.iter()
                 .any(|found| found.level == Level::Critical && found.text.contains(text))
         };
@@ -702,17 +729,22 @@ fn differences_between_nodes_are_reported_under_their_check() {
 fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
     let mut hubs = Hubs::healthy(&with_arbiter());
     let mut forged = hubs.node(AP).clone();
-    forged.site.as_mut().unwrap().problems =
-        vec![Problem::new("\u{1b}[2J\u{202e}`rm -rf /`".repeat(100)); 100];
+    let reason = "\u{1b}[2J\u{202e}`rm -rf /`".repeat(100);
+    forged.site.as_mut().unwrap().problems = vec![Problem::SiteNotWritable { reason }; 100];
     forged.repairs = vec![
-        Origin::Repair.problem("wait"),
-        Origin::Member("a".into()).problem("down"),
+        repairing(),
+        ended_member(Origin::Member("a".into())),
+        Problem::MachinesDown {
+            machines: vec!["us/hub".into()],
+            reason: None,
+        },
+        Problem::OutOfMemory {
+            sites: vec!["far".into(); 10_000],
+        },
     ];
     forged.site.as_mut().unwrap().stage = Stage::Promoting;
-    forged
-        .host
-        .findings
-        .push(Check::Disk.error("full", "").advise(Some("hostile"), ""));
+    let advised = full_disk().advise(Remedy::StartOrRemove("hostile".into()), Some("hostile"));
+    forged.host.findings.push(advised);
     forged.mirror.as_mut().unwrap().home_revision = i64::MIN;
     forged.history = serde_json::from_value(serde_json::json!([
         [u64::MAX, vec![1e308; 7]],
@@ -760,17 +792,46 @@ fn older_etcd_is_reported_before_a_move_and_after_it() {
 
 #[test]
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
-    use findings::*;
-    for help in [
-        RESTORE, LOST, REBUILD, RECOVER, PROMOTE, ARBITER, ADD_SITE, TEST_SITE, FAILURES, STANDBY,
-        SLOW, MEMORY,
-    ] {
-        let (file, section) = help.split_once('#').unwrap();
-        let mut files = crate::server::page::FILES.iter();
-        let (_, text) = files
-            .find(|(path, _)| *path == format!("/docs/{file}"))
-            .expect(file);
-        assert!(text.contains(&format!("# {section}\n")), "{help}");
+    let mut files = crate::server::page::FILES.iter();
+    let (_, runbook) = files.find(|(path, _)| *path == "/docs/runbook.md").unwrap();
+    let mut hubs = after(&with_arbiter(), Hubs::lose_home);
+    hubs.node(EU).host.findings.push(full_disk());
+    let attention = hubs.assess().attention;
+    assert_eq!(attention.len(), 2, "{attention:?}");
+    for item in attention {
+        let heading = format!("\n### {}\n", item.code.unwrap());
+        assert!(runbook.contains(&heading), "{heading}");
+    }
+}
+
+#[test]
+fn verdict_is_never_green_above_a_critical_item() {
+    let faults: [fn(&mut NodeStatus); 3] = [
+        |gateway| gateway.link.as_mut().unwrap().via = Some("eu/hub".into()),
+        |gateway| gateway.host.findings.push(full_disk()),
+        |gateway| gateway.engine.home_error = Some("no response".into()),
+    ];
+    for fault in faults {
+        let mut gateway = NodeStatus {
+            link: Some(LinkStatus::default()),
+            ..NodeStatus::default()
+        };
+        gateway.host.time_ms = NOW_MS;
+        fault(&mut gateway);
+        let mut observation = Hubs::installed().observe(vec![document("sa", false, &gateway)]);
+        // Only the gateway itself lets its own problem change the verdict.
+        for (observer, verdict, item) in [
+            ("sa/hub", Level::Warning, Level::Critical),
+            ("us/hub", Level::Ok, Level::Warning),
+        ] {
+            observation.observer = observer.into();
+            let overview = assess(&observation);
+            let levels = (overview.verdict.level, overview.attention[0].level);
+            assert_eq!(levels, (verdict, item), "{overview:?}");
+            let doctor = review(&observation, None, Vec::new());
+            assert!(doctor.iter().any(|item| item.level == Level::Critical));
+            assert_eq!(doctor.last().unwrap().code.as_deref(), Some("verdict"));
+        }
     }
 }
 
@@ -779,7 +840,7 @@ fn witness_has_the_state_that_the_hubs_report() {
     let witness = ListedMachine {
         name: "sa/w".into(),
         region: "sa".into(),
-        role: "witness".into(),
+        role: MachineRole::Witness,
         has_started: true,
         in_arbiter: true,
         ..ListedMachine::default()
@@ -806,7 +867,7 @@ fn witness_has_the_state_that_the_hubs_report() {
         }]);
         let overview = assess(&observation);
         let region = overview.regions.last().unwrap();
-        assert_eq!(region.role, "witness");
+        assert_eq!(region.role, RegionRole::Witness);
         assert_eq!(region.nodes[0].state, state);
         let needs_attention = overview
             .attention
@@ -827,7 +888,7 @@ fn witness_that_does_not_vote_is_not_ready_even_before_the_arbiter_is_in_use() {
     observation.set_machines(vec![ListedMachine {
         name: "sa/w".into(),
         region: "sa".into(),
-        role: "witness".into(),
+        role: MachineRole::Witness,
         has_started: true,
         in_arbiter: true,
         is_reachable: Some(true),
@@ -841,7 +902,7 @@ fn witness_that_does_not_vote_is_not_ready_even_before_the_arbiter_is_in_use() {
 
 /// Returns the headline and the consequences of each item.
 fn items(hubs: &Hubs) -> Vec<String> {
-    let describe = |found: Finding| {
+    let describe = |found: ReportItem| {
         [vec![found.headline()], found.consequences]
             .concat()
             .join(" > ")
@@ -852,42 +913,47 @@ fn items(hubs: &Hubs) -> Vec<String> {
 #[test]
 fn problem_is_listed_under_its_cause_and_only_under_that() {
     let faults: [(Fault, &[&str]); 5] = [
-        (|_| {}, &["us/hub: eu is away. Check it", "us/hub: full"]),
+        (
+            |_| {},
+            &[
+                "us/hub: standby site eu is not connected",
+                "us/hub: automatic failover and repair are paused",
+            ],
+        ),
         (
             |hubs| hubs.0[EU] = None,
-            &["eu/hub does not respond > eu is away", "us/hub: full"],
+            &[
+                "eu/hub does not respond > standby site eu is not connected",
+                "us/hub: automatic failover and repair are paused",
+            ],
         ),
         (
             |hubs| hubs.0[AP] = None,
             &[
                 "ap/hub does not respond",
-                "us/hub: eu is away. Check it",
-                "us/hub: full",
+                "us/hub: standby site eu is not connected",
+                "us/hub: automatic failover and repair are paused",
             ],
         ),
         (
             |hubs| hubs.lose_quorum(EU),
             &[
-                "eu: local etcd member a is unhealthy: not connected > eu is away",
-                "us/hub: full",
+                "eu: local etcd member a is unhealthy: not connected > standby site eu is not connected",
+                "us/hub: automatic failover and repair are paused",
             ],
         ),
         (
-            |hubs| {
-                hubs.node(EU)
-                    .repairs
-                    .push(Origin::Repair.problem("repairing"))
-            },
-            &["eu/hub: repairing > eu is away", "us/hub: full"],
+            |hubs| hubs.node(EU).repairs.push(repairing()),
+            &[
+                "eu/hub: this site is being repaired: copying > standby site eu is not connected",
+                "us/hub: automatic failover and repair are paused",
+            ],
         ),
     ];
     for (fault, expected) in faults {
         let mut hubs = Hubs::installed();
         hubs.site(US).stage_seconds = 60;
-        hubs.site(US).problems = vec![
-            Origin::Site("eu".into()).problem("eu is away. Check it"),
-            Problem::new("full"),
-        ];
+        hubs.site(US).problems = vec![disconnected_eu(), Problem::FailoverPaused];
         fault(&mut hubs);
         assert_eq!(items(&hubs), expected);
     }
@@ -930,24 +996,18 @@ fn failed_member_of_the_arbiter_is_named_although_its_machine_responds() {
     let faults: [(Fault, &str); 2] = [
         (
             |hubs| hubs.node(US).unready_witnesses.push("sa/w".into()),
-            "sa/w: its member of the arbiter does not work > too few",
+            "sa/w: its member of the arbiter does not work > the arbiter has fewer than three working members, so it would fail with a region",
         ),
         (
-            |hubs| {
-                hubs.node(EU)
-                    .repairs
-                    .push(Origin::Arbiter.problem("etcd ended"))
-            },
-            "eu/hub: etcd ended > too few",
+            |hubs| hubs.node(EU).repairs.push(ended_member(Origin::Arbiter)),
+            "eu/hub: this node's arbiter etcd member: etcd ended > the arbiter has fewer than three working members, so it would fail with a region",
         ),
     ];
     for (fault, expected) in faults {
         let mut hubs = Hubs::installed();
         for at in [US, EU, AP] {
             hubs.site(at).failover.arbiter_lacks_member = true;
-            hubs.site(at)
-                .problems
-                .push(Origin::Arbiter.problem("too few"));
+            hubs.site(at).problems.push(Problem::ArbiterLacksMember);
         }
         fault(&mut hubs);
         assert_eq!(items(&hubs), [expected]);
@@ -959,9 +1019,7 @@ fn no_second_recovery_is_advised_during_a_restore() {
     let mut hubs = Hubs::installed();
     hubs.lose_arbiter();
     hubs.lose_quorum(EU);
-    hubs.site(US)
-        .problems
-        .push(Problem::new("run `meridian recover`"));
+    hubs.site(US).problems.push(Problem::HomeOutdated);
     hubs.node(EU).is_recovering = true;
     let expected = "eu/hub: a recovery or a restore is making eu the home > writes and the other sites wait for it";
     assert_eq!(items(&hubs), [expected]);
@@ -971,8 +1029,11 @@ fn no_second_recovery_is_advised_during_a_restore() {
 fn sites_that_are_short_of_space_are_one_item() {
     let mut hubs = Hubs::installed();
     for at in [US, EU, AP] {
-        let text = format!("{} is full. Delete keys", REGIONS[at]);
-        hubs.site(at).problems.push(Origin::Space.problem(text));
+        let site = REGIONS[at].to_owned();
+        hubs.site(at).problems.push(Problem::OutOfSpace {
+            site,
+            is_managed: true,
+        });
     }
     let attention = hubs.assess().attention;
     assert_eq!(attention.len(), 1);
@@ -983,10 +1044,13 @@ fn sites_that_are_short_of_space_are_one_item() {
 fn stopped_rollout_names_the_machine_on_which_the_settings_have_failed() {
     let mut hubs = Hubs::installed();
     for (at, text) in [(US, "waits"), (EU, "the port is in use"), (AP, "waits")] {
-        let problem = Origin::SettingsOf("eu/hub".into()).problem(text);
+        let problem = Problem::SettingsNotApplied {
+            reason: text.into(),
+            origin: Some(Origin::SettingsOf("eu/hub".into())),
+        };
         hubs.node(at).repairs.push(problem);
     }
-    assert_eq!(items(&hubs), ["eu/hub: the port is in use"]);
+    assert_eq!(items(&hubs), ["eu/hub: settings: the port is in use"]);
 }
 
 /// Returns the three hubs as the machines of the arbiter.
@@ -994,7 +1058,7 @@ fn seats() -> Vec<ListedMachine> {
     let seat = |region: &str| ListedMachine {
         name: format!("{region}/hub"),
         region: region.into(),
-        role: "site".into(),
+        role: MachineRole::Site,
         has_started: true,
         in_arbiter: true,
         ..ListedMachine::default()
@@ -1069,7 +1133,7 @@ fn no_failover_is_promised_if_the_arbiter_would_wait_for_a_very_slow_disk() {
             hubs.site(EU).failover.arbiter_round_trip_seconds = seconds * 3.0;
             let mut machines = seats();
             if is_witness {
-                (machines[at].name, machines[at].role) = ("w".into(), "witness".into());
+                (machines[at].name, machines[at].role) = ("w".into(), MachineRole::Witness);
                 machines[at].is_reachable = Some(true);
                 hubs.node(EU).slow_witnesses.insert("w".into(), seconds);
             } else {
@@ -1094,14 +1158,13 @@ fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
     let faults: [(Fault, &str); 3] = [
         (
             |hubs| {
-                let full = Check::Disk.error("the disk is full", "Free space.");
-                hubs.node(EU).host.findings.push(full);
-                let ended = Origin::Member("a".into()).problem("etcd ended");
-                hubs.node(EU).repairs.push(ended);
-                let away = Origin::Site("eu".into()).problem("eu is away");
-                hubs.site(US).problems.push(away);
+                hubs.node(EU).host.findings.push(full_disk());
+                hubs.node(EU)
+                    .repairs
+                    .push(ended_member(Origin::Member("a".into())));
+                hubs.site(US).problems.push(disconnected_eu());
             },
-            "eu/hub: the disk is full",
+            "eu/hub: the disk is full: it has 0 B free",
         ),
         (
             |hubs| {
@@ -1122,7 +1185,9 @@ fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
     for (fault, expected) in faults {
         let mut hubs = Hubs::installed();
         for at in [US, EU] {
-            let problem = Origin::Arbiter.problem("the arbiter is unavailable");
+            let problem = Problem::ArbiterUnavailable {
+                error: "timed out".into(),
+            };
             hubs.site(at).problems.push(problem);
         }
         fault(&mut hubs);
@@ -1131,14 +1196,18 @@ fn full_or_slow_disk_is_the_cause_of_what_its_machine_fails_to_do() {
         machines.push(ListedMachine {
             name: "sa/w".into(),
             region: "sa".into(),
-            role: "witness".into(),
+            role: MachineRole::Witness,
             is_reachable: Some(true),
             ..machines[US].clone()
         });
         let mut observation = hubs.observe(Vec::new());
         observation.set_machines(machines);
         let overview = assess(&observation);
-        let headlines: Vec<_> = overview.attention.iter().map(Finding::headline).collect();
+        let headlines: Vec<_> = overview
+            .attention
+            .iter()
+            .map(ReportItem::headline)
+            .collect();
         assert_eq!(headlines, [expected]);
         assert!(overview.attention[0].command.is_none());
         assert!(overview.verdict.level >= Level::Warning);
@@ -1156,14 +1225,16 @@ fn keys_that_outgrow_the_memory_name_the_node_and_do_not_let_a_gateway_change_th
         gateway.host.time_ms = NOW_MS;
         (gateway.engine.replica_bytes, gateway.host.memory_bytes) =
             (mebibytes << 20, Some(1 << 30));
-        let overview = assess(&Hubs::installed().observe(vec![document("sa", false, &gateway)]));
+        let mut observation = Hubs::installed().observe(vec![document("sa", false, &gateway)]);
+        assert_eq!(assess(&observation).verdict.level, Level::Ok);
+        observation.observer = "sa/hub".into();
+        let overview = assess(&observation);
         let found = overview.attention.first();
         let text =
             format!("sa/hub: the keys take {mebibytes} MiB of the node's 1024 MiB of memory");
         assert_eq!(
-            found.map(|it| (it.level, it.headline())),
+            found.map(|item| (item.level, item.headline())),
             level.map(|level| (level, text))
         );
-        assert_eq!(overview.verdict.level, Level::Ok);
     }
 }

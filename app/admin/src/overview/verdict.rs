@@ -4,22 +4,16 @@
 //! and gives way to another verdict when that duration exceeds its limit.
 
 use meridian_home::Durability;
-use meridian_site::{Origin, SiteStatus, Stage, TAKEOVER_TIMEOUT};
+use meridian_problems::{Problem, Remedy, duration, revisions};
+use meridian_site::TAKEOVER_TIMEOUT;
 
 use super::{
-    findings::{ADD_SITE, ARBITER, DOCTOR, LOST, PROMOTE, RESTORE},
     installation::{HomeState, Installation, Standby},
-    model::{KeyFigure, Survivability, Verdict, duration, revisions},
+    model::{KeyFigure, Survivability, Verdict},
+    outage::{self, Outage, Wait},
     recovery,
 };
 use crate::{Check, Finding, Level, Role};
-
-/// The time for an election in etcd or among hubs. An automatic failover may take this long beyond a lease and the
-/// standby's wait.
-const ELECTION_SECONDS: f64 = 5.0;
-
-/// The loss of one machine can cause three elections in a row (decision 0034).
-const MAJORITY_SECONDS: f64 = 3.0 * ELECTION_SECONDS;
 
 /// A verdict, and what an operator should do about it.
 type Decision = (Verdict, Option<Finding>);
@@ -27,15 +21,6 @@ type Decision = (Verdict, Option<Finding>);
 pub(super) fn decide(installation: &Installation<'_>) -> Decision {
     let unknown =
         |level, title: &str, detail: &str| verdict(Survivability::Unknown, level, title, detail);
-    let transient = |verdict| {
-        (
-            Verdict {
-                is_transient: true,
-                ..verdict
-            },
-            None,
-        )
-    };
     match installation.state {
         HomeState::Up => while_up(installation),
         HomeState::Unconfirmed
@@ -84,12 +69,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
                 format!("Writes are paused for a switchover to {to}, which has not finished.");
             (
                 down(&detail),
-                advice(
-                    &format!("Check the hubs and the etcd of {to}."),
-                    Some(DOCTOR),
-                    RESTORE,
-                    None,
-                ),
+                advice(Remedy::CheckTarget(to.to_owned()), None),
             )
         }
         HomeState::TakingOver(hub, site) => {
@@ -108,12 +88,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
             let detail = format!("{region} has not finished its takeover after {spent}: {cause}");
             (
                 down(&detail),
-                advice(
-                    "Check the site that is taking over.",
-                    Some(DOCTOR),
-                    RESTORE,
-                    Some(&hub.name),
-                ),
+                advice(Remedy::CheckTakeover, Some(&hub.name)),
             )
         }
         HomeState::Down => while_down(installation),
@@ -143,10 +118,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         let detail = format!(
             "If region {home} is lost, writes stop in all regions until it is restored. Gateways continue to serve stale reads."
         );
-        let text = "No standby is connected. Add a site in another region with `meridian token --site REGION`, or with the Helm value `invite`.";
-        let notice = Check::Health
-            .found(Level::Notice, text)
-            .advise(None, ADD_SITE);
+        let notice = Check::Health.found(Level::Notice, Problem::NoStandby);
         return (
             no("no standby can take over", &detail),
             installation.has_no_standby().then_some(notice),
@@ -250,201 +222,112 @@ fn while_up(installation: &Installation<'_>) -> Decision {
     {
         verdict.level = verdict.level.max(Level::Warning);
         verdict.title += &format!("; some clients may fail at {region}");
-        verdict.detail += &format!(" {warning}.");
+        verdict.detail += &format!(" {warning}");
     }
     (verdict, None)
 }
 
 fn while_down(installation: &Installation<'_>) -> Decision {
     let home = installation.home_name();
-    let responding = || {
-        installation
-            .home_hubs()
-            .filter(|(hub, _)| hub.missing.is_none())
-    };
-    let ahead = responding().find_map(|(_, site)| site.behind_standby.as_ref());
-    let cause = ahead.map_or(String::new(), |region| {
+    let cause = outage::standby_ahead(installation).map_or(String::new(), |region| {
         format!("{home} has lost revisions that {region} has stored. ")
     });
     let down = |detail: &str| down(&(cause.clone() + detail));
-    let next = installation.successor();
-    if next.is_none() && installation.needs_standby() && installation.home_hub.is_some() {
-        return (
+    let with_next = |next, detail: &str| with_loss(down(detail), installation, next);
+    let recover = |remedy| recovery::of_home(installation, remedy);
+    match outage::classify(installation) {
+        Outage::NeedsStandby => (
             down("Writes wait for a standby, and none is available."),
             continue_without_standby(),
-        );
-    }
-    let observer = installation
-        .observation
-        .responding()
-        .find(|node| node.name == installation.observation.observer);
-    let witnesses = [
-        next.map(|next| next.node).or(observer),
-        installation.home_hub,
-    ]
-    .into_iter()
-    .flatten();
-    let outage = witnesses
-        .map(|node| node.status.engine.home_silent_ms)
-        .max()
-        .map_or(f64::MAX, |ms| ms as f64 / 1e3);
-    let limit = installation.failover.takeover_seconds
-        + installation.failover.home_lease_seconds
-        + ELECTION_SECONDS;
-    let running = responding().find(|(hub, site)| {
-        let responds = recovery::has_quorum(site) || !hub.status.rejected_logins.is_empty();
-        responds && ahead.is_none()
-    });
-    let has_just_moved = |site: &SiteStatus| {
-        site.stage == Stage::Leading
-            && (site.stage_seconds as f64) < ELECTION_SECONDS
-            && outage < TAKEOVER_TIMEOUT.as_secs_f64()
-    };
-    let silent = installation.failover.in_sync.as_ref().filter(|region| {
-        installation
-            .standbys
-            .iter()
-            .all(|one| one.region() != *region)
-    });
-    let without_arbiter = next.filter(|next| installation.lacks_arbiter(*next));
-    let is_recent = outage < limit.max(MAJORITY_SECONDS);
-    let may_elect =
-        ahead.is_none() && is_recent && responding().any(|(_, site)| recovery::has_majority(site));
-    let arbiter_may_elect =
-        is_recent && without_arbiter.is_some() && recovery::most_seats_respond(installation);
-    let wait = match (
-        next.filter(|next| installation.is_automatic(*next)),
-        running,
-        silent,
-    ) {
-        (Some(next), ..) if outage < limit => {
+        ),
+        Outage::MayEnd(wait) => transient(match wait {
+            Wait::Failover(next) => with_next(
+                next,
+                &format!(
+                    "Unless {home} recovers, {} takes over by itself when the home's lease has expired.",
+                    next.region()
+                ),
+            ),
+            Wait::RunningHome => down(&format!(
+                "A hub and the etcd of {home} are running. It may be electing a hub or a leader."
+            )),
+            Wait::HomeElection => down(&format!(
+                "Most machines of {home} are running. They may be electing a hub or a leader."
+            )),
+            Wait::ArbiterElection => down(
+                "Most machines of the arbiter are running. A failover waits until they have elected a leader.",
+            ),
+            Wait::SilentStandby(region) => down(&format!(
+                "{region} is in sync and may still take over, but sends no status."
+            )),
+        }),
+        Outage::WithoutArbiter(next) => {
             let detail = format!(
-                "Unless {home} recovers, {} takes over by itself when the home's lease has expired.",
+                "{} cannot take over until it reaches the arbiter.",
                 next.region()
             );
-            Some(with_loss(down(&detail), installation, next))
+            let recovery = if recovery::all_seats_respond(installation) {
+                None
+            } else {
+                recover(Remedy::RecoverHomeAndArbiter)
+            };
+            (
+                with_next(next, &detail),
+                recovery.or_else(|| restore_arbiter(installation, next)),
+            )
         }
-        (_, Some((_, site)), _) if outage < limit || has_just_moved(site) => Some(down(&format!(
-            "A hub and the etcd of {home} are running. It may be electing a hub or a leader."
-        ))),
-        _ if may_elect => Some(down(&format!(
-            "Most machines of {home} are running. They may be electing a hub or a leader."
-        ))),
-        _ if arbiter_may_elect => Some(down(
-            "Most machines of the arbiter are running. A failover waits until they have elected a leader.",
-        )),
-        (.., Some(region)) if outage < limit && without_arbiter.is_none() => Some(down(&format!(
-            "{region} is in sync and may still take over, but sends no status."
-        ))),
-        _ => None,
-    };
-    if let Some(verdict) = wait {
-        return (
-            Verdict {
-                is_transient: true,
-                ..verdict
-            },
-            None,
-        );
-    }
-    if let Some(next) = without_arbiter.filter(|_| running.is_none()) {
-        let detail = format!(
-            "{} cannot take over until it reaches the arbiter.",
-            next.region()
-        );
-        let text = "Restore the home or the arbiter. If both are lost for good, recover.";
-        return (
-            with_loss(down(&detail), installation, next),
-            recovery::of_home(installation, text)
-                .filter(|_| !recovery::all_seats_respond(installation))
-                .or_else(|| restore_arbiter(installation, next)),
-        );
-    }
-    let has_no_lease = running.is_some_and(|(_, site)| site.failover.lease_seconds == Some(0.0));
-    if has_no_lease
-        && recovery::is_arbiter_lost(installation)
-        && !recovery::all_seats_respond(installation)
-    {
-        let detail = format!(
-            "{home} is running, but needs the arbiter or all other sites. If it is only cut off, another site may have taken over."
-        );
-        let text = "Compare with a node in another region, and start the missing machines. If they are lost for good, recover.";
-        return (down(&detail), recovery::of_home(installation, text));
-    }
-    let renews = installation
-        .standbys
-        .iter()
-        .filter_map(|one| one.site)
-        .any(|site| site.failover.home_renews);
-    if renews || running.is_some() {
-        let sign = if renews {
-            "renews its lease at the arbiter"
-        } else {
-            "has a running hub and etcd"
-        };
-        let detail = format!(
-            "{home} {sign}, but this node cannot use it. It may still accept writes from others, so repair it and do not fail over."
-        );
-        let text = "Check the home's hubs, and the network path to them.";
-        return (
-            down(&detail),
-            advice(
-                text,
-                Some(DOCTOR),
-                RESTORE,
-                running.map(|(hub, _)| &*hub.name),
-            ),
-        );
-    }
-    let Some(next) = next else {
-        let text = "Check the home's hubs, its etcd and the network. If its machines are lost for good, recover.";
-        return (
+        Outage::WithoutLease => (
+            down(&format!(
+                "{home} is running, but needs the arbiter or all other sites. If it is only cut off, another site may have taken over."
+            )),
+            recover(Remedy::RecoverIsolatedHome),
+        ),
+        Outage::OutOfReach { renews_lease, hub } => {
+            let sign = if renews_lease {
+                "renews its lease at the arbiter"
+            } else {
+                "has a running hub and etcd"
+            };
+            let detail = format!(
+                "{home} {sign}, but this node cannot use it. It may still accept writes from others, so repair it and do not fail over."
+            );
+            (down(&detail), advice(Remedy::CheckPathToHome, hub))
+        }
+        Outage::WithoutSuccessor => (
             down("No standby is ready to take over."),
-            recovery::of_home(installation, text).or_else(check_home),
-        );
-    };
-    let region = next.region();
-    let is_automatic = installation.is_automatic(next);
-    let with_next = |detail: &str| with_loss(down(detail), installation, next);
-    let on_standby = Some(&*next.node.name);
-    if is_automatic {
-        let detail = format!(
-            "{region} should have taken over, but has not after {}.",
-            duration(outage)
-        );
-        return (
-            with_next(&detail),
-            advice("Check the standby.", Some(DOCTOR), RESTORE, on_standby),
-        );
+            recover(Remedy::RecoverHome).or_else(check_home),
+        ),
+        Outage::FailoverOverdue { next, seconds } => {
+            let detail = format!(
+                "{} should have taken over, but has not after {}.",
+                next.region(),
+                duration(seconds)
+            );
+            (
+                with_next(next, &detail),
+                advice(Remedy::CheckStandby, Some(&next.node.name)),
+            )
+        }
+        Outage::MinoritySurvives(next) => (
+            down(&format!(
+                "{home} has lost its majority. Its remaining machines may have writes that {} lacks, so do not fail over.",
+                next.region()
+            )),
+            recover(Remedy::RecoverFromMinority),
+        ),
+        Outage::NeedsOperator(next) => {
+            let detail = format!(
+                "An operator must restore {home} or fail over to {}.",
+                next.region()
+            );
+            (with_next(next, &detail), fail_over_by_hand(next))
+        }
     }
-    // A failover does not read the home's remaining machines. A recovery compares all copies.
-    let has_survivor =
-        responding().any(|(_, site)| site.machines.is_some() && !recovery::has_majority(site));
-    if has_survivor && ahead.is_none() && !installation.is_synchronous(next) {
-        let detail = format!(
-            "{home} has lost its majority. Its remaining machines may have writes that {region} lacks, so do not fail over."
-        );
-        let text = "Start the home's machines. If they are lost for good, recover.";
-        return (down(&detail), recovery::of_home(installation, text));
-    }
-    let verdict = with_next(&format!(
-        "An operator must restore {home} or fail over to {region}."
-    ));
-    if next.site.is_none() {
-        return (
-            verdict,
-            advice(
-                "Restore the home, or promote the standby.",
-                None,
-                PROMOTE,
-                None,
-            ),
-        );
-    }
-    let to = meridian_conf::check_name(region).map_or("REGION", |()| region);
-    let text = "Rule out a partition and try to restore the home. Otherwise prepare a failover.";
-    let command = format!("meridian move failover --to {to} --accept-loss any --dry-run");
-    (verdict, advice(text, Some(&command), RESTORE, on_standby))
+}
+
+fn transient(mut verdict: Verdict) -> Decision {
+    verdict.is_transient = true;
+    (verdict, None)
 }
 
 fn verdict(answer: Survivability, level: Level, title: &str, detail: &str) -> Verdict {
@@ -491,51 +374,43 @@ fn with_loss(mut verdict: Verdict, installation: &Installation<'_>, next: Standb
     verdict
 }
 
-fn advice(text: &str, command: Option<&str>, help: &str, run_on: Option<&str>) -> Option<Finding> {
-    Some(Finding {
-        run_on: run_on.map(str::to_owned),
-        origin: Some(Origin::Home),
-        ..Check::Health
-            .found(Level::Critical, text)
-            .advise(command, help)
-    })
+/// Returns the finding for a home that does not serve.
+fn advice(remedy: Remedy, run_on: Option<&str>) -> Option<Finding> {
+    Some(
+        Check::Health
+            .error(Problem::HomeDown)
+            .advise(remedy, run_on),
+    )
 }
 
 fn check_home() -> Option<Finding> {
-    advice(
-        "Check the home's hubs, its etcd and the network.",
-        Some(DOCTOR),
-        RESTORE,
-        None,
-    )
+    advice(Remedy::CheckHome, None)
+}
+
+fn fail_over_by_hand(next: Standby<'_>) -> Option<Finding> {
+    if next.site.is_none() {
+        return advice(Remedy::Promote, None);
+    }
+    let region = next.region();
+    let to = meridian_conf::check_name(region).map_or("REGION", |()| region);
+    advice(Remedy::FailOver(to.to_owned()), Some(&next.node.name))
 }
 
 fn continue_without_standby() -> Option<Finding> {
-    advice(
-        "Start a standby. If it is lost for good, let the home continue alone until you have replaced it.",
-        Some("meridian config set move.on_standby_loss=continue"),
-        LOST, None).map(|found| found.due_to(Origin::Standbys))
+    let found = Check::Health.error(Problem::WritesNeedStandby);
+    Some(found.advise(Remedy::ContinueWithoutStandby, None))
 }
 
 fn restore_arbiter(installation: &Installation<'_>, next: Standby<'_>) -> Option<Finding> {
-    let seats = installation
-        .observation
-        .machines
-        .iter()
-        .filter(|one| one.in_arbiter);
-    if (1..3).contains(&seats.count()) && !installation.lacks_arbiter(next) {
-        let text = "The arbiter needs a machine in a third region.";
-        let command = Some("meridian token --witness REGION");
-        return advice(text, command, ARBITER, Some(&next.node.name))
-            .map(|found| found.due_to(Origin::Arbiter));
-    }
-    advice(
-        "Restore the arbiter, or the connection to it.",
-        Some(DOCTOR),
-        ARBITER,
-        Some(&next.node.name),
-    )
-    .map(|found| found.due_to(Origin::Arbiter))
+    let machines = installation.observation.machines.iter();
+    let seats = machines.filter(|machine| machine.in_arbiter).count();
+    let remedy = if (1..3).contains(&seats) && !installation.lacks_arbiter(next) {
+        Remedy::AddWitness
+    } else {
+        Remedy::CheckArbiter
+    };
+    let found = Check::Health.error(Problem::ArbiterAtRisk);
+    Some(found.advise(remedy, Some(&next.node.name)))
 }
 
 /// Warns if a failover could lose more than the configuration leads an operator to expect.

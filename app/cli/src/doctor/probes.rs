@@ -8,25 +8,19 @@ use std::{
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use indicatif::HumanBytes;
-use meridian_admin::{
-    Check, Finding, Level, Observation,
-    overview::{MTU_FIX, etcd_bugs},
-};
+use meridian_admin::{Check, Finding, Level, Observation};
 use meridian_conf::Cluster;
 use meridian_etcd_client::version;
 use meridian_home::cluster::{MIRROR_MARGIN_BYTES, MemberStatus, RequestLimits};
 use meridian_installation::Layout;
 use meridian_link::NodeName;
 use meridian_node::NodeSpec;
+use meridian_problems::{Origin, Problem};
 use meridian_runtime::{TaskGroup, connect, unix_ms};
-use meridian_site::Origin;
 use tokio::net::lookup_host;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_MIN: u32 = 1280;
-
-/// What to do about a result of [`Router::check_paths`](meridian_link::route::Router::check_paths).
-pub(crate) const PATH_FIX: &str = "Check that both nodes run, that firewalls and load balancers pass this port without TLS termination or the PROXY protocol, and that --address and --site-address are right.";
 
 /// Tests the TCP port of each hub and witness, and whether they reach this machine's.
 pub(super) async fn probe_paths(spec: &NodeSpec, is_stopped: bool) -> Vec<Finding> {
@@ -40,9 +34,13 @@ pub(super) async fn probe_paths(spec: &NodeSpec, is_stopped: bool) -> Vec<Findin
     };
     let finding = |(name, result): (NodeName, _)| match result {
         Ok(text) => Check::Ports.ok(text),
-        Err(text) => Check::Ports
-            .finding(level, text, PATH_FIX)
-            .due_to(Origin::Machine(name.to_string())),
+        Err(reason) => Check::Ports.found(
+            level,
+            Problem::PathBroken {
+                machine: name.to_string(),
+                reason,
+            },
+        ),
     };
     let results = router.check_paths(!is_stopped).await;
     results.into_iter().map(finding).collect()
@@ -65,11 +63,8 @@ pub(super) async fn probe_hubs(
     let client = match meridian_node::peer_client(&spec.conf, links, tasks) {
         Ok(client) => client,
         Err(error) => {
-            return vec![Check::Ports.finding(
-                Level::Unknown,
-                format!("cannot probe the hubs: {error}"),
-                "Run this as the node's user.",
-            )];
+            let error = error.to_string();
+            return vec![Check::Ports.found(Level::Unknown, Problem::HubsNotProbed { error })];
         }
     };
     let probes = hubs.iter().map(async |(_, address)| {
@@ -91,12 +86,11 @@ pub(super) async fn probe_hubs(
         .map(|_| &spec.conf.node.region);
     for ((region, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
-            let message = format!("the route to {address} has an MTU of {mtu}");
-            findings.push(Check::Mtu.finding(
-                Level::Critical.when(mtu < MTU_MIN),
-                message,
-                MTU_FIX,
-            ));
+            let problem = Problem::RouteMtuLow {
+                address: address.to_string(),
+                mtu,
+            };
+            findings.push(Check::Mtu.found(Level::Critical.when(mtu < MTU_MIN), problem));
         }
         let (hub, nodes) = match result {
             Ok(response) => response,
@@ -104,46 +98,36 @@ pub(super) async fn probe_hubs(
                 continue;
             }
             Err(error) => {
-                findings.push(hub_error(
-                    region,
-                    format!("cannot connect to hub {address}: {error}"),
-                ));
+                findings.push(hub_error(region, address.to_string(), error.to_string()));
                 continue;
             }
         };
         let is_misplaced = **region != hub.region;
-        let message = format!("hub {hub} responds at {address}");
-        findings.push(Check::Ports.finding(
-            Level::Critical.when(is_misplaced),
-            message,
-            "Another machine has this address now. Join the machine that had it again, with its new address.",
-        ));
+        let problem = Problem::HubMisplaced {
+            hub: hub.to_string(),
+            address: address.to_string(),
+        };
+        findings.push(Check::Ports.found(Level::Critical.when(is_misplaced), problem));
         if nodes.is_empty() {
-            let fix = "Run this on a node whose certificate is not restricted to key prefixes.";
-            findings.push(Check::Health.finding(
-                Level::Unknown,
-                format!("hub {hub} did not list its nodes"),
-                fix,
-            ));
+            let hub = hub.to_string();
+            findings.push(Check::Health.found(Level::Unknown, Problem::NodesNotListed { hub }));
         }
         observation.add(nodes, during);
     }
     findings
 }
 
-fn hub_error(region: &str, message: String) -> Finding {
-    if message.contains("certificate") {
-        Check::Certificates.error(
-            message,
-            "Check both clocks, and that `meridian status` lists both machines. A removed machine must join again.",
-        )
+fn hub_error(region: &str, address: String, error: String) -> Finding {
+    // The peer's refusal arrives as the text of a TLS alert.
+    if error.contains("certificate") {
+        Check::Certificates.error(Problem::HubCertificateRejected { address, error })
     } else {
-        Check::Ports
-            .error(
-                message,
-                "Check that the hub runs and that firewalls allow TCP to its port.",
-            )
-            .due_to(Origin::HubOf(region.to_owned()))
+        let site = region.to_owned();
+        Check::Ports.error(Problem::HubUnreachable {
+            site,
+            address,
+            error,
+        })
     }
 }
 
@@ -186,16 +170,16 @@ pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Fi
         findings.extend(found);
         match id {
             Ok(id) if ids.contains(&id) => {
-                findings.push(check.error(
-                    format!("{key} is the same cluster as [home]"),
-                    "Use a separate etcd cluster.",
-                ));
+                findings.push(check.error(Problem::ClusterIsHome {
+                    cluster: key.to_owned(),
+                }));
             }
             Ok(id) => ids.push(id),
-            Err(error) => findings.push(check.error(
-                format!("cannot read from {key}: {error}"),
-                "Check the user and password, and that a majority of the members is running.",
-            ).due_to(origin(check, Origin::Site(spec.conf.node.region.clone())))),
+            Err(error) => findings.push(check.error(Problem::ClusterUnreadable {
+                cluster: key.to_owned(),
+                error: error.to_string(),
+                origin: origin(check, Origin::Site(spec.conf.node.region.clone())),
+            })),
         }
     }
     if let (Some(home), Some(mirror)) = (spec.conf.home.as_ref(), spec.conf.mirror.as_ref()) {
@@ -224,10 +208,7 @@ async fn compare_limits(home: &Cluster, standby: &Cluster, tasks: &TaskGroup) ->
     };
     let (home, standby) = tokio::join!(limits(home), limits(standby));
     let flags = standby?.missing_flags(home?, MIRROR_MARGIN_BYTES)?;
-    Some(Check::Etcd.warning(
-        "[mirror.standby] cannot store the largest requests that [home] accepts",
-        &format!("Restart the standby's members with {flags}."),
-    ))
+    Some(Check::Etcd.warning(Problem::StandbyLimitsLow { flags }))
 }
 
 /// Returns the cluster's id, if it serves linearizable reads.
@@ -255,12 +236,12 @@ async fn probe_cluster(
                 Ok(_) => {
                     Check::Ports.ok(format!("{url} (a peer port of {key}) accepts connections"))
                 }
-                Err(error) => Check::Ports
-                    .warning(
-                        format!("cannot connect to {url} (a peer port of {key}): {error}"),
-                        "Allow TCP to etcd's peer port. Mirroring is slower without it.",
-                    )
-                    .due_to(Origin::HubOf(spec.conf.node.region.clone())),
+                Err(error) => Check::Ports.warning(Problem::PeerPortUnreachable {
+                    site: spec.conf.node.region.clone(),
+                    cluster: key.to_owned(),
+                    url: url.to_string(),
+                    error: error.to_string(),
+                }),
             },
         );
     let (statuses, read, members, peer_ports) = tokio::join!(
@@ -281,26 +262,25 @@ async fn probe_cluster(
             Ok(status)
                 if *id.get_or_insert(status.header.cluster_id) != status.header.cluster_id =>
             {
-                findings.push(check.error(
-                    format!("{url} (a member of {key}) belongs to another cluster"),
-                    "List the members of one cluster.",
-                ));
+                findings.push(check.error(Problem::MemberOfOtherCluster {
+                    cluster: key.to_owned(),
+                    url: url.to_string(),
+                }));
             }
             Ok(status) => findings.extend(check_member(check, &url.to_string(), &status, quota)),
-            Err(error) => findings.push(check.error(
-                format!("cannot query {url} (a member of {key}): {error}"),
-                "Check that this member is running, and check the firewall and the TLS settings.",
-            ).due_to(origin(check, Origin::Member(url.to_string())))),
+            Err(error) => findings.push(check.error(Problem::MemberUnreachable {
+                cluster: key.to_owned(),
+                url: url.to_string(),
+                error: error.to_string(),
+                origin: origin(check, Origin::Member(url.to_string())),
+            })),
         }
     }
     if let (Check::Arbiter, Ok(members)) = (check, members) {
         let voters = members.iter().filter(|member| !member.is_learner).count();
-        let listed = settings.endpoints.len();
-        findings.push(check.finding(
-            Level::Warning.when(voters.min(listed) < 3),
-            format!("voting members of the arbiter: {voters}, configured endpoints: {listed}"),
-            "Add a third region with `meridian token --witness REGION`.",
-        ));
+        let endpoints = settings.endpoints.len();
+        let level = Level::Warning.when(voters.min(endpoints) < 3);
+        findings.push(check.found(level, Problem::ArbiterTooSmall { voters, endpoints }));
     }
     Ok(read?.cluster_id)
 }
@@ -311,29 +291,38 @@ fn check_member(
     status: &MemberStatus,
     quota: Option<u64>,
 ) -> Vec<Finding> {
-    let fix = "Check the member's log and `etcdctl alarm list`.";
     let mut findings: Vec<_> = status
         .errors
         .iter()
         .map(|error| {
-            check
-                .error(format!("{url} reports: {error}"), fix)
-                .due_to(origin(check, Origin::Member(url.to_owned())))
+            check.error(Problem::MemberError {
+                url: url.to_owned(),
+                error: error.clone(),
+                origin: origin(check, Origin::Member(url.to_owned())),
+            })
         })
         .collect();
     findings.push(check.ok(format!("{url} responds")));
     findings.push(
         match status.version.parse().ok().and_then(version::warning) {
-            Some(bugs) => etcd_bugs(url, &bugs),
+            Some(bugs) => Check::Versions.warning(Problem::EtcdBugs {
+                url: url.to_owned(),
+                bugs,
+            }),
             None => Check::Versions.ok(format!("{url} runs etcd {}", status.version)),
         },
     );
     if let Some(quota) = quota.map(u64::cast_signed).or(status.db_quota) {
-        let [used, total] = [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()));
-        findings.push(Check::Disk.finding(
-            Level::Warning.when(status.db_size > quota / 5 * 4),
-            format!("{url} uses {used} of its quota of {total}"),
-            "Delete keys, or raise --quota-backend-bytes. Compact and defragment an etcd that you run yourself.",
+        let level = Level::Warning.when(status.db_size > quota / 5 * 4);
+        let [used, quota] =
+            [status.db_size, quota].map(|bytes| HumanBytes(bytes.unsigned_abs()).to_string());
+        findings.push(Check::Disk.found(
+            level,
+            Problem::MemberNearQuota {
+                url: url.to_owned(),
+                used,
+                quota,
+            },
         ));
     }
     findings

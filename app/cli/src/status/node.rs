@@ -27,7 +27,7 @@ pub(super) fn page(status: &NodeStatus) -> Rows {
         .findings
         .iter()
         .filter(|found| found.level == Level::Warning);
-    rows.add_each("WARNING", warnings.map(|found| &found.text));
+    rows.add_each("WARNING", warnings.map(|found| found.report().text));
     let rejected = status.rejected_topology_records.as_ref();
     rows.add_each(
         "topology",
@@ -351,7 +351,7 @@ mod tests {
     fn page_shows_the_problems_of_the_node_its_site_and_its_home() {
         let status = serde_json::from_value(json!({
             "version": "1", "role": "gateway", "node": "gw-1", "uptime_seconds": 125, "not_ready": "too stale", "epoch": 3,
-            "problems": ["the disk is full"], "home_error": "no connection", "a_later_field": true,
+            "problems": [{"code": "disk-full", "text": "the disk is full"}], "home_error": "no connection", "a_later_field": true,
             "home": {"kind": "etcd", "replicated": true, "endpoints": [{"url": "http://b:1", "healthy": false, "last_error": "refused"}]},
             "site": {
                 "election": {"role": "elected", "is_exclusive": true, "elected": "a", "hubs": ["a"]},

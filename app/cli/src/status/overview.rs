@@ -4,10 +4,11 @@ use console::{Alignment, Style, measure_text_width, pad_str, style};
 use meridian_admin::{
     Level,
     history::{Chart, Unit},
-    overview::{Node, Overview, Region, Verdict, ago, duration},
+    overview::{Node, Overview, Region, Verdict, ago},
 };
+use meridian_problems::duration;
 
-use crate::doctor::advice;
+use crate::{command::name_of, doctor::advice};
 
 const MOVES_SHOWN: usize = 5;
 const SPARKLINE_WIDTH: usize = 40;
@@ -81,13 +82,13 @@ fn etcd_row(region: &Region) -> Option<[String; 5]> {
 
 fn machine_row(region: &Region, node: &Node) -> [String; 6] {
     let role = if node.is_hub {
-        &region.role
+        name_of(region.role)
     } else {
-        node.role.split(',').next().unwrap_or_default()
+        node.role.split(',').next().unwrap_or_default().to_owned()
     };
     [
         node.name.clone(),
-        role.to_owned(),
+        role,
         cell(node.host.as_ref()),
         with_symbol(node.level, &node.state),
         cell(node.revision),
@@ -112,7 +113,7 @@ pub(super) fn details(overview: &Overview) -> Vec<String> {
         });
         [
             region.name.clone(),
-            region.role.clone(),
+            name_of(region.role),
             cell(link),
             cell(region.if_lost.as_ref()),
             with_symbol(region.level, &region.state),

@@ -92,22 +92,26 @@ fn code_docs_alerts_and_dashboard_use_only_declared_metrics() {
 }
 
 #[test]
-fn every_alert_has_a_test_and_links_to_its_own_section_of_the_runbook() {
+fn every_alert_has_a_test_and_links_to_a_section_of_the_runbook() {
     let rules = fs::read_to_string("../../deploy/prometheus/alerts.yml").unwrap();
     let runbook = fs::read_to_string("../../docs/runbook.md").unwrap();
     let tests = fs::read_to_string("../../tests/moves/monitoring/alerts.rs").unwrap();
     let mut alerts = Vec::new();
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap();
-        assert!(
-            rule.contains(&format!("/runbook.md#{}\n", name.to_lowercase())),
-            "{name} has a wrong link"
-        );
+        let (_, link) = rule.split_once("/runbook.md#").unwrap();
+        let anchor = link.lines().next().unwrap();
+        // An alert for a problem links to that problem's code. Any other has a section of its own.
+        if anchor == name.to_lowercase() {
+            alerts.push(name);
+        } else {
+            let heading = format!("\n### {anchor}\n");
+            assert!(runbook.contains(&heading), "{name} has a wrong link");
+        }
         assert!(
             tests.contains(&name.replace("Meridian", "\"")),
             "{name} has no test"
         );
-        alerts.push(name);
     }
     let sections = runbook.lines().filter_map(|line| line.strip_prefix("### "));
     assert_eq!(

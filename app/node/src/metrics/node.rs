@@ -69,7 +69,7 @@ meridian_runtime::declare_metrics! {
 pub(crate) fn publish_health(status: &NodeStatus) {
     gauge!(BUILD_INFO, "version" => status.version.clone()).set(1.0);
     let problems = status.find_problems();
-    let local = problems.iter().filter(|problem| problem.origin.is_none());
+    let local = problems.iter().filter(|problem| problem.origin().is_none());
     set(&[
         (LOCAL_PROBLEMS, local.count() as f64),
         (READY, status.ready.into()),

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
 use meridian_macros::async_trait;
-use meridian_site::Origin;
+use meridian_problems::Problem;
 use tokio::time::Instant;
 
 use super::plan::{Facts, Planner, Step, has_work};
 use crate::{
-    duties::{Duty, HubMachine, Next},
+    duties::{Duty, HubMachine, Next, StandingDuty},
     etcd::{Kind, api::Client},
     keys::PublicKey,
     local::Commit,
@@ -94,11 +94,7 @@ impl Duty for Arbiter {
     const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 
     fn subject(&self) -> &'static str {
-        "cannot change the arbiter"
-    }
-
-    fn origin(&self) -> Option<Origin> {
-        Some(Origin::Arbiter)
+        "the arbiter's members"
     }
 
     async fn observe(&mut self) -> Result<Option<Facts>> {
@@ -153,5 +149,11 @@ impl Duty for Arbiter {
             "the arbiter has changed"
         );
         Ok(())
+    }
+}
+
+impl StandingDuty for Arbiter {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::ArbiterNotChanged { reason }
     }
 }

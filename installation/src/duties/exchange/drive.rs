@@ -5,6 +5,7 @@ use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Dur
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_macros::async_trait;
+use meridian_problems::Problem;
 use meridian_runtime::{Backoff, unix_ms};
 use parking_lot::Mutex;
 use tokio::{
@@ -498,9 +499,7 @@ impl LocalRecord {
         match self.call(hub, &request).await {
             Ok(reply) => self.adopt_from(hub, reply.record),
             Err(Refusal::Rejected(reason)) => {
-                let problem = format!(
-                    "the installation has dropped this gateway, and it cannot join again: {reason}. Then run `meridian join TOKEN` here"
-                );
+                let problem = Problem::CannotRejoin { reason };
                 let before = self.rejoin_problem.lock().replace(problem.clone());
                 if before.is_none() {
                     tracing::error!("{problem}");

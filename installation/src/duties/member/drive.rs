@@ -6,8 +6,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::future::{OptionFuture, join_all};
 use meridian_home::cluster::MemberInfo;
 use meridian_macros::async_trait;
+use meridian_problems::{Origin as ProblemOrigin, Problem};
 use meridian_runtime::address::HostPort;
-use meridian_site::Origin as ProblemOrigin;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::DropGuard;
 
@@ -19,7 +19,7 @@ use super::{
     state::{MemberState, ReplacementRequest},
 };
 use crate::{
-    duties::{Driver, Duty, Next},
+    duties::{Driver, Duty, Next, StandingDuty},
     etcd::{
         Kind, Launch, MemberConfig, Members,
         api::{Client, Etcd, Process, STOP_TIMEOUT, Start, View, client_address},
@@ -59,27 +59,6 @@ impl Duty for Member {
         match self.kind {
             Kind::Site => "this node's site etcd member",
             Kind::Arbiter => "this node's arbiter etcd member",
-        }
-    }
-
-    fn origin(&self) -> Option<ProblemOrigin> {
-        let state = *self.driver.members.state(self.kind).borrow();
-        let config = self.configs.borrow().get(self.kind)?.clone();
-        let waits_for_others = state.is_running
-            && !state.has_ended
-            && state.lacks_peers_since.is_some()
-            && !config.others.is_empty();
-        match self.kind {
-            // The problem is one of maintenance, unless the disk explains it.
-            _ if state.is_voting && !self.driver.has_slow_disk() => None,
-            Kind::Arbiter => Some(ProblemOrigin::Arbiter),
-            Kind::Site if waits_for_others => {
-                Some(ProblemOrigin::Site(self.driver.local.me.region.clone()))
-            }
-            Kind::Site => Some(ProblemOrigin::Member(format!(
-                "https://{}",
-                config.launch.client
-            ))),
         }
     }
 
@@ -220,7 +199,7 @@ impl Duty for Member {
                 let added = client.add_learner(launch.peer_url()).await;
                 let members = added.context(self.planner.describe(
                     "it waits to join",
-                    facts.join_advice(),
+                    &facts.join_advice(),
                     Instant::now(),
                 ))?;
                 self.spawn(config, Start::Join(members)).await
@@ -282,6 +261,40 @@ impl Duty for Member {
             Some(()) = exit => {}
             _ = self.configs.changed() => {}
             _ = self.requests.changed() => {}
+        }
+    }
+}
+
+impl Member {
+    /// What may have caused the member's current problem.
+    fn origin(&self) -> Option<ProblemOrigin> {
+        let state = *self.driver.members.state(self.kind).borrow();
+        let config = self.configs.borrow().get(self.kind)?.clone();
+        let waits_for_others = state.is_running
+            && !state.has_ended
+            && state.lacks_peers_since.is_some()
+            && !config.others.is_empty();
+        match self.kind {
+            // The problem is one of maintenance, unless the disk explains it.
+            _ if state.is_voting && !self.driver.has_slow_disk() => None,
+            Kind::Arbiter => Some(ProblemOrigin::Arbiter),
+            Kind::Site if waits_for_others => {
+                Some(ProblemOrigin::Site(self.driver.local.me.region.clone()))
+            }
+            Kind::Site => Some(ProblemOrigin::Member(format!(
+                "https://{}",
+                config.launch.client
+            ))),
+        }
+    }
+}
+
+impl StandingDuty for Member {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::MemberFailed {
+            is_of_arbiter: self.kind == Kind::Arbiter,
+            reason,
+            origin: self.origin(),
         }
     }
 }

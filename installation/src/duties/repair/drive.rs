@@ -8,8 +8,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_macros::async_trait;
+use meridian_problems::Problem;
 use meridian_relay::SPOOL_DIR;
-use meridian_site::{Comparison, Origin, Problem};
+use meridian_site::Comparison;
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -19,7 +20,7 @@ use super::plan::{Facts, Need, Outcome, Planner, Source, Step};
 use crate::{
     disk::blocking,
     duties::{
-        Driver, Duty, Next,
+        Driver, Duty, Next, StandingDuty,
         member::{
             plan::Replacement,
             state::{MemberState, ReplacementRequest},
@@ -57,11 +58,7 @@ impl Duty for Repair {
     const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
     fn subject(&self) -> &'static str {
-        "the repair of this site waits"
-    }
-
-    fn origin(&self) -> Option<Origin> {
-        Some(Origin::Home)
+        "the repair of this site"
     }
 
     async fn observe(&mut self) -> Result<Option<Facts>> {
@@ -111,6 +108,12 @@ impl Duty for Repair {
 
     async fn changed(&mut self) {
         let _ = self.member.changed().await;
+    }
+}
+
+impl StandingDuty for Repair {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::RepairWaits { reason }
     }
 }
 
@@ -237,14 +240,15 @@ impl Repair {
     }
 
     fn report(&self, activity: &str) {
-        let text = format!("this site is being repaired: {activity}");
+        let activity = activity.to_owned();
         // A repair that starts again and again does not end by itself.
         let problem = match self.planner.outdated_downloads() {
-            0 | 1 => Origin::Repair.problem(text),
-            count => Problem::new(format!(
-                "{text}. The last {count} copies were outdated when they arrived. Give the link to the home more bandwidth, \
-                 free space in {SPOOL_DIR} on the home's machines, or compact less often"
-            )),
+            0 | 1 => Problem::Repairing { activity },
+            count => Problem::RepairRepeats {
+                activity,
+                count,
+                spool_dir: SPOOL_DIR.to_owned(),
+            },
         };
         self.driver.report(self.subject(), problem);
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use meridian_macros::async_trait;
-use meridian_site::{Origin, Problem};
+use meridian_problems::{Origin, Problem};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     disk::blocking,
-    duties::{Driver, Duty, Next},
+    duties::{Driver, Duty, Next, StandingDuty},
     protocol::{HubRequest, Refusal, Reply, SettingsRequest},
     settings::{
         Digest, SharedSettings, Values,
@@ -63,16 +63,6 @@ impl Duty for Rollout {
 
     fn subject(&self) -> &'static str {
         "settings"
-    }
-
-    fn origin(&self) -> Option<Origin> {
-        match self.planner.refusal() {
-            _ if self.has_failed => Some(Origin::SettingsOf(self.driver.local.me.id().to_string())),
-            _ if !self.is_waiting => None,
-            TurnRefusal::Unreachable(id) => Some(Origin::Machine(id.clone())),
-            TurnRefusal::FailedOn(id) => Some(Origin::SettingsOf(id.clone())),
-            _ => None,
-        }
     }
 
     async fn observe(&mut self) -> Result<Facts> {
@@ -171,6 +161,19 @@ impl Duty for Rollout {
 
     async fn changed(&mut self) {
         let _ = self.settings.changed().await;
+    }
+}
+
+impl StandingDuty for Rollout {
+    fn problem(&self, reason: String) -> Problem {
+        let origin = match self.planner.refusal() {
+            _ if self.has_failed => Some(Origin::SettingsOf(self.driver.local.me.id().to_string())),
+            _ if !self.is_waiting => None,
+            TurnRefusal::Unreachable(id) => Some(Origin::Machine(id.clone())),
+            TurnRefusal::FailedOn(id) => Some(Origin::SettingsOf(id.clone())),
+            _ => None,
+        };
+        Problem::SettingsNotApplied { reason, origin }
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use meridian_home::Durability;
 use meridian_macros::async_trait;
+use meridian_problems::{KEEP_ONE_HOME, Problem};
 use meridian_revlog::Epoch;
-use meridian_site::Origin;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -18,11 +18,11 @@ use super::plan::{
 use crate::{
     disk::blocking,
     duties::{
-        Driver, Duty, HubMachine, Next, RecordFollower, member::state::MemberState,
+        Driver, Duty, HubMachine, Next, RecordFollower, StandingDuty, member::state::MemberState,
         recovery::drive::rebuild, removal::drive::store_removals,
     },
     etcd::Kind,
-    local::{CHANGE_TIMEOUT, Commit, KEEP_ONE_HOME, LocalRecord},
+    local::{CHANGE_TIMEOUT, Commit, LocalRecord},
     protocol::HubRequest,
     record::Record,
 };
@@ -61,7 +61,7 @@ impl Duty for Configuration {
     type Step = ConfigurationStep;
 
     fn subject(&self) -> &'static str {
-        "cannot apply the installation's changes"
+        "the installation's changes"
     }
 
     async fn observe(&mut self) -> Result<ConfigurationFacts> {
@@ -107,6 +107,12 @@ impl Duty for Configuration {
     }
 }
 
+impl StandingDuty for Configuration {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::RecordNotApplied { reason }
+    }
+}
+
 pub(crate) struct Certificate {
     local: Arc<LocalRecord>,
     records: watch::Receiver<Arc<Record>>,
@@ -128,7 +134,7 @@ impl Duty for Certificate {
     type Step = ();
 
     fn subject(&self) -> &'static str {
-        "cannot renew this node's certificate"
+        "this node's certificate"
     }
 
     async fn observe(&mut self) -> Result<Option<String>> {
@@ -148,6 +154,12 @@ impl Duty for Certificate {
 
     async fn changed(&mut self) {
         let _ = self.records.changed().await;
+    }
+}
+
+impl StandingDuty for Certificate {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::CertificateNotRenewed { reason }
     }
 }
 
@@ -220,11 +232,7 @@ impl Duty for RecordUpkeep {
     type Step = RecordStep;
 
     fn subject(&self) -> &'static str {
-        "cannot change the installation record"
-    }
-
-    fn origin(&self) -> Option<Origin> {
-        Some(Origin::Home)
+        "the installation record"
     }
 
     async fn observe(&mut self) -> Result<RecordFacts> {
@@ -307,5 +315,11 @@ impl Duty for RecordUpkeep {
 
     async fn changed(&mut self) {
         let _ = self.records.changed().await;
+    }
+}
+
+impl StandingDuty for RecordUpkeep {
+    fn problem(&self, reason: String) -> Problem {
+        Problem::RecordNotChanged { reason }
     }
 }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, ensure};
 use meridian_admin::{
-    Level, ListedMachine, NodeStatus, Observation,
+    Level, ListedMachine, MachineRole, NodeStatus, Observation,
     overview::{Overview, assess},
 };
 use meridian_relay::NodeDocument;
@@ -12,7 +12,10 @@ use meridian_site::RecordStatus;
 use tokio::time::{sleep, timeout};
 
 use super::{Installation, run};
-use crate::tests::{SHAPES, check_all, sample, secs};
+use crate::{
+    Role,
+    tests::{SHAPES, check_all, sample, secs},
+};
 
 /// Longer than any verdict asks to wait.
 const OUTAGE_SECONDS: u64 = 20;
@@ -154,11 +157,15 @@ fn listed(machine: &crate::Machine, runs: bool) -> ListedMachine {
     ListedMachine {
         name: machine.id().to_string(),
         region: machine.region.clone(),
-        role: machine.role.to_string(),
+        role: match machine.role {
+            Role::Site => MachineRole::Site,
+            Role::Witness => MachineRole::Witness,
+            Role::Gateway => MachineRole::Gateway,
+        },
         host: machine.host.to_string(),
         in_arbiter: machine.state.in_arbiter,
         has_started: true,
-        is_reachable: (machine.role == crate::Role::Witness).then_some(runs),
+        is_reachable: (machine.role == Role::Witness).then_some(runs),
         ..ListedMachine::default()
     }
 }

@@ -29,6 +29,7 @@ use meridian_home::{
     keepalive::Renewal,
 };
 use meridian_keyspace::LeaseId;
+use meridian_problems::Problem;
 use meridian_runtime::{limits::Origin, ticker};
 use meridian_standby::leases::{TTL_MAX_S, extension, override_id, override_ttl, renew_leases};
 use parking_lot::Mutex;
@@ -370,11 +371,9 @@ impl Leases {
     }
 
     /// Why leases do not expire.
-    pub(crate) fn problem(&self) -> Option<String> {
-        let (problem, at) = self.table.lock().problem.clone()?;
-        (at.elapsed() < SCAN_INTERVAL * 3).then(|| {
-            format!("leases do not expire: {problem}. Give the user in home.user the root role")
-        })
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let (error, at) = self.table.lock().problem.clone()?;
+        (at.elapsed() < SCAN_INTERVAL * 3).then_some(Problem::LeasesDoNotExpire { error })
     }
 
     fn report<T>(&self, result: &Result<T, CallError>) {
