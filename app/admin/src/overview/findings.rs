@@ -253,6 +253,8 @@ fn of_witness(observation: &Observation, name: &str) -> Option<Finding> {
     if sites.any(|site| site.failover.automatic) {
         return None;
     }
+    // Only an elected hub knows whether the arbiter is in use.
+    observation.trusted().find_map(ObservedNode::elected_site)?;
     Some(
         Check::Arbiter
             .warning(Problem::WitnessNotJoined)

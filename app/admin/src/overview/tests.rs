@@ -898,6 +898,13 @@ fn witness_that_does_not_vote_is_not_ready_even_before_the_arbiter_is_in_use() {
     assert_eq!(overview.regions.last().unwrap().nodes[0].state, "not ready");
     let mut attention = overview.attention.iter();
     assert!(attention.any(|found| found.nodes == ["sa/w"]));
+
+    // Without an elected hub, nothing shows that the arbiter is new. It is more likely lost with the sites.
+    for hub in &mut observation.nodes {
+        hub.status.site.as_mut().unwrap().election.role = ElectionRole::Waiting;
+    }
+    let attention = assess(&observation).attention;
+    assert!(attention.iter().all(|found| found.nodes != ["sa/w"]));
 }
 
 /// Returns the headline and the consequences of each item.
