@@ -1,6 +1,6 @@
 //! Makes the calls of a removal, and stores it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use futures_util::{
@@ -8,8 +8,9 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
+use meridian_home::Durability;
 use meridian_macros::async_trait;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
 use super::plan::{self, Answer, Call, Case, End, Life, Planner, Quorum, Request, Step};
@@ -21,6 +22,9 @@ use crate::{
     protocol::Refusal,
     record::{Machine, Record, Role, removal::Removal},
 };
+
+/// Time to read the newest record from a home that works.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The duty of handling one request to remove a machine.
 struct MachineRemoval {
@@ -113,6 +117,10 @@ pub(crate) async fn check_replacement(
 }
 
 async fn run(machine: &HubMachine, request: Request, commit: Commit) -> Result<Record, Refusal> {
+    // A standby's hub may not know yet that another machine has just left, and would take that one for a failure. If the
+    // home does not respond, the checks still run, because they tell the operator why.
+    let read = machine.local.read(&*machine.hub, Durability::Standby);
+    let _ = timeout(REFRESH_TIMEOUT, read).await;
     let case = Arc::new(Case {
         request,
         commit,
