@@ -1,6 +1,7 @@
 //! What the driver needs from the hub that runs on its machine.
 
 pub(crate) mod site;
+mod start;
 
 use std::path::{Path, PathBuf};
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     ops::Deref,
     path::PathBuf,
     sync::{Arc, OnceLock},
@@ -28,7 +29,10 @@ pub struct SiteConfig {
     pub sites: BTreeMap<String, Vec<String>>,
     /// A directory that only this process uses.
     pub state_dir: PathBuf,
-
+    /// Where this hub listens.
+    pub listen: SocketAddr,
+    /// The nodes that may act for the users of client certificates. See [`meridian_relay::HubConfig`].
+    pub certificate_users: Vec<(String, String)>,
     /// Whether to lock direct clients out while the site is not the home.
     pub lockout: bool,
     /// Whether the elected hub compacts and defragments the site's etcd, and clears its NOSPACE alarm.

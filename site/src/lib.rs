@@ -11,6 +11,7 @@
 //!
 //! The modules are layers, which `cargo xtask lint tidy` checks. From the bottom: `role` decides, `serve` enforces the
 //! result, `tenure` holds what an elected hub observes, `moves` changes the home, and `control` runs them all.
+//! `site` starts a hub, and `upstream` connects a node's replica to that hub or to its links.
 //!
 //! A switchover writes two topology records at the old home. The *fence* pauses writes and can be rolled
 //! back. The *hand-over* names the new home and is final. See `docs/decisions/`, from 0010 on.
@@ -39,6 +40,7 @@ mod status;
 mod tenure;
 #[cfg(test)]
 mod tests;
+mod upstream;
 mod users;
 
 pub use config::{FailoverConfig, Recovery, SiteConfig, Timeouts, disturbs_etcd};
@@ -73,4 +75,5 @@ pub use tenure::context::Divergence;
 pub use tenure::progress::{
     MoveKind, MoveProgress, MoveStatus, MoveStep, StepRecord, TAKEOVER_TIMEOUT,
 };
+pub use upstream::{Links, Upstream};
 pub use users::own::FrontendPrefixes;

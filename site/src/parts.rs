@@ -111,10 +111,17 @@ impl Parts {
     /// Opens the ports. The hub stays closed until it is elected.
     pub(crate) fn start(
         config: SiteConfig,
-        (hub, node): (HubConfig, NodeConfig),
+        uplink: NodeConfig,
         clusters: Clusters,
         threads: Threads,
     ) -> Result<Arc<Self>, OpenError> {
+        let hub = HubConfig {
+            me: uplink.me.clone(),
+            listen: config.listen,
+            certificate_users: config.certificate_users.clone(),
+            link: uplink.link.clone(),
+            window_bytes: uplink.window_bytes,
+        };
         let config = CurrentConfig::new(config);
         let clients = clusters.clients.clone();
         let log = clusters.replication.cluster.home().clone();
@@ -134,7 +141,7 @@ impl Parts {
             is_gated: standbys.is_synchronous(),
         };
         let hub = Arc::new(Hub::start(hub, &host, source, &threads.replication)?);
-        let node = Node::start_uplink(node, &host, authority.subscribe(), &threads.replication)?;
+        let node = Node::start_uplink(uplink, &host, authority.subscribe(), &threads.replication)?;
         standbys.attach(hub.clone());
         threads
             .replication

@@ -24,9 +24,7 @@ use meridian_home::{
 use meridian_link::{NodeName, OpenError};
 use meridian_macros::async_trait;
 use meridian_problems::Problem;
-use meridian_relay::{
-    Host, Hub, HubConfig, LinkStatus, Node, NodeConfig, SiteService, StandbyPosition,
-};
+use meridian_relay::{Host, Hub, LinkStatus, Node, NodeConfig, SiteService, StandbyPosition};
 use meridian_revlog::{Epoch, Log, Position, topology::KEY};
 use meridian_runtime::TaskGroup;
 use tokio::{
@@ -100,13 +98,13 @@ impl Site {
     /// Starts the hub, its uplink and its part in the election. The uplink's `hubs` are those of the other sites.
     pub async fn start(
         config: SiteConfig,
-        links: (HubConfig, NodeConfig),
+        uplink: NodeConfig,
         clusters: Clusters,
         threads: Threads,
     ) -> Result<Arc<Self>, StartError> {
         let saved = StateDir::new(&config).record().await?;
         let lock = lock_state_dir(&config.state_dir)?;
-        let parts = Parts::start(config, links, clusters, threads)?;
+        let parts = Parts::start(config, uplink, clusters, threads)?;
         let Parts {
             config,
             threads,

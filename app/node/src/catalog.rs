@@ -11,9 +11,10 @@ use meridian_engine::Engine;
 use meridian_link::NodeName;
 use meridian_relay::NeighbourChannel;
 use meridian_runtime::TaskGroup;
+use meridian_site::Links;
 use tokio::sync::mpsc;
 
-use crate::{NodeSpec, Upstream, upstream::Links};
+use crate::{NodeSpec, Upstream};
 
 pub(crate) fn start(
     mut setup: CatalogSetup,

@@ -1,9 +1,7 @@
 //! Converts the configuration into each component's settings, and checks that clients cannot use the node's logins.
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{
-    ClientTls, Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Login, Scheme,
-};
+use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Login, Scheme};
 use meridian_engine::{
     EngineConfig,
     auth::AuthConfig,
@@ -12,9 +10,8 @@ use meridian_engine::{
 use meridian_etcd_client::{RemoteConfig, RemoteTls};
 use meridian_frontend::login::builtin_frontend_login;
 use meridian_home::cluster::{Credentials, FRONTEND_USER, HUB_USER};
-use meridian_installation::LinkLayout;
 use meridian_keyspace::{HistoryLimits, KeyRange, KeyScope};
-use meridian_link::{Congestion, LinkConfig, NodeName};
+use meridian_link::NodeName;
 use meridian_problems::{LoginKind, Problem};
 use meridian_revlog::topology::Trust;
 use meridian_runtime::{
@@ -63,7 +60,7 @@ pub(super) fn key_scope(spec: &NodeSpec) -> Result<KeyScope> {
         return Ok(KeyScope::default());
     };
     let me = node_name(&spec.conf);
-    let scope = link_config(links, &spec.conf.link).identity(&me)?.scope;
+    let scope = links.link_config(&spec.conf.link).identity(&me)?.scope;
     if scope.is_restricted() && (spec.conf.mirror.is_some() || spec.layout.site().is_some()) {
         bail!(
             "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
@@ -149,26 +146,10 @@ pub(super) fn to_usize(limit: u64) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-pub(super) fn link_config(links: &LinkLayout, link: &Link) -> LinkConfig {
-    LinkConfig {
-        ca: links.ca.clone(),
-        members: links.members.clone(),
-        cert: links.identity.cert.clone(),
-        key: links.identity.key.clone(),
-        window_bytes: meridian_link::WINDOW_BYTES,
-        failure_grace: link.failure_grace,
-        router: links.router.clone(),
-        congestion: match link.congestion {
-            CongestionConf::Cubic => Congestion::Cubic,
-            CongestionConf::Bbr => Congestion::Bbr,
-        },
-    }
-}
-
 /// The signer and verifier of topology records, for a command that starts no node.
 pub fn trust(spec: &NodeSpec) -> Result<Trust> {
     match spec.layout.links() {
-        Some(links) => meridian_relay::open_trust(&link_config(links, &spec.conf.link))
+        Some(links) => meridian_relay::open_trust(&links.link_config(&spec.conf.link))
             .context("cannot use the node's certificate"),
         None => Ok(Trust::without_ca()),
     }

@@ -19,7 +19,7 @@ use meridian_standby::bootstrap::{
 use super::{
     NodeSpec,
     config::{
-        link_config, node_name, remote_config, {self},
+        node_name, remote_config, {self},
     },
 };
 
@@ -55,7 +55,7 @@ impl HomeClient {
         links: &LinkLayout,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let link = link_config(links, &conf.link);
+        let link = links.link_config(&conf.link);
         let peer = PeerClient::open(&link, &node_name(conf), hubs, tasks)
             .context("cannot open the link")?;
         // In synchronous mode the home's hub holds back responses until a standby has stored their revisions.
@@ -76,7 +76,7 @@ impl HomeClient {
 /// Returns a client for probing hubs with the node's certificate.
 pub fn peer_client(conf: &Conf, links: &LinkLayout, tasks: &TaskGroup) -> Result<Arc<PeerClient>> {
     Ok(PeerClient::open(
-        &link_config(links, &conf.link),
+        &links.link_config(&conf.link),
         &node_name(conf),
         Vec::new(),
         tasks,

@@ -26,7 +26,6 @@ mod standby;
 mod status;
 pub mod systemd;
 mod traces;
-mod upstream;
 mod verification;
 mod witness;
 
@@ -38,7 +37,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 pub use archive::archive_owner;
-use config::{engine_config, key_scope, link_config, node_name, remote_config, remote_tls};
+use config::{engine_config, key_scope, node_name, remote_config, remote_tls};
 pub use config::{home_login, trust};
 pub use home_client::{HomeClient, peer_client};
 use meridian_admin::{
@@ -52,14 +51,13 @@ use meridian_frontend::{Opened, Peer, Shared, port};
 use meridian_home::load::Destination;
 use meridian_installation::Driver;
 use meridian_keyspace::Revision;
-use meridian_relay::NodeConfig;
 use meridian_runtime::{
     TaskGroup,
     limits::Limiter,
     telemetry::Metrics,
     tls::{self, TlsError},
 };
-pub use meridian_site::StopPurpose;
+pub use meridian_site::{StopPurpose, Upstream};
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
 pub use protocols::{PROTOCOLS, key_names, register_protocols};
@@ -70,7 +68,6 @@ pub use spec::NodeSpec;
 pub use standby::{connect_cluster, connect_cluster_of, logical_scope, site_cluster};
 use status::Components;
 pub use status::listed_machines;
-pub use upstream::Upstream;
 pub use verification::{Verification, VerifyRequest};
 pub use witness::Witness;
 
@@ -183,7 +180,7 @@ pub struct Node {
 /// Connects to the home, directly or through hubs.
 async fn connect(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Upstream> {
     let NodeSpec { conf, layout } = spec;
-    let Some(links) = layout.links() else {
+    let Some(uplink) = layout.uplink(conf, config::window_bytes(spec)) else {
         let home = conf.home.as_ref().context(WITNESS)?;
         let config = RemoteConfig {
             forwards_clients: config::forwards_clients(conf),
@@ -191,14 +188,6 @@ async fn connect(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Upstream> {
         };
         let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
         return Ok(Upstream::direct(home));
-    };
-    let uplink = NodeConfig {
-        me: node_name(conf),
-        hubs: layout.uplink_hubs(&conf.node.region),
-        listen: spec.relay_address(),
-        advertise: Some(links.advertise.clone()),
-        link: link_config(links, &conf.link),
-        window_bytes: config::window_bytes(spec),
     };
     Ok(match layout.site() {
         Some(site) => Upstream::from_site(site::start(spec, site, uplink, tasks).await?),

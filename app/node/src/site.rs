@@ -1,16 +1,14 @@
-//! Starts the hub of a site from its configuration.
+//! Connects the hub of a site to its etcd and to the arbiter.
 
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::{Move, StandbyLoss};
 use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
-use meridian_home::{Durability, cluster::Cluster};
+use meridian_home::cluster::Cluster;
 use meridian_installation::SiteLayout;
-use meridian_relay::{HubConfig, NodeConfig};
-use meridian_revlog::topology::Trust;
+use meridian_relay::NodeConfig;
 use meridian_runtime::TaskGroup;
-use meridian_site::{Clusters, FailoverConfig, Site, SiteConfig, Threads, Timeouts};
+use meridian_site::{Clusters, Site, Threads};
 
 use super::{
     NodeSpec,
@@ -33,15 +31,6 @@ pub(super) async fn start(
             "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `meridian config set`"
         );
     }
-    let hub = HubConfig {
-        me: uplink.me.clone(),
-        certificate_users: conf.hub.certificate_users.clone(),
-        listen: conf.hub.listen.unwrap_or(site.listen),
-        link: uplink.link.clone(),
-        window_bytes: uplink.window_bytes,
-    };
-    let trust =
-        meridian_relay::open_trust(&hub.link).context("cannot use the node's certificate")?;
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;
     let connect = || {
         let config = RemoteConfig {
@@ -69,10 +58,8 @@ pub(super) async fn start(
         arbiter: connect_arbiter(site, &threads)?,
         home_login: read_login(home.login.as_ref(), THE_HOME)?,
     };
-    let config = site_config(spec, site, trust);
-    Site::start(config, (hub, uplink), clusters, threads)
+    site.start_hub(conf, uplink, memory_bytes(spec), clusters, threads)
         .await
-        .context("cannot start the hub")
 }
 
 pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Vec<Cluster>> {
@@ -86,38 +73,6 @@ pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Ve
     connect_members(arbiter, &config, &threads.authority).context("cannot connect to the arbiter")
 }
 
-fn site_config(spec: &NodeSpec, site: &SiteLayout, trust: Trust) -> SiteConfig {
-    let conf = &spec.conf;
-    let moving = &conf.moving;
-    SiteConfig {
-        name: conf.node.name.clone(),
-        region: conf.node.region.clone(),
-        first_home: site.first_home.clone(),
-        sites: site.links.hubs.clone(),
-        state_dir: site.state_dir.clone(),
-        recovery: site.recovery.clone(),
-        lockout: moving.lockout,
-        maintenance: moving.maintenance || site.member.is_some(),
-        is_managed: site.member.is_some(),
-        space_quota: space_quota(spec),
-        memory_bytes: memory_bytes(spec),
-        failover: FailoverConfig {
-            has_arbiter: site.arbiter.is_some(),
-            durability: durability(moving),
-            continue_without_standby: moving.on_standby_loss == StandbyLoss::Continue,
-            sites_can_change: conf.node.installation.is_some(),
-        },
-        timeouts: Timeouts {
-            home_lease: moving.home_lease,
-            standby_timeout: moving.standby_timeout,
-            max_pause: moving.max_pause,
-            peer_wait: moving.peer_wait,
-            ..Timeouts::with_failure_grace(conf.link.failure_grace)
-        },
-        trust,
-    }
-}
-
 fn local_socket(site: &SiteLayout) -> Option<LocalSocket> {
     let member = site.member.as_ref()?;
     Some(LocalSocket {
@@ -128,13 +83,5 @@ fn local_socket(site: &SiteLayout) -> Option<LocalSocket> {
 
 /// The quota in bytes that the hub enforces for this node's managed etcd, which itself reports a higher one.
 pub fn space_quota(spec: &NodeSpec) -> Option<u64> {
-    spec.layout.site_member()?;
-    meridian_installation::etcd::space_quota(&spec.conf.etcd.flags)
-}
-
-fn durability(moving: &Move) -> Durability {
-    match moving.durability {
-        meridian_conf::Durability::Home => Durability::Home,
-        meridian_conf::Durability::Standby => Durability::Standby,
-    }
+    spec.layout.site()?.space_quota(&spec.conf)
 }

@@ -8,10 +8,8 @@ use std::{
 };
 
 use meridian_engine::{DerivedState, Engine, EngineConfig};
-use meridian_keyspace::{Fingerprint, SharedKeyspace};
 use meridian_link::{Congestion, LinkConfig, NodeName, WINDOW_BYTES, route::Router};
-use meridian_relay::{Components, Host, HubConfig, NodeConfig, ReplicaSource};
-use meridian_revlog::Epoch;
+use meridian_relay::NodeConfig;
 use meridian_runtime::{TaskGroup, simulation::Process};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
@@ -21,7 +19,7 @@ use super::{
     ms,
     network::{Heal, Rules, address},
 };
-use crate::{Clusters, Site, SiteConfig, SiteHandle, Threads};
+use crate::{Clusters, Site, SiteConfig, SiteHandle, Threads, Upstream};
 
 pub(super) const HUB_PORT: u16 = 7700;
 const UPLINK_PORT: u16 = 7701;
@@ -267,19 +265,12 @@ impl Node {
             hubs: environment.hubs(self.is_hub.then_some(self.region)),
             listen: Some(SocketAddr::new(self.ip, UPLINK_PORT)),
             advertise: None,
-            link: link.clone(),
+            link,
             window_bytes: LOG_WINDOW_BYTES,
         };
-        let (home, log, host, reset_log): (_, _, _, Box<dyn Fn() + Send>) = if self.is_hub {
-            let hub = HubConfig {
-                me: self.name.clone(),
-                listen: SocketAddr::new(self.ip, HUB_PORT),
-                certificate_users: Vec::new(),
-                link: link.clone(),
-                window_bytes: LOG_WINDOW_BYTES,
-            };
+        let upstream = if self.is_hub {
             let (config, clusters) = environment.site(&self, tasks);
-            let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks))
+            let site = Site::start(config, uplink, clusters, Threads::shared(tasks))
                 .await
                 .unwrap();
             let world = self.environment.clone();
@@ -287,76 +278,22 @@ impl Node {
                 let exists = world.upgrade().is_some_and(|it| it.has_process(&address));
                 Box::pin(std::future::ready(exists))
             }));
-            let site = running.site.get_or_init(|| site).clone();
-            (
-                site.home(),
-                site.log(),
-                site.host().clone(),
-                Box::new(move || {
-                    site.hub().reset_log();
-                    site.node().home_replaced();
-                }),
-            )
+            Upstream::from_site(running.site.get_or_init(|| site).clone())
         } else {
-            let node = meridian_relay::Node::start(uplink, tasks).unwrap();
-            (
-                node.home(),
-                node.log(),
-                node.host().clone(),
-                Box::new(move || node.home_replaced()),
-            )
+            Upstream::from_node(meridian_relay::Node::start(uplink, tasks).unwrap())
         };
         let config = EngineConfig {
-            trust: host.trust().clone(),
+            trust: upstream.trust(),
             // Saves time. Reads send their own probes.
             probe_interval: ms(500),
             ..EngineConfig::new(&self.name.name, &self.name.region)
         };
         let observer = environment.observer(&self, running.engine.clone());
-        let engine = Engine::start_with_derived(config, home, log, vec![observer], tasks);
+        let engine =
+            Engine::start_with_derived(config, upstream.home, upstream.log, vec![observer], tasks);
         let engine = running.engine.get_or_init(|| engine).clone();
-        tasks.spawn_until_stopped("topology", attach(engine.clone(), host, reset_log));
+        let links = upstream.links.unwrap();
+        links.attach(&engine, Box::new(String::new), None, None, tasks);
         environment.started(&self, engine, tasks);
-    }
-}
-
-/// Serves other nodes from the engine's replica, and passes topology records in both directions.
-async fn attach(engine: Arc<Engine>, host: Arc<Host>, reset_log: Box<dyn Fn() + Send>) {
-    host.attach(Components {
-        replica: Arc::new(Replica(engine.clone())),
-        status: Box::new(String::new),
-        gateway_urls: None,
-        mirror: None,
-    });
-    let mut from_links = host.topologies();
-    let mut from_log = engine.topology();
-    let mut replaced = engine.home_replaced();
-    from_links.mark_changed();
-    loop {
-        tokio::select! {
-            _ = from_links.changed() => drop(from_links.borrow_and_update().clone().inspect(|record| engine.observe_topology(record))),
-            _ = from_log.changed() => drop(from_log.borrow_and_update().clone().inspect(|record| host.observe_topology(record))),
-            _ = replaced.changed() => reset_log(),
-        }
-    }
-}
-
-struct Replica(Arc<Engine>);
-
-impl ReplicaSource for Replica {
-    fn replica(&self) -> Option<Arc<SharedKeyspace>> {
-        self.0.replica()
-    }
-
-    fn epoch(&self) -> Option<Epoch> {
-        Some(self.0.replica_epoch())
-    }
-
-    fn last_write(&self) -> Option<Fingerprint> {
-        self.0.last_write()
-    }
-
-    fn discard(&self) {
-        self.0.discard_replica();
     }
 }

@@ -473,7 +473,8 @@ impl Environment for World {
                 .map(|site| (REGIONS[site].to_owned(), addresses(site)))
                 .collect::<BTreeMap<_, _>>(),
             state_dir: node.state_dir().to_owned(),
-
+            listen: SocketAddr::new(node.ip, HUB_PORT),
+            certificate_users: Vec::new(),
             recovery: None,
             lockout: false,
             maintenance: false,

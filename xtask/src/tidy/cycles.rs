@@ -16,7 +16,7 @@ use syn::{
 const ALIAS_DEPTH_MAX: usize = 8;
 
 /// The modules of `site/src`. Each may import only those before it.
-const SITE_LAYERS: [&str; 13] = [
+const SITE_LAYERS: [&str; 14] = [
     "config",
     "metrics",
     "load",
@@ -30,6 +30,7 @@ const SITE_LAYERS: [&str; 13] = [
     "status",
     "control",
     "site",
+    "upstream",
 ];
 
 /// Modules by file path without `.rs`. A crate's root module is named after its `src` directory.

@@ -29,7 +29,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "etcd-api etcd-client home keyspace link problems relay standby revlog runtime",
+        "engine etcd-api etcd-client home keyspace link problems relay standby revlog runtime",
     ),
     (
         "admin",
@@ -98,8 +98,6 @@ pub(super) fn check(workspace: &Workspace) -> Result<Vec<String>> {
                 && matches!(
                     (package.name.as_str(), name),
                     (_, "meridian-testkit" | "meridian-embedded" | "meridian-etcd-api" | "meridian-etcd-client" | "anyhow")
-                        // Its simulation runs whole nodes.
-                        | ("meridian-site", "meridian-engine")
                         // Its simulation checks what the status shows.
                         | ("meridian-installation", "meridian-admin")
                 );

@@ -4,29 +4,26 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
+use meridian_conf::{Conf, Environment, Inherited, NodeKind};
 use meridian_home::{
     Durability,
     cluster::{Cluster, MemberInfo},
     durability::UngatedHome,
 };
 use meridian_keyspace::Revision;
-use meridian_link::{Congestion, LinkConfig, WINDOW_BYTES};
 use meridian_macros::async_trait;
-use meridian_relay::{HubConfig, NodeConfig, PeerClient};
+use meridian_relay::PeerClient;
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, tls::reload_file};
-use meridian_site::{
-    Clusters, Comparison, FailoverConfig, LostWrites, Outlook, Site, SiteConfig, Threads, Timeouts,
-};
+use meridian_site::{Clusters, Comparison, LostWrites, Outlook, Site, Threads};
 use meridian_standby::{Standby, bootstrap::DirectSnapshots};
 
 use super::data::Client;
 use crate::{
-    HomeConnector, Layout, Record, SiteHub, SiteLayout,
+    HomeConnector, Layout, Record, SiteHub,
     disk::Disk,
     etcd::{Access, Kind, Launch, api::View, external::RepairCommand, files::DATA},
     hub::{HomeState, Hub},
@@ -42,45 +39,13 @@ impl Env {
         tasks: &TaskGroup,
     ) -> Result<Arc<dyn Hub>> {
         let me = self.machine().id();
-        let layout = self.directory().layout(record)?;
+        let conf = self.conf()?;
+        let layout = self.export(self.directory().layout(record)?)?;
         let own = layout.site().context("it is no hub")?;
-        let link = self.export_link(own)?;
-        let config = SiteConfig {
-            name: me.name.clone(),
-            region: me.region.clone(),
-            first_home: own.first_home.clone(),
-            sites: own.links.hubs.clone(),
-            state_dir: self.real_path(&own.state_dir)?,
-            recovery: own.recovery.clone(),
-            lockout: false,
-            maintenance: false,
-            is_managed: true,
-            space_quota: None,
-            memory_bytes: u64::MAX,
-            failover: FailoverConfig {
-                has_arbiter: own.arbiter.is_some(),
-                durability: Durability::Standby,
-                continue_without_standby: true,
-                sites_can_change: true,
-            },
-            timeouts: Timeouts::default(),
-            trust: meridian_relay::open_trust(&link)?,
-        };
-        let hub = HubConfig {
-            me: me.clone(),
-            listen: own.listen,
-            certificate_users: Vec::new(),
-            link: link.clone(),
-            window_bytes: LOG_WINDOW_BYTES,
-        };
-        let uplink = NodeConfig {
-            me: me.clone(),
-            hubs: layout.uplink_hubs(&me.region),
-            listen: Some(own.links.listen),
-            advertise: Some(own.links.advertise.clone()),
-            link: link.clone(),
-            window_bytes: LOG_WINDOW_BYTES,
-        };
+        let uplink = layout
+            .uplink(&conf, LOG_WINDOW_BYTES)
+            .context("it has no links")?;
+        let link = uplink.link.clone();
         let member = Client::new(self, self.host, Kind::Site);
         let standby = Standby {
             cluster: Cluster::new(member.clone(), None),
@@ -94,7 +59,9 @@ impl Env {
             arbiter: self.arbiter_clients(record),
             home_login: None,
         };
-        let site = Site::start(config, (hub, uplink), clusters, Threads::shared(tasks)).await?;
+        let site = own
+            .start_hub(&conf, uplink, u64::MAX, clusters, Threads::shared(tasks))
+            .await?;
         self.lock()?.run(self.host).site = Some(site.clone());
         let source = site.clone();
         let connect: HomeConnector = Box::new(move |tasks| {
@@ -122,11 +89,10 @@ impl Env {
         record: &Record,
     ) -> Result<()> {
         let dir = self.directory();
-        let layout = dir.layout(record)?;
+        let layout = self.export(dir.layout(record)?)?;
         let (Layout::Site(old), Layout::Site(new)) = (dir.layout(old)?, &layout) else {
             bail!("it is no hub");
         };
-        self.export_link(new)?;
         site.node()
             .add_hubs(layout.uplink_hubs(&site.config().region))
             .await;
@@ -147,25 +113,51 @@ impl Env {
             .collect()
     }
 
-    /// Copies the files of the links out of the simulated disk.
-    fn export_link(&self, layout: &SiteLayout) -> Result<LinkConfig> {
-        let export = |file: &Path| {
+    /// Returns the default settings of this machine.
+    fn conf(&self) -> Result<Conf> {
+        let me = self.machine().id();
+        let mut values = toml::Table::new();
+        for (key, value) in [
+            ("node.name", me.name.as_str()),
+            ("node.region", &me.region),
+            // The simulation supplies the connections to etcd.
+            ("home.endpoints", "http://etcd.invalid:2379"),
+        ] {
+            meridian_conf::insert(&mut values, key, value.into());
+        }
+        let environment = Environment {
+            inherited: Inherited {
+                kind: NodeKind::Site,
+                values,
+            },
+            ..Environment::default()
+        };
+        let mut conf = meridian_conf::parse("", Path::new("simulation"), environment)?;
+        conf.node.installation = Some(self.directory().path(""));
+        Ok(conf)
+    }
+
+    /// Copies the files of a hub's links out of the simulated disk, and returns the layout with their real paths.
+    fn export(&self, layout: Layout) -> Result<Layout> {
+        let Layout::Site(mut site) = layout else {
+            bail!("it is no hub");
+        };
+        let links = &mut site.links;
+        let files = [
+            &mut links.ca,
+            &mut links.identity.cert,
+            &mut links.identity.key,
+        ];
+        for file in files.into_iter().chain(&mut links.members) {
             let copy = self.real_path(file)?;
             fs::write(&copy, self.read(file)?)?;
             reload_file(&copy);
-            anyhow::Ok(copy)
-        };
-        let links = &layout.links;
-        Ok(LinkConfig {
-            ca: export(&links.ca)?,
-            members: links.members.as_deref().map(export).transpose()?,
-            cert: export(&links.identity.cert)?,
-            key: export(&links.identity.key)?,
-            window_bytes: WINDOW_BYTES,
-            congestion: Congestion::default(),
-            failure_grace: Duration::ZERO,
-            router: Default::default(),
-        })
+            *file = copy;
+        }
+        // The simulated network has no TCP, so the links reach each other directly.
+        links.router = Arc::default();
+        site.state_dir = self.real_path(&site.state_dir)?;
+        Ok(Layout::Site(site))
     }
 
     fn real_path(&self, file: &Path) -> Result<PathBuf> {

@@ -1,4 +1,6 @@
 //! A node's connection to the home: calls, the log and optionally QUIC links.
+//!
+//! The binary and the simulation of whole sites both connect a replica to its links here, so they cannot differ.
 
 use std::sync::Arc;
 
@@ -10,20 +12,24 @@ use meridian_relay::{
 };
 use meridian_revlog::{Epoch, Log, Provenance, topology::Trust};
 use meridian_runtime::TaskGroup;
-use meridian_site::Site;
 use tokio::sync::mpsc;
+
+use crate::site::Site;
 
 /// Everything that a gateway or mirror needs from the home. Clones share the connections.
 #[derive(Clone)]
 pub struct Upstream {
-    pub(crate) home: Arc<dyn Home>,
-    pub(crate) log: Arc<dyn Log>,
-    pub(crate) links: Option<Links>,
+    /// Makes calls to the home.
+    pub home: Arc<dyn Home>,
+    /// Delivers the home's revisions.
+    pub log: Arc<dyn Log>,
+    /// `None` if the node connects directly to etcd.
+    pub links: Option<Links>,
 }
 
 /// The QUIC links of a process.
 #[derive(Clone)]
-pub(crate) enum Links {
+pub enum Links {
     /// A node behind hubs.
     Node(Arc<Node>),
     /// A hub, and the node that it uses while another hub serves.
@@ -77,12 +83,12 @@ impl Upstream {
     }
 
     /// The newest topology record that the links have verified.
-    pub(crate) fn topology(&self) -> Option<meridian_revlog::topology::Topology> {
+    pub fn topology(&self) -> Option<meridian_revlog::topology::Topology> {
         self.links.as_ref()?.host().topology().clone()
     }
 
     /// The traffic between regions. A site has separate counters as a hub and as a node.
-    pub(crate) fn wan_bytes(&self) -> Option<u64> {
+    pub fn wan_bytes(&self) -> Option<u64> {
         let sides = [
             self.site().map(|site| site.hub().status()),
             Some(self.links.as_ref()?.node().status()),
@@ -96,7 +102,8 @@ impl Upstream {
         )
     }
 
-    pub(super) fn status(&self) -> Option<LinkStatus> {
+    /// The state of the links, if there are any.
+    pub fn status(&self) -> Option<LinkStatus> {
         Some(self.links.as_ref()?.status())
     }
 }
@@ -109,18 +116,21 @@ impl Links {
         }
     }
 
-    pub(super) fn node(&self) -> &Node {
+    /// The side of the links that follows a hub in another process.
+    pub fn node(&self) -> &Node {
         match self {
             Self::Node(node) => node,
             Self::Site(site) => site.node(),
         }
     }
 
-    pub(super) fn host(&self) -> &Arc<Host> {
+    /// What both sides of the links share.
+    pub fn host(&self) -> &Arc<Host> {
         self.node().host()
     }
 
-    pub(crate) fn status(&self) -> LinkStatus {
+    /// The state of the links that currently lead to the home.
+    pub fn status(&self) -> LinkStatus {
         match self {
             Self::Node(node) => node.status(),
             Self::Site(site) => LinkStatus {
@@ -130,8 +140,9 @@ impl Links {
         }
     }
 
-    /// Serves other nodes from the engine's replica, and passes topology records in both directions.
-    pub(super) fn attach(
+    /// Serves other nodes from the engine's replica, and passes topology records in both directions. The other arguments
+    /// are those of [`Components`].
+    pub fn attach(
         &self,
         engine: &Arc<Engine>,
         status: Box<dyn Fn() -> String + Send + Sync>,
@@ -175,7 +186,8 @@ impl Links {
         });
     }
 
-    pub(super) fn region_gateways(&self) -> Vec<meridian_relay::GatewayAddress> {
+    /// The other gateways of the region, as the hub that serves lists them.
+    pub fn region_gateways(&self) -> Vec<meridian_relay::GatewayAddress> {
         match self.site().filter(|site| site.is_home()) {
             Some(site) => site.hub().region_gateways(),
             None => self.node().region_gateways(),
@@ -183,7 +195,7 @@ impl Links {
     }
 
     /// Collects the status of all nodes through the home's hub.
-    pub(super) async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
+    pub async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
         match self.site().filter(|site| site.is_home()) {
             Some(site) => Ok(site.hub().status_all().await),
             None => self.node().status_all().await,
