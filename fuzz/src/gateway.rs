@@ -15,7 +15,7 @@ use meridian_catalog::rtt::NoRttSource;
 use meridian_embedded::EmbeddedHome;
 use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
-use meridian_frontend::{Frontend, Protocol, Shared};
+use meridian_frontend::{CatalogUse, Frontend, Protocol, Shared};
 use meridian_gateway_consul::{
     Consul,
     dns::{Transport, Zone, ZoneConfig},
@@ -250,7 +250,10 @@ impl Gateway {
         let etcd = Etcd.open(&conf)?.ok_or("etcd is not configured")?;
         let consul = Consul.open(&conf)?.ok_or("Consul is not configured")?;
         let nacos = Nacos.open(&conf)?.ok_or("Nacos is not configured")?;
-        let mut setup = consul.catalog.ok_or("there is no catalog")?;
+        let CatalogUse::Configures(setup) = consul.catalog else {
+            return Err("there is no catalog".into());
+        };
+        let mut setup = *setup;
         // No network is allowed, so generated health checks send no traffic.
         setup.config.checks = Default::default();
         let catalog = setup.catalog.clone();

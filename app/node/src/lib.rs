@@ -243,15 +243,9 @@ impl Node {
         let engine_tasks = root.child("gateway");
         let mirror_tasks = root.child("mirror");
         let client_urls = ports.client_urls();
-        let catalog = ports
-            .frontends
-            .iter_mut()
-            .find_map(|(_, opened)| opened.catalog.take());
+        let catalog = protocols::take_catalog(&mut ports.frontends, &spec.conf)?;
         let opened = ports.frontends.iter().map(|(_, opened)| opened);
-        let is_shared = opened.clone().any(|it| it.shares_catalog);
-        let mut others = PROTOCOLS.iter().filter(|_| is_shared);
-        let catalog = catalog.or_else(|| others.find_map(|it| it.catalog(&spec.conf)));
-        let login = opened.clone().rev().find_map(|it| it.login.as_ref());
+        let login = protocols::shared_login(&ports.frontends)?;
         let config = EngineConfig {
             credentials: config::read_login(login, config::THE_HOME)
                 .context("cannot read the frontends' login")?,

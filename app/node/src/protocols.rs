@@ -1,7 +1,9 @@
 //! The list of client protocols.
 
-use meridian_conf::Conf;
-use meridian_frontend::Protocol;
+use anyhow::{Result, bail};
+use meridian_catalog::CatalogSetup;
+use meridian_conf::{Conf, Login};
+use meridian_frontend::{CatalogUse, Opened, Protocol};
 use meridian_history::protocol::Presentation;
 use meridian_keyspace::KeyScope;
 
@@ -14,6 +16,9 @@ pub static PROTOCOLS: &[&dyn Protocol] = &[
     #[cfg(test)]
     &tests::toy::Toy,
 ];
+
+/// Sets the catalog up if a frontend shares it and none configures it. Its settings are in this protocol's table.
+const DEFAULT_CATALOG: fn(&Conf) -> CatalogSetup = meridian_gateway_consul::Consul::default_catalog;
 
 /// Adds their tables to the settings of this process. Call it before any setting is read.
 pub fn register_protocols() {
@@ -35,6 +40,47 @@ pub(crate) fn problems(conf: &Conf, scope: &KeyScope) -> Vec<String> {
     });
     let own = PROTOCOLS.iter().flat_map(|it| it.check(conf, scope));
     tls.chain(own).collect()
+}
+
+/// Returns the node's catalog, if any of the `frontends` needs it. Fails if two of them configure it.
+pub(crate) fn take_catalog(
+    frontends: &mut [(&str, Opened)],
+    conf: &Conf,
+) -> Result<Option<CatalogSetup>> {
+    let mut configured = None;
+    let mut is_shared = false;
+    for (name, opened) in frontends {
+        match std::mem::replace(&mut opened.catalog, CatalogUse::None) {
+            CatalogUse::None => {}
+            CatalogUse::Shares => is_shared = true,
+            CatalogUse::Configures(setup) => {
+                if let Some((other, _)) = configured.replace((*name, setup)) {
+                    bail!("both {other} and {name} configure the service catalog");
+                }
+            }
+        }
+    }
+    Ok(match configured {
+        Some((_, setup)) => Some(*setup),
+        None if is_shared => Some(DEFAULT_CATALOG(conf)),
+        None => None,
+    })
+}
+
+/// Returns the etcd login of the `frontends`. Fails if they name two, because the engine would use one for all clients.
+pub(crate) fn shared_login<'a>(frontends: &'a [(&str, Opened)]) -> Result<Option<&'a Login>> {
+    let mut logins = frontends
+        .iter()
+        .filter_map(|(name, opened)| Some((name, opened.login.as_ref()?)));
+    let Some((first, login)) = logins.next() else {
+        return Ok(None);
+    };
+    if let Some((other, _)) = logins.find(|(_, other)| *other != login) {
+        bail!(
+            "{first} and {other} use different etcd users. Set the same user and password_file for both"
+        );
+    }
+    Ok(Some(login))
 }
 
 #[cfg(test)]

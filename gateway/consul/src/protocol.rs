@@ -11,7 +11,7 @@ use meridian_catalog::{CatalogConfig, CatalogSetup, CheckRules};
 use meridian_conf::{Conf, ProtocolTable, Secret};
 use meridian_engine::{Engine, Reader, quota::Content};
 use meridian_frontend::{
-    Opened, Protocol, Shared,
+    CatalogUse, Opened, Protocol, Shared,
     command::Command,
     example::{Example, ExamplePort},
     login::{default_frontend_login, operators_login},
@@ -54,12 +54,6 @@ impl Protocol for Consul {
 
     fn open(&self, conf: &Conf) -> Result<Option<Opened>> {
         conf.protocol().map(|consul| open(conf, consul)).transpose()
-    }
-
-    fn catalog(&self, conf: &Conf) -> Option<CatalogSetup> {
-        let consul = ConsulSettings::default();
-        let config = catalog_config(conf, &consul, consul.port.listen, None);
-        Some(catalog_setup(conf, &consul, config))
     }
 
     fn check(&self, conf: &Conf, scope: &KeyScope) -> Vec<String> {
@@ -140,6 +134,15 @@ impl Protocol for Consul {
     }
 }
 
+impl Consul {
+    /// Sets the catalog up for a node that needs it without serving Consul's clients. Consul's tokens still apply.
+    pub fn default_catalog(conf: &Conf) -> CatalogSetup {
+        let consul = ConsulSettings::default();
+        let config = catalog_config(conf, &consul, consul.port.listen, None);
+        catalog_setup(conf, &consul, config)
+    }
+}
+
 fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
     let http = port::open(&consul.port, tls::Protocol::Http1)?;
     let dns = consul.dns.map(|dns| {
@@ -188,7 +191,7 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
     let node_login = operators_login(conf).filter(|_| consul.requires_token());
     let login = consul.login.clone().or(default_frontend_login(conf));
     Ok(Opened {
-        catalog: Some(catalog),
+        catalog: CatalogUse::Configures(Box::new(catalog)),
         login: login.or(node_login.cloned()),
         ..Opened::new(start)
     })

@@ -36,11 +36,6 @@ pub trait Protocol: Sync {
     /// Binds its ports. Returns `None` if the node does not serve it.
     fn open(&self, conf: &Conf) -> Result<Option<Opened>>;
 
-    /// Sets the catalog up for a node that needs it without serving this protocol, whose tokens must still apply.
-    fn catalog(&self, _conf: &Conf) -> Option<CatalogSetup> {
-        None
-    }
-
     /// Returns the problems of its settings on a node that may read `scope`. The node itself checks the certificates of
     /// the main port, and the password file.
     fn check(&self, _conf: &Conf, _scope: &KeyScope) -> Vec<String> {
@@ -99,16 +94,25 @@ pub trait Protocol: Sync {
 pub struct Opened {
     /// The index of the keyspace that the engine must maintain for it.
     pub derived: Option<Arc<dyn DerivedState>>,
-    /// The catalog that it needs. The node starts that of the first protocol that has one.
-    pub catalog: Option<CatalogSetup>,
-    /// Whether it needs the catalog of another protocol.
-    pub shares_catalog: bool,
-    /// The etcd login that it reads and writes with. The engine uses that of the last protocol that has one.
+    /// Whether it needs the node's service catalog.
+    pub catalog: CatalogUse,
+    /// The etcd login that it reads and writes with. The frontends of a node share one engine, so all that name a login
+    /// must name the same one.
     pub login: Option<Login>,
     /// The URLs that the region's other gateways list for this one.
     pub advertise: Option<Vec<String>>,
     /// Starts it.
     pub start: Start,
+}
+
+/// What a frontend needs from the service catalog, of which a node has at most one.
+pub enum CatalogUse {
+    /// It does not use the catalog.
+    None,
+    /// Its settings configure the catalog. Only one protocol may do that.
+    Configures(Box<CatalogSetup>),
+    /// It uses the catalog as another protocol configures it, or with that protocol's defaults.
+    Shares,
 }
 
 type Start = Box<dyn FnOnce(&Shared<'_>) -> Result<Arc<dyn Frontend>> + Send>;
@@ -118,8 +122,7 @@ impl Opened {
     pub fn new<F: Frontend>(start: impl FnOnce(&Shared<'_>) -> Result<F> + Send + 'static) -> Self {
         Self {
             derived: None,
-            catalog: None,
-            shares_catalog: false,
+            catalog: CatalogUse::None,
             login: None,
             advertise: None,
             start: Box::new(|shared| Ok(Arc::new(start(shared)?))),

@@ -13,7 +13,7 @@ use meridian_catalog::{
 use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
 use meridian_frontend::{
-    Frontend, Opened, Protocol, Shared, SpaceRequest,
+    CatalogUse, Frontend, Opened, Protocol, Shared, SpaceRequest,
     command::Command,
     example::{Example, ExamplePort},
     login::default_frontend_login,
@@ -133,7 +133,7 @@ fn open(conf: &Conf, settings: &Settings) -> Result<Opened> {
     let settings = settings.clone();
     Ok(Opened {
         derived: Some(changes.clone()),
-        shares_catalog: true,
+        catalog: CatalogUse::Shares,
         login: settings.login.clone().or(default_frontend_login(conf)),
         ..Opened::new(move |shared: &Shared<'_>| {
             let catalog = shared.catalog.context("the catalog has not started")?;

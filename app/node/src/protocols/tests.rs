@@ -6,9 +6,10 @@ use std::{fs, time::Duration};
 
 use anyhow::Result;
 use meridian_admin::server::Operator;
-use meridian_conf::{Environment, Setting};
+use meridian_conf::{Environment, Login, Setting};
 use meridian_embedded::EmbeddedHome;
 use meridian_engine::Mode;
+use meridian_frontend::{CatalogUse, Opened};
 use meridian_history::protocol::{Command, HistoryRequest, Line, Names};
 use meridian_runtime::{TaskGroup, connect, http_client::secure, telemetry::Metrics, tls};
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::register_protocols;
+use super::{register_protocols, shared_login, take_catalog};
 use crate::{Node, NodeSpec, Ports, StopReason, Upstream, keys};
 
 const NODE: &str = "
@@ -37,6 +38,45 @@ fn protocol_gets_settings_with_docs_and_checks() {
         error.to_string().contains("add [gateway.toy.tls]"),
         "{error}"
     );
+}
+
+#[test]
+fn catalog_and_login_do_not_depend_on_the_order_of_the_protocols() -> Result<()> {
+    register_protocols();
+    let conf = meridian_conf::parse(NODE, "t".as_ref(), Environment::default())?;
+    let frontend = |catalog, user: Option<&str>| {
+        let opened = Opened {
+            derived: None,
+            catalog,
+            login: user.map(|user| Login {
+                user: user.into(),
+                password_file: "file".into(),
+            }),
+            advertise: None,
+            start: Box::new(|_| anyhow::bail!("it is never started")),
+        };
+        ("toy", opened)
+    };
+    let configures = || CatalogUse::Configures(Box::new(super::DEFAULT_CATALOG(&conf)));
+
+    let mut agreeing = [
+        frontend(CatalogUse::Shares, Some("a")),
+        frontend(CatalogUse::None, None),
+    ];
+    assert_eq!(
+        shared_login(&agreeing)?.map(|login| &*login.user),
+        Some("a")
+    );
+    assert!(take_catalog(&mut agreeing[1..], &conf)?.is_none());
+    assert!(take_catalog(&mut agreeing, &conf)?.is_some());
+
+    let mut competing = [
+        frontend(configures(), Some("a")),
+        frontend(configures(), Some("b")),
+    ];
+    assert!(shared_login(&competing).is_err());
+    assert!(take_catalog(&mut competing, &conf).is_err());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
