@@ -3,7 +3,7 @@
 use std::net::{IpAddr, UdpSocket};
 
 /// Returns the source address of the default route. Connecting a UDP socket sends nothing.
-pub fn default_address() -> std::io::Result<IpAddr> {
+pub(crate) fn default_address() -> std::io::Result<IpAddr> {
     let source = |any, remote| {
         let socket = UdpSocket::bind(any)?;
         socket.connect(remote)?;

@@ -105,7 +105,7 @@ impl Directory {
     /// The key of the archive.
     pub const ARCHIVE_KEY: &str = "archive.key";
     /// The configuration file of a machine that is joining again.
-    pub const FORMER_CONFIG: &str = "meridian.toml.former";
+    pub(crate) const FORMER_CONFIG: &str = "meridian.toml.former";
 
     /// Refers to the directory at `path`, which need not exist.
     pub fn new(path: &Path) -> Result<Self> {
@@ -172,7 +172,7 @@ impl Directory {
     }
 
     /// Like [`Self::write`], but fails rather than replace another key.
-    pub fn write_key(&self, file: &str, key: &[u8]) -> Result<()> {
+    pub(crate) fn write_key(&self, file: &str, key: &[u8]) -> Result<()> {
         let path = self.path(file);
         let loss = match file {
             Self::ARCHIVE_KEY => "the archive that it encrypts cannot be restored",
@@ -187,7 +187,7 @@ impl Directory {
     }
 
     /// Stores the secret of a token, if this machine needs it to join again.
-    pub fn keep_token(&self, secret: &[u8]) -> Result<()> {
+    pub(crate) fn keep_token(&self, secret: &[u8]) -> Result<()> {
         if self.record()?.1.state.is_transient {
             self.write(TOKEN, serde_json::to_vec(secret)?)
         } else {
@@ -196,7 +196,7 @@ impl Directory {
     }
 
     /// Whether a node has ever started here.
-    pub fn has_run(&self) -> bool {
+    pub(crate) fn has_run(&self) -> bool {
         self.has(settings::APPLIED) || self.has("site")
     }
 
@@ -212,7 +212,7 @@ impl Directory {
     }
 
     /// Deletes the identity of a transient gateway whose address is not `host`, so that it can join again.
-    pub fn clear_if_moved(&self, host: &str) -> Result<()> {
+    pub(crate) fn clear_if_moved(&self, host: &str) -> Result<()> {
         let has_moved = self
             .record()
             .is_ok_and(|(_, me)| me.state.is_transient && !me.host.eq_ignore_ascii_case(host));
@@ -224,7 +224,7 @@ impl Directory {
 
     /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join
     /// again. Its site had the data without it. An interrupted call can be repeated.
-    pub fn clear_if_surplus(&self) -> Result<()> {
+    pub(crate) fn clear_if_surplus(&self) -> Result<()> {
         if self.departure() != Some(Departure::Surplus) {
             return Ok(());
         }
@@ -280,7 +280,7 @@ impl Directory {
     }
 
     /// Gives this machine the addresses and hosts of `me`, from the node's next start on.
-    pub fn set_address(&self, me: &Machine) -> Result<()> {
+    pub(crate) fn set_address(&self, me: &Machine) -> Result<()> {
         let address = Address::of(me);
         self.stored_record()?.set_address(&me.key, &address)?;
         self.write(ADDRESS, serde_json::to_vec(&address)?)?;
@@ -370,7 +370,7 @@ impl Directory {
 
     /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if
     /// all known hubs have moved or are gone. Returns whether that record was newer.
-    pub async fn find_hubs(&self, token: &Token) -> Result<bool> {
+    pub(crate) async fn find_hubs(&self, token: &Token) -> Result<bool> {
         let stored = self.stored_record()?;
         let known = stored.hubs();
         let is_known = |address: &String| {
@@ -404,7 +404,7 @@ impl Directory {
     }
 
     /// Fails if `token` is still valid, and has other prefixes or hosts than the one with which this machine joined.
-    pub async fn check_grant(&self, token: &Token) -> Result<()> {
+    pub(crate) async fn check_grant(&self, token: &Token) -> Result<()> {
         let (stored, me) = self.record()?;
         let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
@@ -417,7 +417,7 @@ impl Directory {
     }
 
     /// Creates the root CA and the files of the first machine. The keys must exist.
-    pub fn create(&self, record: Record) -> Result<()> {
+    pub(crate) fn create(&self, record: Record) -> Result<()> {
         let key = self.key(Self::CA_KEY)?;
         // An interrupted command may have had other options.
         self.site_files().drop_permit(0)?;
@@ -432,7 +432,7 @@ impl Directory {
     }
 
     /// Stores the response to [`HubRequest::Join`]. The keys must exist.
-    pub fn install(&self, reply: Reply) -> Result<()> {
+    pub(crate) fn install(&self, reply: Reply) -> Result<()> {
         let record = reply.record.context("the hub sent no record")?;
         let me = self.own_entry(&record)?;
         self.write(Self::ROOT, reply.root)?;

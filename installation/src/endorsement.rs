@@ -37,7 +37,7 @@ const SEQUENCE: u8 = 0x30;
 
 /// Certifies `root` with the CA in the files `cert` and `key`. Returns that certificate and the intermediate CAs in
 /// `cert`, as PEM. Fails if clients would not accept a machine at `host`.
-pub fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> Result<String> {
+pub(crate) fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> Result<String> {
     let chain = pem::certificates(cert)?;
     let key = KeyPair::try_from(&pem::private_key(key)?)
         .context("the key is neither RSA, ECDSA nor Ed25519")?;
@@ -65,7 +65,7 @@ pub fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> Result<
 }
 
 /// Whether two results of [`endorse`] differ only in their signature.
-pub fn has_same_issuer(one: &str, other: &str) -> bool {
+pub(crate) fn has_same_issuer(one: &str, other: &str) -> bool {
     let contents = |chain: &str| {
         let all = CertificateDer::pem_slice_iter(chain.as_bytes());
         all.map(|der| Some(elements(&der.ok()?).ok()?.first()?.to_vec()))

@@ -1,7 +1,7 @@
 //! An installation: which machines exist, and what each of them runs (decisions 0021, 0022, 0035 and 0036).
 //!
 //! One [`Record`] lists all machines. Hubs store it in the home's etcd and serve it on their TCP port. Each node keeps
-//! a copy in its [`Directory`], so it can start without the home.
+//! a copy in its [`Directory`], so it can start without the home. [`setup`] fills that directory for `init` and `join`.
 //!
 //! `duties` has the state machine. From the record, the machine's disk and what etcd and the peers report, it derives
 //! the next step: start or stop a member, join, replace data, move a seat, renew a certificate, or wait and say why.
@@ -37,12 +37,12 @@ mod protocol;
 mod record;
 mod server;
 mod settings;
+pub mod setup;
 #[cfg(test)]
 mod tests;
 
 pub use authorities::Authorities;
 pub use clients::{ClientCertificate, Clients, Revocation};
-pub use default_route::default_address;
 pub use directory::{
     Directory,
     layout::{Layout, LinkLayout, SiteLayout, SiteMember, WitnessLayout},
@@ -63,7 +63,6 @@ pub use ending::cluster::{
     remove_members,
 };
 pub use ending::plain::PLAIN_ETCD_SCRIPT;
-pub use endorsement::{endorse, has_same_issuer};
 pub use fuzz::fuzz;
 pub use hub::site::{HomeConnector, SiteHub};
 pub use invitation::{Grant, Invitation};

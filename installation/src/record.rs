@@ -371,7 +371,7 @@ pub struct Record {
     pub version: i64,
     /// The [`Self::FORMAT`] that a machine needs in order to join.
     pub format: u32,
-    /// The result of [`endorse`](crate::endorse), which ends the certificate chain of every machine.
+    /// The result of [`endorse`](crate::setup::Issuer::endorse), which ends the certificate chain of every machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub endorsement: String,
     /// The region that was the home first.

@@ -17,7 +17,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
-use meridian_installation::{Departure, Directory, HubRequest, Record, Refusal, Role};
+use meridian_installation::{
+    Departure, Directory, HubRequest, Record, Refusal, Role, setup::HUB_TIMEOUT,
+};
 use meridian_runtime::os;
 use serde_json::json;
 
@@ -28,9 +30,6 @@ pub(crate) use self::{
     token::record_at_home,
 };
 use crate::command::{Exit, become_owner, block_on, report, show_note, show_warning, with_config};
-
-/// How long a command waits for a hub. That includes the start of the first one.
-const HUB_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long `leave` waits for the node to drain, to take its etcd members out of their clusters, and to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -53,7 +53,7 @@ impl Directory {
     }
 
     /// Whether the installation has or has had this root.
-    pub fn knows_root(&self, root: &PublicKey) -> bool {
+    pub(crate) fn knows_root(&self, root: &PublicKey) -> bool {
         let all: String = [Self::ROOT, LINK_ROOTS]
             .iter()
             .flat_map(|file| self.read(file))

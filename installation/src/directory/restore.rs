@@ -129,7 +129,7 @@ impl Directory {
 
     /// Like [`Self::create`], for a record with [`Record::restore`]. The node founds its cluster from `image` when it
     /// first starts. Returns what the operator should know.
-    pub async fn restore(
+    pub(crate) async fn restore(
         &self,
         record: Record,
         backup: Option<Backup>,

@@ -141,7 +141,7 @@ impl Directory {
     }
 
     /// Stores the CA that `meridian init` was given for the archive.
-    pub fn set_archive_ca(&self, pem: &[u8]) -> Result<()> {
+    pub(crate) fn set_archive_ca(&self, pem: &[u8]) -> Result<()> {
         let mut settings = self.settings()?;
         settings.set_option("archive.ca", &BASE64_STANDARD.encode(pem));
         self.store_settings(&settings)

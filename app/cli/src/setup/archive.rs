@@ -5,8 +5,10 @@ use std::{fs, path::PathBuf, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_archive::{Archive, ArchiveError, Owner, Store};
-use meridian_installation::{Backup, Directory, Restore};
-use meridian_standby::bootstrap::Image;
+use meridian_installation::{
+    Backup, Directory, Restore,
+    setup::{NewArchive, Restored},
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -42,16 +44,8 @@ pub(super) struct Archives<'a> {
     selection: &'a Selection,
     source: Option<Archive>,
     destination: Option<Archive>,
-    /// The key and the CA of the archive that the installation will write.
-    pub(super) key: Option<Vec<u8>>,
-    pub(super) ca: Option<Vec<u8>>,
-}
-
-/// What an archive gives a new installation.
-pub(super) struct Contents {
-    pub(super) restore: Restore,
-    pub(super) backup: Option<Backup>,
-    pub(super) image: Image,
+    /// What the installation needs in order to write to `destination`.
+    pub(super) new: Option<NewArchive>,
 }
 
 impl Options {
@@ -100,8 +94,7 @@ impl Options {
             selection: &self.selection,
             source: source.transpose()?,
             destination: None,
-            key: None,
-            ca: None,
+            new: None,
         };
         if let Some(url) = &self.archive {
             let own = dir.path(Directory::ARCHIVE_KEY);
@@ -113,8 +106,11 @@ impl Options {
             };
             ensure!(key.is_ascii(), "--archive-key-file must contain text");
             archives.destination = Some(open(url, Some(&key))?);
-            archives.key = Some(key);
-            archives.ca = self.archive_ca.as_ref().map(read).transpose()?;
+            archives.new = Some(NewArchive {
+                url: url.clone(),
+                key,
+                ca: self.archive_ca.as_ref().map(read).transpose()?,
+            });
         }
         Ok(archives)
     }
@@ -126,7 +122,7 @@ impl Archives<'_> {
     }
 
     /// Reads `--restore-from`, and checks that the new installation can write to `--archive`.
-    pub(super) async fn read_and_check(&self, adopts_cluster: bool) -> Result<Option<Contents>> {
+    pub(super) async fn read_and_check(&self, adopts_cluster: bool) -> Result<Option<Restored>> {
         let id = u64::from_be_bytes(random()?);
         let contents = match &self.source {
             Some(source) => Some(self.read(source, id).await?),
@@ -140,7 +136,7 @@ impl Archives<'_> {
         Ok(contents)
     }
 
-    async fn read(&self, source: &Archive, id: u64) -> Result<Contents> {
+    async fn read(&self, source: &Archive, id: u64) -> Result<Restored> {
         let (plan, image) = self.selection.read(source).await?;
         ensure!(
             !plan.lacks_users,
@@ -163,7 +159,7 @@ impl Archives<'_> {
             revision: plan.revision,
             archive_end: plan.end,
         };
-        Ok(Contents {
+        Ok(Restored {
             restore,
             backup,
             image,
