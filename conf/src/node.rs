@@ -25,6 +25,7 @@ use crate::{
     section::{Fallback, KeyInfo, Read, Reader, Section, TableInfo, defaults, tables},
     values::{Parser, endpoint, name, number, one_of, path, string_if, timeout},
 };
+use meridian_advice::Advice;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -385,19 +386,23 @@ fn table_of<T>(
     if kinds.contains(&root.node_kind()) {
         return root.key(name, doc).table(read);
     }
-    root.forbid(name, refusal(root.node_kind()));
+    root.forbid(name, &refusal(root.node_kind()));
     Some(defaults(read))
 }
 
 /// The problem with a table that a node of this `kind` cannot use.
-fn refusal(kind: NodeKind) -> &'static str {
+fn refusal(kind: NodeKind) -> String {
     match kind {
         NodeKind::Standalone => {
-            "needs an installation; remove it, or set the machine up with `meridian init` or `meridian join`"
+            format!(
+                "needs an installation; remove it, or set the machine up with `{}` or `{}`",
+                Advice::Init,
+                Advice::Join
+            )
         }
-        NodeKind::Site => "is not allowed on a machine of a site; move it to a gateway",
-        NodeKind::Gateway => "applies only to a machine of a site; remove it",
-        NodeKind::Witness => "has no effect on a witness; remove it",
+        NodeKind::Site => "is not allowed on a machine of a site; move it to a gateway".to_owned(),
+        NodeKind::Gateway => "applies only to a machine of a site; remove it".to_owned(),
+        NodeKind::Witness => "has no effect on a witness; remove it".to_owned(),
     }
 }
 
@@ -410,7 +415,7 @@ fn check_combination(root: &mut Section<'_>) {
         NodeKind::Witness => &["home", "gateway", "mirror", "local_reads"],
     };
     for name in unusable {
-        root.forbid(name, refusal(kind));
+        root.forbid(name, &refusal(kind));
     }
     if !unusable.contains(&"home") && root.peek("home").is_none() {
         root.report(

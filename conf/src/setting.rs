@@ -13,6 +13,7 @@ use crate::{
     section::{Reader, suggest},
     values::{HIDDEN, Kind},
 };
+use meridian_advice::Advice;
 
 /// A quota's keys are listed under `quotas.NAME`.
 static ALL: LazyLock<BTreeMap<String, Setting>> = LazyLock::new(|| {
@@ -60,8 +61,10 @@ impl Setting {
                     .collect();
                 match suggest(key, &known) {
                     Some(similar) => format!("is not a known key; did you mean {similar}?"),
-                    None => "is not a known key; `meridian config show --defaults` lists them"
-                        .to_owned(),
+                    None => format!(
+                        "is not a known key; `{}` lists them",
+                        Advice::ConfigShowDefaults
+                    ),
                 }
             }
         };

@@ -12,6 +12,7 @@ use std::{
 use toml::Value;
 
 use crate::address::{Endpoint, HostPort, is_word};
+use meridian_advice::Advice;
 
 const NAME: &str =
     "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
@@ -293,7 +294,10 @@ pub fn secret() -> Parser<Secret> {
         let text = raw.text()?.to_owned();
         *raw.value = HIDDEN.into();
         if text == HIDDEN {
-            Err("is the placeholder that `meridian config` prints".to_owned())
+            Err(format!(
+                "is the placeholder that `{}` prints",
+                Advice::Config
+            ))
         } else if text.len() < 8 || !text.chars().all(|c| c.is_ascii_graphic()) {
             Err("is not valid".to_owned())
         } else {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use meridian_advice::Advice;
 use meridian_link::{member_line, route::Router};
 use meridian_runtime::{address::HostPort, tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
@@ -158,7 +159,10 @@ impl Directory {
         self.disk.read_text(&path).map_err(|error| {
             let fix = match error.kind() {
                 io::ErrorKind::PermissionDenied => "Run the command as the node's user or as root",
-                _ => "Pass the --dir that `meridian init` or `join` has set up",
+                _ => &format!(
+                    "Pass the --dir that `{}` or `join` has set up",
+                    Advice::Init
+                ),
             };
             anyhow::anyhow!("cannot read {}: {error}. {fix}", path.display())
         })
@@ -411,7 +415,8 @@ impl Directory {
         let invitation = token.invitation(&record);
         ensure!(
             invitation.is_none_or(|it| it.grant == me.grant),
-            "this machine has joined with another --prefix or --host than the token has. Run `meridian leave`, and join with an empty directory"
+            "this machine has joined with another --prefix or --host than the token has. Run `{}`, and join with an empty directory",
+            Advice::Leave
         );
         Ok(())
     }

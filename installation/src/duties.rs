@@ -41,6 +41,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_advice::Advice;
 use meridian_link::route;
 use meridian_macros::async_trait;
 use meridian_problems::Problem;
@@ -392,7 +393,8 @@ impl Driver {
         let local = &self.local;
         ensure!(
             self.unacknowledged().is_empty(),
-            "it may have the last copy of a write. See `meridian lost-writes`"
+            "it may have the last copy of a write. See `{}`",
+            Advice::LostWrites
         );
         match local.call_any(&HubRequest::Leave, limit).await {
             // The response to an earlier attempt was lost.

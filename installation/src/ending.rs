@@ -10,6 +10,7 @@ pub(crate) mod plain;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use meridian_advice::Advice;
 use meridian_conf::Conf;
 use meridian_macros::async_trait;
 use meridian_runtime::TaskGroup;
@@ -80,7 +81,8 @@ impl Driver {
         });
         server::accept_requests(&self.local, server.clone(), tasks)?;
         tracing::warn!(
-            "the installation is ending, so this node serves no clients. If `meridian leave --all` was interrupted, repeat it"
+            "the installation is ending, so this node serves no clients. If `{}` was interrupted, repeat it",
+            Advice::LeaveAll
         );
         server.exit.notified().await;
         Ok(())
@@ -123,10 +125,10 @@ impl Responder for EndedMachine {
                 self.exit.notify_one();
             }
             _ => {
-                return Err(Refusal::Rejected(
-                    "the installation is ending. Repeat `meridian leave --all` to finish that"
-                        .to_owned(),
-                ));
+                return Err(Refusal::Rejected(format!(
+                    "the installation is ending. Repeat `{}` to finish that",
+                    Advice::LeaveAll
+                )));
             }
         }
         Ok(reply)

@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
 use meridian_problems::Problem;
@@ -586,9 +587,10 @@ impl LocalRecord {
             }
         };
         let late = |_| {
-            Refusal::Unavailable(
-                "the home does not accept writes. `meridian status` says what to do".into(),
-            )
+            Refusal::Unavailable(format!(
+                "the home does not accept writes. `{}` says what to do",
+                Advice::Status
+            ))
         };
         timeout(CHANGE_TIMEOUT, attempts).await.map_err(late)?
     }

@@ -1,5 +1,6 @@
 //! Which machine may make which request to a hub. Every other pair is refused.
 
+use meridian_advice::Advice;
 use meridian_revlog::Epoch;
 
 use crate::{
@@ -52,9 +53,10 @@ impl Standing {
         Err(match self {
             Self::Stranger => Refusal::NotListed(recovery),
             Self::Removed => Refusal::Removed,
-            Self::Suspended => Refusal::Unavailable(
-                "this machine has missed the removal of a hub, and has to catch up first. See `meridian status`".into(),
-            ),
+            Self::Suspended => Refusal::Unavailable(format!(
+                "this machine has missed the removal of a hub, and has to catch up first. See `{}`",
+                Advice::Status
+            )),
             Self::Gateway | Self::Witness => Refusal::Rejected(
                 "only a machine with the role site may do that. Run the command there".into(),
             ),

@@ -8,6 +8,7 @@ use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use meridian_advice::Advice;
 use meridian_link::route::{Router, Service};
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
@@ -149,8 +150,10 @@ impl FromStr for Token {
                     .collect(),
             })
         };
-        parse()
-            .context("the token is malformed. Copy all of it from the output of `meridian token`")
+        parse().context(format!(
+            "the token is malformed. Copy all of it from the output of `{}`",
+            Advice::Token
+        ))
     }
 }
 
@@ -446,9 +449,11 @@ pub(crate) trait Network: Send + Sync {
             }
             if Instant::now() >= deadline {
                 return Err(Refusal::Unavailable(format!(
-                    "no hub can serve the request: {}. Check that `meridian run` runs there, that the port is open and that the clocks agree. \
-                     A change also needs a working home: see `meridian status`",
-                    problems.join("; ")
+                    "no hub can serve the request: {}. Check that `{run}` runs there, that the port is open and that the clocks agree. \
+                     A change also needs a working home: see `{status}`",
+                    problems.join("; "),
+                    run = Advice::Run,
+                    status = Advice::Status
                 )));
             }
             sleep(RETRY_DELAY).await;

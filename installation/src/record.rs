@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_advice::Advice;
 use meridian_conf::check_name;
 use meridian_link::{NodeName, route::Service};
 use meridian_revlog::Epoch;
@@ -263,11 +264,10 @@ impl Machine {
                     || is_allowed
                     || !server.is_certified_for(host),
                 "the witness {} could pose as {} at {host}. Choose another --address, or join the witness with a token from \
-                 `meridian token --witness {} --host {}`",
+                 `{}`",
                 witness.id(),
                 server.id(),
-                witness.region,
-                witness.host
+                Advice::TokenForWitnessAt(&witness.region, &witness.host)
             );
         }
         Ok(())
@@ -669,7 +669,8 @@ impl Record {
         }));
         ensure!(
             self.invitations.len() <= INVITATIONS_MAX,
-            "there are {INVITATIONS_MAX} valid tokens. Revoke some of those that `meridian token --list` shows"
+            "there are {INVITATIONS_MAX} valid tokens. Revoke some of those that `{}` shows",
+            Advice::TokenList
         );
         Ok(())
     }
@@ -697,13 +698,14 @@ impl Record {
                 };
             ensure!(
                 is_same,
-                "this machine has joined as {} with other options. Repeat those, or run `meridian remove {0}` on a hub",
-                old.id()
+                "this machine has joined as {} with other options. Repeat those, or run `{remove_machine}` on a hub",
+                old.id(),
+                remove_machine = Advice::RemoveMachine(&old.id())
             );
             return Ok(());
         }
         let token = self.find_token(new, hash, now);
-        let token = token.context("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `meridian token` on a hub for a new one, or with Helm copy the region's Secret again")?;
+        let token = token.context(format!("the token is not valid, has expired, has been used or revoked, or was cancelled by the removal of a hub. Run `{}` on a hub for a new one, or with Helm copy the region's Secret again", Advice::Token))?;
         new.check()?;
         ensure!(
             !self.has_revoked(&new.key),
@@ -742,7 +744,8 @@ impl Record {
             let id = old.id();
             ensure!(
                 id != new.id(),
-                "{id} exists already. Choose another --name, or run `meridian remove {id}` on a hub if this machine replaces it"
+                "{id} exists already. Choose another --name, or run `{}` on a hub if this machine replaces it",
+                Advice::RemoveMachine(&id)
             );
             if old.shares_ports_with(&new) {
                 ensure!(
@@ -750,7 +753,8 @@ impl Record {
                     "{id} has this address and these ports, which must also differ between regions. Choose another --port, or a DNS name as --address"
                 );
                 bail!(
-                    "{id} has this address and these ports. Choose another --port, or run `meridian remove {id}` on a hub if this machine replaces it"
+                    "{id} has this address and these ports. Choose another --port, or run `{}` on a hub if this machine replaces it",
+                    Advice::RemoveMachine(&id)
                 );
             }
             new.check_names_against(old)?;
@@ -782,14 +786,16 @@ impl Record {
         if new.role == Role::Site {
             ensure!(
                 depth < DEPTH_MAX || self.authorities.current.is_some(),
-                "this hub's CA is {DEPTH_MAX} levels below the root and cannot certify another hub. Run `meridian credentials --rotate-root`, and retire the old root"
+                "this hub's CA is {DEPTH_MAX} levels below the root and cannot certify another hub. Run `{}`, and retire the old root",
+                Advice::CredentialsRotateRoot
             );
             if self.client_cas.len() >= CLIENT_CAS_MAX {
                 self.drop_unused_cas(now);
             }
             ensure!(
                 self.client_cas.len() < CLIENT_CAS_MAX,
-                "the installation has {CLIENT_CAS_MAX} client CAs. Run `meridian remove REGION/NAME --former --stolen` for a former hub"
+                "the installation has {CLIENT_CAS_MAX} client CAs. Run `{}` for a former hub",
+                Advice::RemoveFormerStolen(&"REGION/NAME")
             );
             let key = PublicKey::of_pem(client_ca).context("the client CA is not a certificate")?;
             state.depth = DEPTH_MAX.min(depth + 1);
@@ -839,12 +845,13 @@ impl Record {
         };
         ensure!(
             listed < share,
-            "the token has {share} machines. Remove one first, or run `meridian token` on a hub for another token"
+            "the token has {share} machines. Remove one first, or run `{}` on a hub for another token",
+            Advice::Token
         );
         ensure!(
             !is_witness || listed + count(&self.removed) < WITNESS_JOINS_MAX,
-            "the token has admitted {WITNESS_JOINS_MAX} witnesses. Run `meridian token --revoke {}` on a hub, and create a new one",
-            new.token
+            "the token has admitted {WITNESS_JOINS_MAX} witnesses. Run `{}` on a hub, and create a new one",
+            Advice::TokenRevoke(&new.token)
         );
         Ok(())
     }

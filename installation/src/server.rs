@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_advice::Advice;
 use meridian_link::route::Service;
 use meridian_macros::async_trait;
 use meridian_runtime::{
@@ -313,7 +314,8 @@ impl Server {
                         || !settings.lacks_secrets(record.rotations)
                             && !settings.uses_exposed_archive_key(),
                     "the archive would store the new root under a key from before the rotation. If you have set archive.key_file, run \
-                     `meridian config set archive.url=URL archive.key_file=FILE` with new values first. Otherwise repeat this command"
+                     `{}` with new values first. Otherwise repeat this command",
+                    Advice::ConfigSetTo(&"archive.url=URL archive.key_file=FILE")
                 );
                 record.retire_root(local.dir.root_in(record)?, next)?;
             }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Error, Result, ensure};
 use aws_lc_rs::digest::{Context, SHA256};
 use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_advice::Advice;
 use meridian_conf::{HIDDEN, Kind, Scope, Setting, is_within, protocol_tables};
 use serde::{Deserialize, Serialize};
 use toml::Value;
@@ -197,9 +198,11 @@ impl SharedSettings {
         });
         let policy = self.0.remove("move.on_standby_loss")?.value?;
         (policy.as_str() == Some("wait")).then(|| {
-            "writes cannot wait for a standby yet. When a second site has joined, run \
-             `meridian config set move.on_standby_loss=wait` again"
-                .to_owned()
+            format!(
+                "writes cannot wait for a standby yet. When a second site has joined, run \
+             `{}` again",
+                Advice::ConfigSetTo(&"move.on_standby_loss=wait")
+            )
         })
     }
 
@@ -238,7 +241,8 @@ impl SharedSettings {
             ensure!(
                 regions_of(record).contains(region)
                     || self.0.keys().any(|name| split_name(name).0 == Some(region)),
-                "the region {region:?} has no machine and no settings. `meridian status` lists the machines"
+                "the region {region:?} has no machine and no settings. `{}` lists the machines",
+                Advice::Status
             );
         }
         let removed = self

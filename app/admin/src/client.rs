@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use http::{Method, Request, StatusCode, header};
 use hyper::body::Incoming;
+use meridian_advice::Advice;
 use meridian_conf::{Admin, AdminAddress, Endpoint, HostPort, Scheme};
 use meridian_runtime::connect;
 use meridian_runtime::http_client::{self, BodyLines, HttpClient};
@@ -110,7 +111,10 @@ pub async fn post(
     while let Some(line) = lines
         .next()
         .await
-        .context("cannot read the response. If the node has stopped, start it and check `meridian status`")
+        .context(format!(
+            "cannot read the response. If the node has stopped, start it and check `{}`",
+            Advice::Status
+        ))
         .with_context(context)?
     {
         each(&line)?;

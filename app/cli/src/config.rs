@@ -12,6 +12,7 @@ use anyhow::{Context, Error, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
+use meridian_advice::Advice;
 use meridian_conf::{Kind, Setting, flatten};
 use meridian_installation::{
     Directory, Edit, Editor, HubRequest, REQUEST_BYTES_MAX, RESTART_TIMEOUT, Refusal,
@@ -317,7 +318,8 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
             && former != home
         {
             show_warning(&format!(
-                "the home has moved from {former} to {home}. To move it back, run `meridian move switchover --to {former}` on a machine of {home}"
+                "the home has moved from {former} to {home}. To move it back, run `{}` on a machine of {home}",
+                Advice::SwitchoverTo(&former)
             ));
         }
         show_caveats(&dir, &summary);
@@ -352,7 +354,9 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
             failed.is_empty(),
             "the rollout has stopped, and these machines keep their previous settings:{failed}\n\
              The change is stored. If the cause is an earlier change, new quotas apply nevertheless.\n\
-             Correct the cause and repeat the command, or take the change back with `meridian config set KEY=VALUE` or `meridian config unset KEY`"
+             Correct the cause and repeat the command, or take the change back with `{}` or `{}`",
+            Advice::ConfigSetTo(&"KEY=VALUE"),
+            Advice::ConfigUnset(&"KEY")
         );
         let pending = list(|progress| {
             !matches!(
@@ -375,7 +379,8 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
         if last_progress.elapsed() > STALL_TIMEOUT {
             bail!(
                 "the change is stored, but these machines have not applied it:{pending}\n\
-                 The rollout continues by itself: see `meridian config show`. If the change itself is the obstacle, take it back"
+                 The rollout continues by itself: see `{}`. If the change itself is the obstacle, take it back",
+                Advice::ConfigShow
             );
         }
         sleep(POLL_INTERVAL).await;
@@ -392,8 +397,9 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
             for change in &summary.changes {
                 ensure!(
                     current.values.get(&change.name) == change.new.as_ref(),
-                    "another command has changed {} meanwhile. See `meridian config show`",
-                    change.name
+                    "another command has changed {} meanwhile. See `{config_show}`",
+                    change.name,
+                    config_show = Advice::ConfigShow
                 );
             }
         }
@@ -491,7 +497,8 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
             .retain(|one| split_name(&one.id).0 == Some(wanted));
         ensure!(
             !has_hub || !summary.machines.is_empty(),
-            "--region {wanted} has no machine. `meridian status` lists them"
+            "--region {wanted} has no machine. `{}` lists them",
+            Advice::Status
         );
     }
     let mut rows = Vec::new();
@@ -509,8 +516,9 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
         if machine.overrides.contains_key(ETCD_PLAINTEXT) {
             show_warning(&format!(
                 "{ETCD_PLAINTEXT} in the meridian.toml or environment of {} does not turn its TLS off. Remove it there, and use \
-                 `meridian config set`",
-                machine.id
+                 `{config_set}`",
+                machine.id,
+                config_set = Advice::ConfigSet
             ));
         }
         rows.extend(machine.overrides.iter().map(|(key, value)| {
@@ -533,10 +541,10 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
         .map(|(key, source, value)| [key.to_owned(), source, value]);
     let mut lines = table(["SETTING", "SET FOR", "VALUE"], cells);
     if lines.is_empty() {
-        lines.push(
-            "All settings have their defaults. `meridian config show --defaults` lists them."
-                .to_owned(),
-        );
+        lines.push(format!(
+            "All settings have their defaults. `{}` lists them.",
+            Advice::ConfigShowDefaults
+        ));
     }
     let behind: Vec<_> = summary
         .machines

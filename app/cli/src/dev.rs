@@ -17,6 +17,7 @@ use clap::{Args, Subcommand};
 use examples::examples;
 use live::StatusDisplay;
 use meridian_admin::{client::AdminClient, server::local};
+use meridian_advice::Advice;
 use meridian_conf::LogFormat;
 use meridian_node::{COMPONENT_STOP_TIMEOUT, StopReason, all_ended};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
@@ -99,7 +100,7 @@ fn progress_interval(text: &str) -> Result<Duration, String> {
 pub(crate) async fn select_if_alone(admin: &mut AdminClient) {
     if let Some(dev) = admin.or_dev().await {
         // Nobody should take its answers for those of a node that is down.
-        let _ = writeln!(std::io::stderr(), "Using `meridian dev` at {dev}.");
+        let _ = writeln!(std::io::stderr(), "Using `{}` at {dev}.", Advice::Dev);
         *admin = dev;
     }
 }

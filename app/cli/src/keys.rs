@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use imara_diff::{Algorithm, BasicLineDiffPrinter, Diff, InternedInput, UnifiedDiffConfig};
 use meridian_admin::client::{self, AdminClient};
+use meridian_advice::Advice;
 use meridian_history::protocol::{
     Command, HistoryRequest, KeyChange, Line, Names, PATH, SHOWN_BYTES_MAX, Undo, Value,
 };
@@ -160,9 +161,10 @@ impl Target {
             Ok(())
         };
         client::post(&self.admin, PATH, serde_json::to_vec(&request)?, &mut each).await?;
-        revision.context(
-            "--revision last: the history has no change of these keys. See `meridian history`",
-        )
+        revision.context(format!(
+            "--revision last: the history has no change of these keys. See `{}`",
+            Advice::History
+        ))
     }
 
     /// Sends a request and prints its lines. Returns the last one, and the number of changes.

@@ -14,6 +14,7 @@ use meridian_admin::{
     client::{self, AdminClient},
     moves::{Line, Query},
 };
+use meridian_advice::Advice;
 
 use crate::{
     command::{Exit, is_json, report, show_note, show_warning},
@@ -101,7 +102,8 @@ async fn warn_of_unlisted(admin: &AdminClient, listed: Option<&String>) {
                 ));
             } else if name != listed.unwrap_or(&all.observer) {
                 show_warning(&format!(
-                    "not listed: {path} on {name}. Run `meridian lost-writes --machine {name}`"
+                    "not listed: {path} on {name}. Run `{}`",
+                    Advice::LostWritesOf(&name)
                 ));
             }
         }

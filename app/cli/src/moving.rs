@@ -8,6 +8,7 @@ use meridian_admin::{
     client::{self, AdminClient},
     moves::{Failover, Line, Query, Switchover},
 };
+use meridian_advice::Advice;
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 
@@ -132,7 +133,10 @@ pub(crate) async fn request_with_json(
     match last {
         Some(line) if line.is_failure() => bail!("{line}"),
         Some(line) if line.is_last() => Ok(Exit::Success),
-        _ => bail!("the hub's response ended early. A move may be active: check `meridian status`"),
+        _ => bail!(
+            "the hub's response ended early. A move may be active: check `{}`",
+            Advice::Status
+        ),
     }
 }
 

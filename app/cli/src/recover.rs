@@ -5,6 +5,7 @@ use std::io::{IsTerminal, stdin};
 use anyhow::{Context, Result};
 use clap::Args;
 use meridian_admin::{client::AdminClient, moves::Line};
+use meridian_advice::Advice;
 use meridian_installation::{Order, OrderProgress, Proposal, Role};
 use meridian_node::RECOVER_PATH;
 
@@ -60,10 +61,11 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     }
     send(admin, &order)?;
     if !is_json() {
-        show_note(
+        show_note(&format!(
             "Machines that return rejoin by themselves. For each site's machine or witness that is lost for good, run \
-             `meridian remove REGION/NAME`. Only then make tokens for their replacements.",
-        );
+             `{}`. Only then make tokens for their replacements.",
+            Advice::RemoveMachine(&"REGION/NAME")
+        ));
     }
     Ok(Exit::Success)
 }

@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_admin::{client::AdminClient, moves::Line};
+use meridian_advice::Advice;
 use meridian_archive::{Archive, Store};
 use meridian_conf::Login;
 use meridian_installation::{Directory, Order, prepare_image};
@@ -177,8 +178,12 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         _ if is_dry => text = "Nothing was changed.".to_owned(),
         (_, Some(site), _) => {
             site.restore(image).await?;
-            text += "\nThe other sites now repair themselves, unless moves are paused; watch `meridian status`. Every site keeps the later \
-                     writes until you run `meridian lost-writes --acknowledge` there.";
+            text += &format!(
+                "\nThe other sites now repair themselves, unless moves are paused; watch `{}`. Every site keeps the later \
+                     writes until you run `{}` there.",
+                Advice::Status,
+                Advice::LostWritesAcknowledge
+            );
         }
         (Some(destination), None, _) => {
             commands = destination.write(image).await?;
@@ -187,7 +192,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
                     .iter()
                     .map(|member| format!("\nStart member {}:\n  {}", member.member, member.start)),
             );
-            text += "\nAt a site, then run `meridian recover`.";
+            text += &format!("\nAt a site, then run `{}`.", Advice::Recover);
         }
         (None, None, file) => {
             let file = file
@@ -281,7 +286,7 @@ impl LocalSite {
     fn new(spec: &NodeSpec, options: &Options) -> Result<Self> {
         let conf = &spec.conf;
         let member = spec.layout.site_member().context(
-            "--all-sites needs a site from `meridian init` or `join` with managed etcd. Use --data-dir, then `meridian recover`",
+            format!("--all-sites needs a site from `{}` or `join` with managed etcd. Use --data-dir, then `{}`", Advice::Init, Advice::Recover),
         )?;
         let login = conf.home.as_ref().and_then(|home| home.login.clone());
         Ok(Self {
@@ -299,7 +304,8 @@ impl LocalSite {
         let lock = lock.with_context(|| format!("cannot create {}", self.file.display()))?;
         ensure!(
             lock.try_lock().is_ok(),
-            "another `meridian restore` is running on this machine"
+            "another `{}` is running on this machine",
+            Advice::Restore
         );
         let print = |line: &Line| {
             if !line.is_failure() {
@@ -320,7 +326,7 @@ impl LocalSite {
             if self.file.exists() {
                 response
             } else {
-                response.context("the restore is not complete. If the node has accepted it, it continues, and `meridian status` shows that")
+                response.context(format!("the restore is not complete. If the node has accepted it, it continues, and `{}` shows that", Advice::Status))
             }
         };
         let result = restore.await;

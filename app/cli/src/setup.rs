@@ -17,6 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
+use meridian_advice::Advice;
 use meridian_installation::{
     Departure, Directory, HubRequest, Record, Refusal, Role, setup::HUB_TIMEOUT,
 };
@@ -110,7 +111,8 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
     let open = |Dir { dir }: &Dir| Directory::new(dir);
     ensure!(
         os::IS_LINUX || !matches!(command, Command::Init { .. } | Command::Join { .. }),
-        "the machines of an installation need Linux. To try Meridian on this one, run `meridian dev`"
+        "the machines of an installation need Linux. To try Meridian on this one, run `{}`",
+        Advice::Dev
     );
     match command {
         Command::Init { dir, options } => {
@@ -169,7 +171,8 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
         }
         ensure!(
             started.elapsed() < ENFORCEMENT_TIMEOUT,
-            "the change is stored, but not in force on {running}. See `meridian status`, and repeat this command"
+            "the change is stored, but not in force on {running}. See `{}`, and repeat this command",
+            Advice::Status
         );
         if running != shown && started.elapsed() > PROGRESS_DELAY {
             show_note(&format!(
@@ -185,7 +188,8 @@ async fn leave(dir: &Directory, is_dry_run: bool) -> Result<()> {
     let (before, machine) = dir.record()?;
     ensure!(
         !before.has_ended,
-        "the installation is ending or has ended. Run `meridian leave --all`"
+        "the installation is ending or has ended. Run `{}`",
+        Advice::LeaveAll
     );
     let id = machine.id().to_string();
     if is_dry_run {
@@ -227,7 +231,8 @@ async fn wait_for_stop(dir: &Directory) -> Result<()> {
     while dir.try_lock()?.is_none() {
         ensure!(
             Instant::now() < deadline,
-            "this machine is removed, but its node has not stopped. Check its log, and repeat `meridian leave` before you turn it off"
+            "this machine is removed, but its node has not stopped. Check its log, and repeat `{}` before you turn it off",
+            Advice::Leave
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }

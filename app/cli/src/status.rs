@@ -15,6 +15,7 @@ use meridian_admin::{
     overview::Overview,
     printable::{parse_printable, printable_line, printable_truncated},
 };
+use meridian_advice::Advice;
 use meridian_installation::{Directory, Machine, Record};
 use serde_json::{Map, Value, json};
 
@@ -106,7 +107,8 @@ async fn load(options: &Options) -> Result<Vec<String>> {
     let admin = &options.admin;
     ensure!(
         !local_record(admin).is_some_and(|(record, _)| record.has_ended),
-        "the installation is ending or has ended. `meridian leave --all` finishes that, and shows what is left to do"
+        "the installation is ending or has ended. `{}` finishes that, and shows what is left to do",
+        Advice::LeaveAll
     );
     let text = client::get(admin, "/status.json").await?;
     let overview = client::get_json::<Overview>(admin, "/overview.json").await;
@@ -202,7 +204,7 @@ impl Screen {
         if lines.len() > height {
             lines.truncate(height.saturating_sub(1));
             lines.push(
-                style("… `meridian status` prints everything")
+                style(format!("… `{}` prints everything", Advice::Status))
                     .dim()
                     .to_string(),
             );

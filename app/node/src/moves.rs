@@ -15,6 +15,7 @@ use meridian_admin::{
     server::{Action, Lines},
     verification as lines,
 };
+use meridian_advice::Advice;
 use meridian_installation::Driver;
 use meridian_runtime::TaskGroup;
 use meridian_site::{FORWARDED, MoveProgress, Site, SiteHandle};
@@ -135,7 +136,8 @@ impl Commands {
     fn forward(&self, region: String, name: Option<String>, query: &str) -> Result<Lines, String> {
         if !self.site.config().sites.contains_key(&region) {
             return Err(format!(
-                "{region} is not a site. `meridian status` lists the machines"
+                "{region} is not a site. `{}` lists the machines",
+                Advice::Status
             ));
         }
         let site = self.site.clone();

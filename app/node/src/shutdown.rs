@@ -3,6 +3,7 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_installation::{Driver, Role};
 use meridian_runtime::StopReport;
 use meridian_site::Site;
@@ -140,7 +141,8 @@ async fn leave(site: &Site, driver: &Driver, deadline: Instant) -> bool {
             tracing::info!("left the installation: the site has more machines than site.size")
         }
         Err(error) => tracing::warn!(
-            "the site has more machines than site.size, but this one cannot leave: {error:#}. If it does not return, run `meridian remove`"
+            "the site has more machines than site.size, but this one cannot leave: {error:#}. If it does not return, run `{}`",
+            Advice::Remove
         ),
     }
     result.is_ok()

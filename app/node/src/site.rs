@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use meridian_advice::Advice;
 use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
 use meridian_home::cluster::Cluster;
 use meridian_installation::SiteLayout;
@@ -28,7 +29,8 @@ pub(super) async fn start(
     let has_certificate_users = conf.gateway.iter().any(|it| it.auth.client_cert_auth);
     if has_certificate_users && conf.hub.certificate_users.is_empty() {
         tracing::warn!(
-            "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `meridian config set`"
+            "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `{}`",
+            Advice::ConfigSet
         );
     }
     let threads = Threads::start(tasks).context("cannot start the hub's threads")?;

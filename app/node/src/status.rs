@@ -18,6 +18,7 @@ use meridian_admin::{
     overview,
     server::{Action, Documents, KeysAction, Routes},
 };
+use meridian_advice::Advice;
 use meridian_engine::Engine;
 use meridian_frontend::Frontend;
 use meridian_installation::{Driver, Health, Record, RolloutProgress};
@@ -173,7 +174,10 @@ impl Components {
         let why = self.engine.not_ready(self.ready_staleness)?;
         Some(match self.upstream.status() {
             Some(link) if link.role != LinkRole::Hub && link.hub.is_none() => {
-                let fix = "check that they run, and the network path to them. If all have new addresses, repeat `meridian join` with a new token";
+                let fix = format!(
+                    "check that they run, and the network path to them. If all have new addresses, repeat `{}` with a new token",
+                    Advice::Join
+                );
                 format!("{why}; no hub is reachable: {fix}")
             }
             Some(_) | None => why,

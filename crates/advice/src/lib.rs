@@ -70,6 +70,8 @@ pub enum Advice<'a> {
     Token,
     TokenForSite,
     TokenForWitness(Argument<'a>),
+    /// The arguments are the witness's region and its host.
+    TokenForWitnessAt(Argument<'a>, Argument<'a>),
     TokenList,
     TokenRevoke(Argument<'a>),
 }
@@ -131,6 +133,9 @@ impl fmt::Display for Advice<'_> {
             Self::Token => write!(f, "token"),
             Self::TokenForSite => write!(f, "token --site REGION"),
             Self::TokenForWitness(region) => write!(f, "token --witness {region}"),
+            Self::TokenForWitnessAt(region, host) => {
+                write!(f, "token --witness {region} --host {host}")
+            }
             Self::TokenList => write!(f, "token --list"),
             Self::TokenRevoke(id) => write!(f, "token --revoke {id}"),
         }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{Change, KeyRange, Record, Revision};
 use meridian_runtime::{escape, escape_lines, unix_time};
@@ -224,7 +225,7 @@ impl Job<'_> {
     pub(crate) async fn revision_of(&self, text: &str) -> Result<Revision, Error> {
         self.resolve(text).await?.1.ok_or_else(|| {
             Error::Other(format!(
-                "the revision at {text:?} is unknown, because the nodes have no times from that far back. Give a revision; `meridian history` lists them"
+                "the revision at {text:?} is unknown, because the nodes have no times from that far back. Give a revision; `{}` lists them", Advice::History
             ))
         })
     }

@@ -7,6 +7,7 @@ use std::{
     time::SystemTime,
 };
 
+use meridian_advice::Advice;
 use meridian_runtime::tls::TlsError;
 
 use rustls::{
@@ -93,7 +94,10 @@ fn check_and_log<T>(
         Ok(verified) => match node_name(certificate) {
             Ok(_) if members.admit(certificate) => return Ok(verified),
             Ok(_) => (
-                "its node is not part of this installation (`meridian status`)".to_owned(),
+                format!(
+                    "its node is not part of this installation (`{}`)",
+                    Advice::Status
+                ),
                 CertificateError::Revoked.into(),
             ),
             Err(nameless) => (

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_advice::Advice;
 use meridian_home::{Home, authority::HubState};
 use meridian_link::{Endpoint, LinkConfig, NodeName, OpenError, StreamError, route::Service, task};
 use meridian_revlog::Log;
@@ -219,15 +220,19 @@ impl Node {
 
     /// Fetches the status of all nodes from the hub.
     pub async fn status_all(&self) -> Result<Vec<NodeDocument>, String> {
-        let hub = self.state.hub_link().ok_or(
-            "this node is not connected to a hub. Query another node, or run `meridian doctor` here.",
-        )?;
+        let hub = self.state.hub_link().ok_or_else(|| {
+            format!(
+                "this node is not connected to a hub. Query another node, or run `{}` here.",
+                Advice::Doctor
+            )
+        })?;
         let limit = STATUS_ALL_TIMEOUT + hub.rtt() * 2;
         let all = StreamError::within(limit, fetch_documents(&hub)).await;
         all.map_err(|error| {
             format!(
-                "hub {} did not respond: {error}. Run `meridian status` there.",
-                hub.peer()
+                "hub {} did not respond: {error}. Run `{status}` there.",
+                hub.peer(),
+                status = Advice::Status
             )
         })
     }

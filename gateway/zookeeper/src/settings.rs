@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_conf::{
     Listener, Login, Port, ProtocolSettings, ProtocolTable, Scope, Section, tables,
     values::{Secret, address, boolean, duration, file, list, number, secret, string_if},
@@ -93,7 +94,10 @@ impl Settings {
         {
             section.report(
                 "super_digest",
-                "is not USER:HASH; create it with `meridian generate zookeeper-digest`",
+                format!(
+                    "is not USER:HASH; create it with `{}`",
+                    Advice::Generate(&"zookeeper-digest")
+                ),
             );
         }
     }

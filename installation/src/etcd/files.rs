@@ -19,6 +19,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use meridian_advice::Advice;
 use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
 
@@ -288,7 +289,10 @@ impl MemberFiles {
 
     fn free_name(&self) -> Result<&'static str> {
         let free = KEPT.into_iter().find(|name| !self.exists(&self.path(name)));
-        free.context("two earlier data directories wait for `meridian lost-writes --acknowledge`")
+        free.context(format!(
+            "two earlier data directories wait for `{}`",
+            Advice::LostWritesAcknowledge
+        ))
     }
 
     fn set_generation(&self, data: &Path, generation: i64) -> Result<()> {

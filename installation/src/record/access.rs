@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use meridian_advice::Advice;
 use meridian_runtime::tls::Revocations;
 
 use super::{Record, Role, Rotations};
@@ -14,8 +15,13 @@ use crate::{
 };
 
 /// See [`Record::is_rotation_unannounced`].
-pub(crate) const UNANNOUNCED_ROTATION: &str = "the removal of a stolen machine has created another root and another key for the archive, \
-    which clients and your copy lack. Run `meridian credentials --rotate-root`, and follow its steps";
+pub(crate) fn unannounced_rotation() -> String {
+    format!(
+        "the removal of a stolen machine has created another root and another key for the archive, \
+    which clients and your copy lack. Run `{}`, and follow its steps",
+        Advice::CredentialsRotateRoot
+    )
+}
 
 impl Record {
     /// Returns the version after which a member of this kind must have started. A running etcd keeps its connections
@@ -87,9 +93,10 @@ impl Record {
         }
         ensure!(
             all.next.iter().any(is_next),
-            "there is no new root. Run `meridian credentials --rotate-root` first"
+            "there is no new root. Run `{}` first",
+            Advice::CredentialsRotateRoot
         );
-        ensure!(!self.is_rotation_unannounced, UNANNOUNCED_ROTATION);
+        ensure!(!self.is_rotation_unannounced, unannounced_rotation());
         ensure!(
             self.endorsement.is_empty() || !all.next_endorsement.is_empty(),
             "your own CA has not certified the new root, so its clients would reject all machines. Repeat your init \
@@ -149,7 +156,8 @@ impl Record {
         let is_complete = self.client_cas.iter().all(|ca| ca.is_listed());
         ensure!(
             self.lists_client(name) || !is_complete,
-            "no client has this name. `meridian credentials --list` shows them"
+            "no client has this name. `{}` shows them",
+            Advice::CredentialsList
         );
         let last = self.clients.revoked.get(name).map_or(0, |last| last.time);
         let revocation = Revocation {

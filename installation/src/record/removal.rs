@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use meridian_advice::Advice;
 use meridian_revlog::{Epoch, topology::epoch_max};
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +55,7 @@ pub enum Departure {
     Surplus,
     /// `meridian leave --all` has kept its site's cluster.
     #[error(
-        "the installation has ended, and this machine's site has left plain etcd behind. `meridian leave --all` shows how to use that"
+        "the installation has ended, and this machine's site has left plain etcd behind. `{leave_all}` shows how to use that", leave_all = Advice::LeaveAll
     )]
     Ended,
 }
@@ -149,7 +150,10 @@ impl Record {
             named = vec![current];
         } else {
             let last = named.last().with_context(|| {
-                format!("there is no machine {id}. `meridian status` lists them as REGION/NAME")
+                format!(
+                    "there is no machine {id}. `{}` lists them as REGION/NAME",
+                    Advice::Status
+                )
             })?;
             // Whoever has a gateway's token can choose the name of a former hub.
             let role = last.role;
@@ -183,11 +187,13 @@ impl Record {
         if old.role == Role::Site && old.state.has_started && !sites.contains(&old.region) {
             ensure!(
                 !sites.is_empty(),
-                "{id} is the last hub. To end the installation and keep its etcd cluster, run `meridian leave --all`"
+                "{id} is the last hub. To end the installation and keep its etcd cluster, run `{}`",
+                Advice::LeaveAll
             );
             ensure!(
                 home.is_some_and(|home| home != old.region),
-                "{id} is the last hub of the home. Run `meridian move switchover --to REGION` first"
+                "{id} is the last hub of the home. Run `{}` first",
+                Advice::SwitchoverTo(&"REGION")
             );
             if self.first == old.region {
                 self.first.clone_from(&sites[0]);

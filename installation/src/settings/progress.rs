@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use meridian_advice::Advice;
 use serde::{Deserialize, Serialize};
 
 use super::{Difference, Digest};
@@ -38,17 +39,17 @@ pub(crate) enum TurnRefusal {
     InOrder,
     #[error("the settings have failed on {0}")]
     FailedOn(String),
-    #[error("{0} does not respond. Start it, or run `meridian remove {0}`")]
+    #[error("{0} does not respond. Start it, or run `{remove_machine}`", remove_machine = Advice::RemoveMachine(.0))]
     Unreachable(String),
     #[error("{0} cannot stand in for it, because it is not ready")]
     NoStandIn(String),
     #[error("no hub responds")]
     NoHub,
-    #[error("automatic failover is paused. Run `meridian move resume`")]
+    #[error("automatic failover is paused. Run `{resume}`", resume = Advice::Resume)]
     Paused,
     #[error(
         "etcd does not have the new password of home.user, so this hub could not log in after a restart. Change it in etcd, \
-         or run `meridian config set home.password_file=FILE` with the previous one"
+         or run `{config_set_to}` with the previous one", config_set_to = Advice::ConfigSetTo(&"home.password_file=FILE")
     )]
     UnconfirmedPassword,
 }

@@ -3,6 +3,7 @@
 use std::{error::Error, fmt, io, net::SocketAddr, path::PathBuf};
 
 use crate::{directory::Directory, protocol::Refusal, record::Role};
+use meridian_advice::Advice;
 
 /// A failure that describes itself, and that no caller has to distinguish from others.
 pub type Cause = Box<dyn Error + Send + Sync>;
@@ -45,7 +46,7 @@ pub enum SetupError {
         id: String,
     },
     #[error(
-        "a {role} cannot change its address. Run `meridian remove {id}` on a hub if you have not yet, and join with a new token and an empty directory"
+        "a {role} cannot change its address. Run `{remove_machine}` on a hub if you have not yet, and join with a new token and an empty directory", remove_machine = Advice::RemoveMachine(.id)
     )]
     CannotMove { role: Role, id: String },
     #[error("cannot find this machine's address. Pass --address")]
@@ -140,7 +141,7 @@ impl fmt::Display for Warning {
                 config.display()
             ),
             Self::InheritedKey => f.write_str(
-                "the chain of CAs is full, so this machine gets the key of an old hub. The old installation accepts its `meridian credentials NAME`",
+                &format!("the chain of CAs is full, so this machine gets the key of an old hub. The old installation accepts its `{}`", Advice::Credentials(&"NAME")),
             ),
             Self::Restore(consequence) => f.write_str(consequence),
         }

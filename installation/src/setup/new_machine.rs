@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_advice::Advice;
 use meridian_runtime::unix_ms;
 use serde_json::{Value, json};
 
@@ -222,13 +223,14 @@ impl<'a> NewMachine<'a> {
     /// Writes the configuration file, which completes the directory.
     pub(super) fn write_config(&self) -> Result<(), SetupError> {
         let dir = &self.setup.dir;
-        let header = "# This machine's addresses and paths. For everything else, run `meridian config set KEY=VALUE`.\n\n";
+        let header = format!(
+            "# This machine's addresses and paths. For everything else, run `{}`.\n\n",
+            Advice::ConfigSetTo(&"KEY=VALUE")
+        );
         // A machine that joins again keeps what its operator has written there.
         let text = match dir.read(Directory::FORMER_CONFIG) {
             Ok(former) => former,
-            Err(_) => {
-                header.to_owned() + &toml::to_string(&self.config).map_err(SetupError::failed)?
-            }
+            Err(_) => header + &toml::to_string(&self.config).map_err(SetupError::failed)?,
         };
         dir.write(Directory::CONFIG, text)
             .map_err(SetupError::failed)?;

@@ -4,6 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use meridian_advice::Advice;
 use meridian_home::{
     CallError,
     cluster::{Cluster, ExpectedKey, RangeRead, WriteOp},
@@ -22,11 +23,18 @@ pub(crate) const EMPTY_REVISION: Revision = Revision::new(1);
 
 pub(crate) const LOG_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) const REBUILD_ADVICE: &str = "Rebuild the standby with `meridian mirror bootstrap`";
+pub(crate) fn rebuild_advice() -> String {
+    format!("Rebuild the standby with `{}`", Advice::MirrorBootstrap)
+}
 
 /// For a standby that has revisions which the home lacks.
-pub(crate) const SAVE_ADVICE: &str = "If the home was restored or has lost writes, this standby has their only copy. \
-    Save a snapshot of it before `meridian mirror bootstrap` replaces it";
+pub(crate) fn save_advice() -> String {
+    format!(
+        "If the home was restored or has lost writes, this standby has their only copy. \
+    Save a snapshot of it before `{}` replaces it",
+        Advice::MirrorBootstrap
+    )
+}
 
 /// The cluster that a mirror reads from.
 #[derive(Clone)]

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 use meridian_revlog::{
@@ -37,11 +38,21 @@ const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-const NO_RECORD: &str = "this site has no authentic topology record and waits for one from the home. If this \
-                         site is the home, run `meridian recover`";
+fn no_record() -> String {
+    format!(
+        "this site has no authentic topology record and waits for one from the home. If this \
+                         site is the home, run `{}`",
+        Advice::Recover
+    )
+}
 
-const DAMAGED_STATE: &str = "this hub's state file was damaged, so it waits until the other sites confirm where the home is. \
-                             If they are lost, run `meridian recover`";
+fn damaged_state() -> String {
+    format!(
+        "this hub's state file was damaged, so it waits until the other sites confirm where the home is. \
+                             If they are lost, run `{}`",
+        Advice::Recover
+    )
+}
 
 pub(crate) struct Driver {
     cx: Arc<Context>,
@@ -295,7 +306,7 @@ impl Driver {
         if self.active_move().is_some() || self.machine.stage() != required {
             return checked.fail(
                 "the site's state changed during the checks",
-                "Check `meridian status`, then retry",
+                crate::role::refusal::retry_later(),
             );
         }
         self.last_move = Some(checked);
@@ -462,13 +473,13 @@ impl Driver {
         let mut driver_state = self.cx.driver_state.lock();
         let mut problem = self.problem.clone().or(self.write_error.clone());
         if problem.is_none() && stage == Stage::Following && epoch > Epoch::ZERO && is_unknown {
-            problem = Some(NO_RECORD.to_owned());
+            problem = Some(no_record());
             if driver_state.problem != problem {
-                tracing::warn!("{NO_RECORD}");
+                tracing::warn!("{}", no_record());
             }
         }
         if stage == Stage::QueryingPeers && self.cx.state.get().was_damaged {
-            problem.get_or_insert_with(|| DAMAGED_STATE.to_owned());
+            problem.get_or_insert_with(damaged_state);
         }
         let stage_since = driver_state
             .stage_since

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::role::refusal::{Refusal, refuse};
+use meridian_advice::Advice;
 
 /// After this long without contact, the number of missing revisions counts as unknown. The home is polled
 /// every second, with a timeout of five seconds.
@@ -73,8 +74,9 @@ impl PossibleLoss {
         refuse(
             reason,
             format!(
-                "If a machine of the home still runs, it may have those writes: run `meridian recover --dry-run` there. \
-                 To accept the loss, add `--accept-loss {enough}`"
+                "If a machine of the home still runs, it may have those writes: run `{}` there. \
+                 To accept the loss, add `--accept-loss {enough}`",
+                Advice::RecoverDryRun
             ),
         )
     }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_problems::Problem;
 use meridian_runtime::tick;
 use tokio::time::{Instant, sleep};
@@ -98,7 +99,10 @@ async fn fail_over(cx: &Context) -> Result<(), Refusal> {
     if let Err(error) = exchanged {
         return refuse(
             format!("cannot read from the arbiter whether failover is paused: {error}"),
-            "Start the arbiter's machines. If they are lost for good, run `meridian recover`",
+            format!(
+                "Start the arbiter's machines. If they are lost for good, run `{}`",
+                Advice::Recover
+            ),
         );
     }
     // An operator's command may have started during the checks.
@@ -121,7 +125,10 @@ pub(crate) async fn claim(cx: &Context, report: &mut Move, claim: Claim) -> Resu
     if report.claimed_epoch.is_none() {
         return refuse(
             "the arbiter did not confirm this site's claim",
-            "Check `meridian status`: this site still takes over if the claim was stored",
+            format!(
+                "Check `{}`: this site still takes over if the claim was stored",
+                Advice::Status
+            ),
         );
     }
     report.report_claim("claimed the home at the arbiter".to_owned());

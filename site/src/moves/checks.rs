@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use meridian_advice::Advice;
 use meridian_home::{
     audit::{DIRECT_WRITE_WINDOW, DirectWrite},
     cluster::{Cluster, DIRECT_ROLE, RangeRead},
@@ -22,7 +23,7 @@ use crate::{
         machine::{Role, Stage},
         peers,
         record::{self, with_timeout},
-        refusal::{RETRY_LATER, Refusal, refuse},
+        refusal::{Refusal, refuse, retry_later},
     },
     serve::lockout,
     tenure::{context::Context, monitor, progress::Move},
@@ -70,7 +71,10 @@ pub(crate) async fn switchover(
         if let Err(reason) = lockout::check(&cx.local.cluster).await {
             return refuse(
                 reason,
-                "Enable etcd's authentication, or run `meridian config set move.lockout=false`",
+                format!(
+                    "Enable etcd's authentication, or run `{}`",
+                    Advice::ConfigSetTo(&"move.lockout=false")
+                ),
             );
         }
         report.add_check(format!("the role {DIRECT_ROLE} will lose write access"));
@@ -83,7 +87,7 @@ pub(crate) async fn switchover(
     report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
     if is_on_trial(cx.parts.config.is_managed, record.epoch) {
         report.add_check(format!(
-            "after this first move, deleting Meridian no longer takes you back to {region}'s etcd. `meridian leave --all` does"
+            "after this first move, deleting Meridian no longer takes you back to {region}'s etcd. `{}` does", Advice::LeaveAll
         ));
     }
 
@@ -123,13 +127,13 @@ fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
     match (driver_state.stage, cx.role()) {
         (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
         (Stage::Leading | Stage::Draining | Stage::Writing, _) => {
-            refuse("a move or topology update is in progress", RETRY_LATER)
+            refuse("a move or topology update is in progress", retry_later())
         }
         (_, Role::Standby(record) | Role::Paused(record)) => refuse(
             format!("{region} is not the home"),
             format!("Run the command on a machine of {}", record.home),
         ),
-        _ => refuse(format!("{region} is not the home yet"), RETRY_LATER),
+        _ => refuse(format!("{region} is not the home yet"), retry_later()),
     }
 }
 
@@ -281,7 +285,10 @@ pub(crate) async fn failover(
     if let Some(error) = cx.arbiter.error() {
         return refuse(
             format!("the arbiter is unavailable ({error})"),
-            "Restore it. If it is lost, run `meridian recover` on this machine",
+            format!(
+                "Restore it. If it is lost, run `{}` on this machine",
+                Advice::Recover
+            ),
         );
     }
     let is_reachable = home_responds(cx).await;
@@ -293,7 +300,8 @@ pub(crate) async fn failover(
             None => format!("{home} does not respond or has no quorum"),
         });
         report.add_check(format!(
-            "a machine of {home} that still runs may have newer data. `meridian recover --dry-run` compares all copies"
+            "a machine of {home} that still runs may have newer data. `{}` compares all copies",
+            Advice::RecoverDryRun
         ));
         if cx.arbiter.status().home_renews {
             report.add_check(format!(
@@ -340,11 +348,15 @@ pub(crate) async fn failover(
     }
     if is_reachable {
         if let Phase::Fenced { to, .. } | Phase::HandedOver { to, .. } = &newest.phase {
-            return refuse(format!("a switchover to {to} is in progress"), RETRY_LATER);
+            return refuse(
+                format!("a switchover to {to} is in progress"),
+                retry_later(),
+            );
         }
         let fix = format!(
-            "Run `meridian move switchover --to {region}` against its hub, which loses no write. If that \
-             is impossible, stop the home's nodes first"
+            "Run `{}` against its hub, which loses no write. If that \
+             is impossible, stop the home's nodes first",
+            Advice::SwitchoverTo(&region)
         );
         return refuse(format!("the home, {home}, responds and has a quorum"), fix);
     }

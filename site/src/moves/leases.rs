@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, stream};
+use meridian_advice::Advice;
 use meridian_home::durability::LeaseChange;
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::Position;
@@ -56,7 +57,8 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
         return refuse(
             format!("{to} did not copy the home's leases within {PREPARE_TIMEOUT:?}"),
             format!(
-                "Retry, which continues the copy. If that keeps failing, check `meridian status` in {to}"
+                "Retry, which continues the copy. If that keeps failing, check `{}` in {to}",
+                Advice::Status
             ),
         );
     };

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_runtime::tick;
 use tokio::time::{Instant, timeout};
 
@@ -85,8 +86,9 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
     };
     let warning = if parts.arbiter.lock().is_empty() && !silent.is_empty() {
         format!(
-            ". Warning: {} did not confirm this. Check `meridian status` there, or repeat the command there",
-            silent.join(", ")
+            ". Warning: {} did not confirm this. Check `{status}` there, or repeat the command there",
+            silent.join(", "),
+            status = Advice::Status
         )
     } else {
         String::new()
@@ -105,12 +107,13 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
         ),
         _ => MoveProgress::Done {
             text: if is_paused {
-                "automatic failover and repair are paused until `meridian move resume`"
+                format!(
+                    "automatic failover and repair are paused until `{}`",
+                    Advice::Resume
+                )
             } else {
-                "automatic failover and repair are resumed"
-            }
-            .to_owned()
-                + &warning,
+                "automatic failover and repair are resumed".to_owned()
+            } + &warning,
             epoch: None,
             base: None,
             pause_ms: None,

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::Topology;
 use meridian_standby::status::{MirrorStatus, Mode, State};
@@ -15,7 +16,7 @@ use crate::{
     role::{
         machine::Stage,
         record,
-        refusal::{RETRY_LATER, Refusal, refuse},
+        refusal::{Refusal, refuse, retry_later},
     },
     tenure::{
         context::{Context, Inspection},
@@ -179,13 +180,13 @@ fn check_state(cx: &Context) -> Result<(), Refusal> {
     if is_home_or_taking_over(stage) {
         return refuse(
             format!("{region} is already the home, or is becoming it"),
-            "Check `meridian status`",
+            format!("Check `{}`", Advice::Status),
         );
     }
     if stage != Stage::Following {
         return refuse(
             format!("the role of {region} is not determined yet"),
-            RETRY_LATER,
+            retry_later(),
         );
     }
     if let Some(reason) = cx.mismatch() {
@@ -196,7 +197,10 @@ fn check_state(cx: &Context) -> Result<(), Refusal> {
     if health.is_different() {
         refuse(
             health.describe_verification(region),
-            "Fail over to another site, or run `meridian recover` to continue with this data",
+            format!(
+                "Fail over to another site, or run `{}` to continue with this data",
+                Advice::Recover
+            ),
         )
     } else {
         Ok(())
@@ -240,13 +244,16 @@ fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Res
     {
         return refuse(
             "the home responds, but does not use the arbiter",
-            "Run `meridian doctor` on the home's machines",
+            format!("Run `{}` on the home's machines", Advice::Doctor),
         );
     }
     if let Some(reason) = cx.parts.users.lacking(region) {
         return refuse(
             reason,
-            "`meridian move failover` continues with the users that it has",
+            format!(
+                "`{}` continues with the users that it has",
+                Advice::Failover
+            ),
         );
     }
     // The arbiter's record can be older than what the home has sent.

@@ -13,6 +13,7 @@ use std::{convert::Infallible, future::pending, time::Duration};
 use aws_lc_rs::digest;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 pub(crate) use machine::{Candidacy, ElectionRole};
+use meridian_advice::Advice;
 use meridian_home::{
     CallError, EtcdError, Outcome,
     cluster::{Cluster, is_lease_id_taken},
@@ -252,9 +253,10 @@ impl Election {
             }
             if state.granted_ttl == CLOSED_TTL_S {
                 let text = format!(
-                    "`meridian leave --all` has ended the installation, and closed this cluster to its hubs. Disable this service. \
+                    "`{leave_all}` has ended the installation, and closed this cluster to its hubs. Disable this service. \
                      To adopt the cluster again, run `etcdctl lease revoke {:x}`",
-                    id.get()
+                    id.get(),
+                    leave_all = Advice::LeaveAll
                 );
                 return Err(CallError::new(
                     Code::FailedPrecondition,

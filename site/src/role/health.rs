@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_advice::Advice;
 use meridian_home::cluster::RequestLimits;
 use meridian_problems::Problem;
 use meridian_runtime::unix_secs;
 use meridian_standby::status::VerifySummary;
 use serde::{Deserialize, Serialize};
 
-use crate::role::refusal::{REBUILD_COMMANDS, Refusal, refuse};
+use crate::role::refusal::{Refusal, rebuild_commands, refuse};
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
 /// A new home needs free space immediately for the writes of its clients.
@@ -158,7 +159,8 @@ impl SiteHealth {
             return refuse(
                 self.describe_verification(region),
                 format!(
-                    "Verify it again. If it still differs, rebuild it there: run {REBUILD_COMMANDS}"
+                    "Verify it again. If it still differs, rebuild it there: run {rebuild_commands}",
+                    rebuild_commands = rebuild_commands()
                 ),
             );
         }
@@ -166,7 +168,10 @@ impl SiteHealth {
         match self.users_problem.clone().or(is_open) {
             Some(problem) => refuse(
                 problem,
-                "Retry when `meridian status` shows no problem with users",
+                format!(
+                    "Retry when `{}` shows no problem with users",
+                    Advice::Status
+                ),
             ),
             None => Ok(()),
         }
@@ -292,9 +297,9 @@ impl SiteHealth {
     }
 
     pub(crate) fn describe_verification(&self, region: &str) -> String {
-        const FIX: &str = "Run `meridian mirror verify` against its hub";
+        let fix = format!("Run `{}` against its hub", Advice::MirrorVerify);
         let Some(last) = &self.verified else {
-            return format!("warning: {region} has never been verified. {FIX}");
+            return format!("warning: {region} has never been verified. {fix}");
         };
         let hours = unix_secs().saturating_sub(last.at_unix) / 3600;
         let ago = match hours / 24 {
@@ -307,9 +312,9 @@ impl SiteHealth {
         if last.is_different() {
             format!("{region} differed from the home when it was verified {ago} ({result})")
         } else if revision == 0 {
-            format!("warning: the last verification of {region} failed {ago} ({result}). {FIX}")
+            format!("warning: the last verification of {region} failed {ago} ({result}). {fix}")
         } else if hours / 24 >= VERIFICATION_DAYS_MAX {
-            format!("warning: {region} was last verified {ago}. {FIX}")
+            format!("warning: {region} was last verified {ago}. {fix}")
         } else {
             format!("{region} was verified to equal the home at revision {revision}, {ago}")
         }

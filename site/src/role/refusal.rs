@@ -1,5 +1,7 @@
 //! Why a site's role may not change.
 
+use meridian_advice::Advice;
+
 /// A failed check.
 #[derive(Debug)]
 pub(crate) struct Refusal {
@@ -7,16 +9,24 @@ pub(crate) struct Refusal {
     pub(crate) fix: String,
 }
 
-pub(crate) const RETRY_LATER: &str = "Check `meridian status`, then retry";
+pub(crate) fn retry_later() -> String {
+    format!("Check `{}`, then retry", Advice::Status)
+}
 
 /// The commands that replace a site's data with the home's, for messages.
-pub(crate) const REBUILD_COMMANDS: &str = "`meridian recover` if `init` or `join` has set up the site's etcd, and otherwise `meridian mirror bootstrap`";
+pub(crate) fn rebuild_commands() -> String {
+    format!(
+        "`{}` if `init` or `join` has set up the site's etcd, and otherwise `{}`",
+        Advice::Recover,
+        Advice::MirrorBootstrap
+    )
+}
 
 impl From<meridian_home::CallError> for Refusal {
     fn from(error: meridian_home::CallError) -> Self {
         Self {
             reason: crate::role::record::etcd_problem(error),
-            fix: RETRY_LATER.to_owned(),
+            fix: retry_later(),
         }
     }
 }

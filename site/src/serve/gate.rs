@@ -25,6 +25,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_advice::Advice;
 use meridian_etcd_api::etcdserverpb::{
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -427,7 +428,7 @@ fn not_released(failure: Option<Failure>, outcome: Outcome) -> CallError {
         Outcome::NotSent | Outcome::Rejected => "the request was not executed",
         Outcome::Unknown => "the outcome of the request is unknown",
     };
-    let text = format!("meridian: {problem}; {effect}. Check `meridian status`");
+    let text = format!("meridian: {problem}; {effect}. Check `{}`", Advice::Status);
     CallError::new(Code::Unavailable, text, outcome)
 }
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+use meridian_advice::Advice;
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
 use meridian_problems::Problem;
@@ -24,7 +25,7 @@ use crate::{
         health::SiteHealth,
         machine::{Event, Role, Stage, WriteOutcome},
         record::{self, LocalState},
-        refusal::REBUILD_COMMANDS,
+        refusal::rebuild_commands,
         state::{DiskSlot, StateFile},
         verification::LastVerification,
     },
@@ -50,9 +51,12 @@ impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "revisions {} to {} exist only in this site's cluster. Unless it repairs itself, save them with `meridian lost-writes`, \
-             then run {REBUILD_COMMANDS}",
-            self.base, self.last
+            "revisions {} to {} exist only in this site's cluster. Unless it repairs itself, save them with `{lost_writes}`, \
+             then run {rebuild_commands}",
+            self.base,
+            self.last,
+            lost_writes = Advice::LostWrites,
+            rebuild_commands = rebuild_commands()
         )
     }
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use meridian_advice::Advice;
 use meridian_keyspace::Revision;
 use meridian_revlog::{
     Epoch,
@@ -315,7 +316,13 @@ impl Move {
             (_, Stage::Leading) => self.succeed(machine.record()),
             (_, Stage::Following) if before != Stage::Following => {
                 let reason = self.failure.take();
-                self.fail(reason.as_deref().unwrap_or("a newer epoch exists"), "Another site may be the home. Check `meridian status` at every site before you retry");
+                self.fail(
+                    reason.as_deref().unwrap_or("a newer epoch exists"),
+                    format!(
+                        "Another site may be the home. Check `{}` at every site before you retry",
+                        Advice::Status
+                    ),
+                );
             }
             _ => {}
         }
@@ -344,7 +351,10 @@ impl Move {
         };
         self.fail(
             problem.unwrap_or("this site's etcd is slow or does not respond".to_owned()),
-            format!("{state}. Repair this site's etcd and check `meridian status`"),
+            format!(
+                "{state}. Repair this site's etcd and check `{}`",
+                Advice::Status
+            ),
         );
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::OnceLock};
 
+use meridian_advice::Advice;
 use meridian_home::{
     Call, CallError, Home, Method, Outcome,
     cluster::{BuiltinUser, Cluster, Credentials, Users},
@@ -111,8 +112,9 @@ impl OwnUsers {
             if !users.has_root_login(login).await {
                 return Ok(Some(format!(
                     "meridian: the hubs could not log in as {:?} (home.user). Give that user the role root and the hubs' \
-                     password, or run `meridian config unset home`",
-                    login.user()
+                     password, or run `{config_unset}`",
+                    login.user(),
+                    config_unset = Advice::ConfigUnset(&"home")
                 )));
             }
         }
@@ -125,7 +127,10 @@ fn in_use(login: &Credentials) -> String {
     let fix = if login.is_builtin() {
         "Meridian manages it"
     } else {
-        "First run `meridian config set home.user=USER home.password_file=FILE` with the new login"
+        &format!(
+            "First run `{}` with the new login",
+            Advice::ConfigSetTo(&"home.user=USER home.password_file=FILE")
+        )
     };
     format!(
         "meridian: the nodes log in as {:?}, and this change would lock them out. {fix}",

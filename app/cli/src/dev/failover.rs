@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::select_ok;
+use meridian_advice::Advice;
 use meridian_home::cluster::{Cluster, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_site::{SiteStatus, Stage};
@@ -40,8 +41,9 @@ pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
         .await
         .with_context(|| {
             format!(
-                "`meridian dev` is not running with --dir {}. Start it in another terminal",
-                dir.display()
+                "`{dev}` is not running with --dir {}. Start it in another terminal",
+                dir.display(),
+                dev = Advice::Dev
             )
         })?;
     let mut lines = BufReader::new(stream).lines();
@@ -52,7 +54,7 @@ pub(super) async fn request_kill(dir: &Path) -> Result<Exit> {
             None => show(&line),
         }
     }
-    bail!("`meridian dev` stopped")
+    bail!("`{}` stopped", Advice::Dev)
 }
 
 /// Binds the socket. The returned lock keeps a second instance from replacing it.
@@ -62,7 +64,8 @@ pub(super) fn listen(dir: &Path) -> Result<(UnixListener, File)> {
     let path = dir.join(SOCKET);
     ensure!(
         lock.try_lock().is_ok(),
-        "another `meridian dev` uses it. Choose another directory"
+        "another `{}` uses it. Choose another directory",
+        Advice::Dev
     );
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;

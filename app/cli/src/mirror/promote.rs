@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::client;
+use meridian_advice::Advice;
 use meridian_node::NodeSpec;
 use meridian_runtime::TaskGroup;
 use meridian_standby::promote::{self, PromoteOptions, PromoteProgress, PromotionReport, Step};
@@ -39,8 +40,9 @@ async fn run(options: &Options, spec: &NodeSpec, tasks: &TaskGroup) -> Result<Ex
     ensure!(
         spec.layout.site().is_none(),
         "a site's etcd cannot be promoted, because another site may have later writes. To make it the home, run \
-         `meridian move switchover --to {}`. To use it without Meridian, start the node and run `meridian leave --all`",
-        spec.conf.node.region
+         `{}`. To use it without Meridian, start the node and run `{}`",
+        Advice::SwitchoverTo(&spec.conf.node.region),
+        Advice::LeaveAll
     );
     let mirror = spec.conf.mirror.as_ref().with_context(|| {
         let file = options.node.path().display().to_string();

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_admin::{client, verification::Line};
+use meridian_advice::Advice;
 use meridian_node::{HomeClient, NodeSpec, Verification, VerifyRequest};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
@@ -229,7 +230,10 @@ fn describe(report: &VerifyReport) -> String {
         }
         AuthComparison::Compared { drift, .. } => {
             lines.push(if report.mirrors_users {
-                "users and roles differ; `meridian status` shows why they are not copied:".into()
+                format!(
+                    "users and roles differ; `{}` shows why they are not copied:",
+                    Advice::Status
+                )
             } else {
                 "users and roles differ; a mirror at parity copies them if mirror.users is set:"
                     .into()

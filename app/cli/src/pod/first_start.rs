@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, process, thread, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_advice::Advice;
 use meridian_installation::{Directory, Key, Role, Token};
 
 use super::{
@@ -212,8 +213,8 @@ impl Obstacle {
             ),
             Self::RestoreRefused => "this pod has given up the restore, because an installation still writes to the archive. \
                  To join that, see docs/kubernetes.md#rebuild-a-region. Once it is gone for good, give the value `restore` a new name".to_owned(),
-            Self::SiteRuns => "this pod waits to join the other pods of its site. If most of them have lost their volumes, \
-                 run `meridian recover` in one that has not".to_owned(),
+            Self::SiteRuns => format!("this pod waits to join the other pods of its site. If most of them have lost their volumes, \
+                 run `{}` in one that has not", Advice::Recover),
             Self::NotFirst => format!("this pod waits to join. See the log of {}-0", pod.release),
         };
         format!("{advice}. It cannot join now")

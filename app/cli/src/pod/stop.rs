@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use meridian_advice::Advice;
 use meridian_node::{Node, StopPurpose};
 
 use super::{
@@ -13,8 +14,13 @@ use super::{
 const WAITS_FOR_REPLACEMENT: &str = "this pod keeps running, because its site would have no majority without it. It stops when the \
     site's other pods work. If an upgrade repairs the pod that is down, delete that pod. See docs/kubernetes.md#upgrade";
 
-const WAITS_FOR_DEPARTURE: &str = "this pod keeps running, because it cannot leave its site while another pod is down. Scale up again \
-    until all pods are ready. Or, if the pod that is down is one too many, run `meridian remove` for it";
+fn waits_for_departure() -> String {
+    format!(
+        "this pod keeps running, because it cannot leave its site while another pod is down. Scale up again \
+    until all pods are ready. Or, if the pod that is down is one too many, run `{}` for it",
+        Advice::Remove
+    )
+}
 
 /// Returns when `node` may stop. If its site is scaled down, the node then leaves the installation.
 pub(super) async fn wait_for_turn(pod: Arc<Pod>, node: &Node) {
@@ -23,13 +29,13 @@ pub(super) async fn wait_for_turn(pod: Arc<Pod>, node: &Node) {
         // The operator may scale the site while this pod waits.
         let size = size_if_surplus(&pod).await;
         let (purpose, problem) = match size {
-            Ok(Some(_)) => (StopPurpose::Departure, WAITS_FOR_DEPARTURE),
-            Ok(None) | Err(_) => (StopPurpose::Replacement, WAITS_FOR_REPLACEMENT),
+            Ok(Some(_)) => (StopPurpose::Departure, waits_for_departure()),
+            Ok(None) | Err(_) => (StopPurpose::Replacement, WAITS_FOR_REPLACEMENT.to_owned()),
         };
         if node.try_turn_to_stop(purpose).await {
             break size;
         }
-        pod.warn(&mut limit, "WaitsToStop", problem).await;
+        pod.warn(&mut limit, "WaitsToStop", &problem).await;
     };
     match size {
         Ok(Some(size)) => node.set_site_size(size),

@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use meridian_advice::Advice;
 use meridian_archive::{Archive, ArchiveError, Owner, Store};
 use meridian_installation::{
     Backup, Directory, Restore,
@@ -141,7 +142,8 @@ impl Archives<'_> {
         ensure!(
             !plan.lacks_users,
             "etcd 3.4 has not reported its users, so authentication would be off. To accept that, omit --restore-from, \
-             start the node, and run `meridian restore --from URL --all-sites --yes`"
+             start the node, and run `{}`",
+            Advice::RestoreAllSites
         );
         let backup = plan
             .installation
@@ -149,10 +151,11 @@ impl Archives<'_> {
             .map(Backup::parse)
             .transpose()?;
         if backup.is_none() {
-            show_warning(
+            show_warning(&format!(
                 "the archive has no settings and no CAs, because it is not encrypted or no hub of this release has written it. \
-                 Apply the settings again, and give each client new `meridian credentials NAME`",
-            );
+                 Apply the settings again, and give each client new `{}`",
+                Advice::Credentials(&"NAME")
+            ));
         }
         let restore = Restore {
             id,

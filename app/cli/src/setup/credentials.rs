@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use meridian_advice::Advice;
 use meridian_conf::HIDDEN;
 use meridian_installation::{
     Clients, Directory, HubRequest, Key, Machine, Record, Refusal, RequestedKey, Role,
@@ -181,7 +182,8 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
         }
         ensure!(
             !gateways.is_empty(),
-            "--region {region} has no gateway. `meridian status` lists the machines"
+            "--region {region} has no gateway. `{}` lists the machines",
+            Advice::Status
         );
         for one in gateways {
             // The gateways behind a load balancer come and go.
@@ -286,7 +288,10 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String
     let mut steps = Vec::new();
     let key = dir.path(Directory::ARCHIVE_KEY);
     if secrets.iter().any(|name| name == "archive.key_file") {
-        steps.push("Replace your key of the archive first: `meridian config set archive.url=URL archive.key_file=FILE`, with new values.".to_owned());
+        steps.push(format!(
+            "Replace your key of the archive first: `{}`, with new values.",
+            Advice::ConfigSetTo(&"archive.url=URL archive.key_file=FILE")
+        ));
     } else if key.exists() {
         steps.push(format!(
             "Copy {} to its safe place again: it has a new key, without which later backups cannot be restored.",
@@ -297,8 +302,8 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String
         steps.push("Let your own CA certify the new root: repeat your init command with --issuer-cert and --issuer-key.".to_owned());
     }
     steps.push(format!(
-        "Give {} to all clients, and replace any reusable tokens. Then run `meridian credentials --retire-root`.",
-        dir.path(Directory::ROOT).display()
+        "Give {} to all clients, and replace any reusable tokens. Then run `{credentials_retire_root}`.",
+        dir.path(Directory::ROOT).display(), credentials_retire_root = Advice::CredentialsRetireRoot
     ));
     steps
 }
@@ -323,9 +328,10 @@ async fn settings(dir: &Directory) -> Summary {
 async fn retire_root(dir: &Directory) -> Result<()> {
     let record = change(dir, HubRequest::RetireRoot(dir.newest_root()?)).await?;
     if !record.invitations.is_empty() {
-        show_warning(
-            "tokens from before the rotation no longer work for `join`, but stay valid. Revoke them: see `meridian token --list`",
-        );
+        show_warning(&format!(
+            "tokens from before the rotation no longer work for `join`, but stay valid. Revoke them: see `{}`",
+            Advice::TokenList
+        ));
     }
     show_roots(
         dir,

@@ -12,6 +12,7 @@ use meridian_admin::{
     client::AdminClient,
     moves::{Line, Query},
 };
+use meridian_advice::Advice;
 use meridian_home::cluster::Cluster;
 use meridian_installation::{
     Departure, Directory, EndStep, HubRequest, Machine, PLAIN_ETCD_SCRIPT, PlainCluster, Record,
@@ -101,13 +102,19 @@ pub(super) async fn run(
         }
         unconfirmed = plan.remove_other_machines(dir, &admin).await?;
     } else if options.dry_run && !is_finished {
-        show_note("No machine serves any more. Run `meridian leave --all` to finish.");
+        show_note(&format!(
+            "No machine serves any more. Run `{}` to finish.",
+            Advice::LeaveAll
+        ));
         return Ok(Exit::Success);
     }
     if !is_finished {
         let site = connect()?;
         let released = release_cluster(dir, &me, &site.cluster, unconfirmed).await;
-        released.context("the installation has not ended yet. Repeat `meridian leave --all`")?;
+        released.context(format!(
+            "the installation has not ended yet. Repeat `{}`",
+            Advice::LeaveAll
+        ))?;
         dir.set_departure(&Departure::Ended)?;
     }
     // In a container, this command may end with the node, so the result comes first.
@@ -254,7 +261,7 @@ impl Plan {
         moved.map(drop).with_context(|| {
             format!(
                 "only {home} has every write. Run this command there to keep that cluster, or first make \
-                 `meridian move switchover --to {region}` succeed. `meridian status` says whether this site needs a rebuild"
+                 `{}` succeed. `{}` says whether this site needs a rebuild", Advice::SwitchoverTo(&region), Advice::Status
             )
         })
     }
@@ -280,7 +287,7 @@ impl Plan {
             anyhow::Ok(dir.call(&request, HUB_TIMEOUT).await?)
         };
         removed.await.context(
-            "the other machines are not removed yet. Repeat the command, or keep the installation with `meridian move resume`",
+            format!("the other machines are not removed yet. Repeat the command, or keep the installation with `{}`", Advice::Resume),
         )?;
         show_note("Waiting for the other machines to stop");
         sleep(NOTICE_TIME).await;
@@ -310,7 +317,7 @@ async fn wait_for_home(dir: &Directory, me: &Machine) -> Result<String> {
             .context("the node must be running. Start it, and repeat the command")
             .and_then(|reply| {
                 reply.outlook.and_then(|it| it.working_home).context(
-                    "no home works, so this site may lack acknowledged writes. Do what `meridian status` advises, and repeat the command",
+                    format!("no home works, so this site may lack acknowledged writes. Do what `{}` advises, and repeat the command", Advice::Status),
                 )
             });
         if home.is_ok() || started.elapsed() > HOME_TIMEOUT {

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use meridian_admin::Level;
+use meridian_advice::Advice;
 use meridian_installation::{
     Directory, Machine, Refusal, Restore, Role, Token,
     setup::{
@@ -17,7 +18,6 @@ use meridian_installation::{
         MachineOptions, NewMachine, Outcome, Setup, SetupError,
     },
 };
-use meridian_link::route;
 use meridian_node::host;
 use meridian_problems::PATH_FIX;
 use meridian_runtime::{
@@ -366,7 +366,8 @@ pub(super) fn join(
     let (_, me) = dir.record()?;
     for problem in block_on(async |tasks| Ok(setup.broken_paths(&me, tasks).await?))? {
         show_warning(&format!(
-            "{problem}. {PATH_FIX} `meridian doctor` repeats this test."
+            "{problem}. {PATH_FIX} `{}` repeats this test.",
+            Advice::Doctor
         ));
     }
     show_result(dir, &me, Outcome::Created)
@@ -469,7 +470,7 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
         ("systemctl enable --now meridian".to_owned(), String::new())
     } else {
         (
-            format!("meridian run --dir {}", path.display()),
+            Advice::RunIn(&path.display()).to_string(),
             format!(" --dir {}", path.display()),
         )
     };
@@ -498,7 +499,9 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
         text += &format!("\n{}\n\nStart the node:\n  {start}", open_ports(machine));
         if role == Role::Site {
             text += &format!(
-                "\nThen add machines, or connect a client:\n  meridian token{option} --site REGION --witness REGION\n  meridian credentials{option} NAME"
+                "\nThen add machines, or connect a client:\n  {} --witness REGION{option}\n  {}{option}",
+                Advice::TokenForSite,
+                Advice::Credentials(&"NAME")
             );
             let key = dir.path(Directory::ARCHIVE_KEY);
             text += &if key.exists() {
@@ -508,7 +511,8 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
                 )
             } else {
                 format!(
-                    "\nNo archive is set up. For continuous backups, run `meridian config set{option} archive.url=URL`."
+                    "\nNo archive is set up. For continuous backups, run `{}{option}`.",
+                    Advice::ConfigSetTo(&"archive.url=URL")
                 )
             };
         }

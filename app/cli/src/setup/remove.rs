@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_conf::is_within;
 use meridian_installation::{
     Directory, HubRequest, Machine, Record, Role, SettingsRequest, split_name,
@@ -104,9 +105,10 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
         wait_for_machines(dir, &record, suspect).await?;
     }
     if before.is_rotating() && !record.is_rotating() {
-        show_warning(
-            "the machine had the key of the new root, so the rotation is cancelled. Run `meridian credentials --rotate-root` again",
-        );
+        show_warning(&format!(
+            "the machine had the key of the new root, so the rotation is cancelled. Run `{}` again",
+            Advice::CredentialsRotateRoot
+        ));
     }
     let mut named = (record.removed.iter()).filter(|old| old.id().to_string() == id);
     // With --former, all of them are removed, and the advice for a hub covers the others.
@@ -134,7 +136,8 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             let (region, _) = id.split_once('/').unwrap_or_default();
             show_warning(&format!(
                 "no machine {id} is known any more, so it counts as one of the gateways that {region} has dropped. If you have meant \
-                 another machine, check its name in `meridian status`"
+                 another machine, check its name in `{}`",
+                Advice::Status
             ));
             show_remaining_steps(dir, Role::Gateway, region, &record).await;
             report(
@@ -144,7 +147,8 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             return Ok(());
         }
         Some(old) if old.role != Role::Witness && !old.state.is_stolen => show_warning(&format!(
-            "clients still accept its certificate. If it was stolen, run `meridian remove {id} --former --stolen`"
+            "clients still accept its certificate. If it was stolen, run `{}`",
+            Advice::RemoveFormerStolen(&id)
         )),
         Some(_) | None => {}
     }
@@ -169,7 +173,8 @@ fn check_namesakes(id: &str, role: Role, record: &Record) -> Result<()> {
         .map(|old| old.role)
         .collect();
     let advice = format!(
-        "If that one was stolen, its tokens and certificates work until you run `meridian remove {id} --former --stolen`"
+        "If that one was stolen, its tokens and certificates work until you run `{}`",
+        Advice::RemoveFormerStolen(&id)
     );
     // Replacing a machine keeps its role, so only another role is suspicious.
     let other = roles.iter().find(|earlier| **earlier != role);
@@ -226,8 +231,9 @@ fn show_locked_out(id: &str, hubs: &[String]) {
     report(
         &format!(
             "{} locked {id} out, but no home works without it. Any writes that it still accepts will be lost.\n\
-             Run `meridian recover` now, which completes the removal. Then repeat this command to see what is left to do.",
-            hubs.join(", ")
+             Run `{recover}` now, which completes the removal. Then repeat this command to see what is left to do.",
+            hubs.join(", "),
+            recover = Advice::Recover
         ),
         json!({ "locked_out": id, "hubs": hubs }),
     );
@@ -244,9 +250,10 @@ async fn has_working_home(dir: &Directory, suspect: Option<&str>, limit: Duratio
 async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record: &Record) {
     let mut steps = Vec::new();
     if !has_working_home(dir, None, HUB_TIMEOUT).await {
-        steps.push(
-            "Run `meridian recover` now: without that machine, all writes have stopped.".to_owned(),
-        );
+        steps.push(format!(
+            "Run `{}` now: without that machine, all writes have stopped.",
+            Advice::Recover
+        ));
     }
     let may_be_thief = |one: &&Machine| {
         one.role == role && one.region == region && record.revoked_tokens.contains(&one.token)
@@ -264,8 +271,15 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
         steps.extend(rotation_steps(dir, record, &secrets));
     }
     if role == Role::Site {
-        steps.push("Give the clients that it has certified new `meridian credentials NAME`, and replace the reusable tokens.".to_owned());
-        steps.push("Look for what the thief has added, in `meridian status`, `meridian config show` and etcd's users.".to_owned());
+        steps.push(format!(
+            "Give the clients that it has certified new `{}`, and replace the reusable tokens.",
+            Advice::Credentials(&"NAME")
+        ));
+        steps.push(format!(
+            "Look for what the thief has added, in `{}`, `{}` and etcd's users.",
+            Advice::Status,
+            Advice::ConfigShow
+        ));
     }
     if role != Role::Witness {
         secrets.retain(|name| {
@@ -284,10 +298,10 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
         ));
     }
     if role != Role::Gateway {
-        steps.push(
-            "Run `meridian status`. If the thief has damaged the arbiter, it advises a recovery."
-                .to_owned(),
-        );
+        steps.push(format!(
+            "Run `{}`. If the thief has damaged the arbiter, it advises a recovery.",
+            Advice::Status
+        ));
     }
     show_warning(&format!("this is left to you:\n- {}", steps.join("\n- ")));
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
 use meridian_admin::printable::printable_line;
+use meridian_advice::Advice;
 use meridian_installation::{Directory, Grant, HubRequest, Invitation, Record, Role, Token};
 use serde_json::{Value, json};
 
@@ -167,7 +168,8 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
             .await?
             .iter()
             .any(|token| token.id() == id),
-        "no valid token has this id. `meridian token --list` shows them"
+        "no valid token has this id. `{}` shows them",
+        Advice::TokenList
     );
     let request = HubRequest::RevokeToken(id.to_owned());
     let reply = dir.call(&request, HUB_TIMEOUT).await?;

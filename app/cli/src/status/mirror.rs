@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use meridian_admin::describe_mirror;
+use meridian_advice::Advice;
 use meridian_runtime::unix_secs;
 use meridian_standby::status::{MirrorStatus, State};
 
@@ -34,7 +35,7 @@ pub(super) fn add_rows(rows: &mut Rows, status: &MirrorStatus) {
     rows.add(
         "verified",
         match &status.last_verify {
-            None => "no result; run `meridian mirror verify`".to_owned(),
+            None => format!("no result; run `{}`", Advice::MirrorVerify),
             Some(last) => format!(
                 "{} ({} ago)",
                 last.result,

@@ -1,8 +1,10 @@
-//! Parses every `meridian` command in the product's messages, its page, its docs and its deployment files.
+//! Parses every `meridian` command that the product advises, and those in its help, its page, its docs and its deployment files.
 
-use std::{fs, path::Path};
+use std::{collections::HashSet, fs, mem::discriminant, path::Path};
 
 use clap::{CommandFactory, error::ErrorKind};
+use meridian_advice::Advice;
+use strum::EnumCount;
 
 use crate::Arguments;
 
@@ -66,7 +68,7 @@ fn commands(text: &str) -> Vec<(Vec<String>, bool)> {
         let line = text[at..].split(ends).next().unwrap();
         let is_complete = !text[at + line.len()..].starts_with('`') && !line.contains("{{ ");
         let line = line.split(" {{ ").next().unwrap();
-        // `token{option}` is the command `token` with the option that selects a directory.
+        // `status{option}` is the command `status` with the option that selects a directory.
         let line = line.replace("{option}", " --dir DIR");
         let words = line
             .split_whitespace()
@@ -126,6 +128,98 @@ fn problem((words, is_complete): &(Vec<String>, bool)) -> Option<String> {
 
 #[test]
 fn every_advised_command_is_accepted() {
+    use Advice::*;
+    let name = &"eu";
+    let machine = &"eu/a";
+    let all = [
+        Config,
+        ConfigSet,
+        ConfigSetTo(&"a=b c=d"),
+        ConfigShow,
+        ConfigShowDefaults,
+        ConfigUnset(name),
+        Credentials(name),
+        CredentialsList,
+        CredentialsRenew(name),
+        CredentialsRetireRoot,
+        CredentialsRevoke(name),
+        CredentialsRotateRoot,
+        Dev,
+        Doctor,
+        Failover,
+        FailoverDryRun(name),
+        Generate(&"zookeeper-digest"),
+        History,
+        Init,
+        Join,
+        JoinWithToken,
+        Leave,
+        LeaveAll,
+        LostWrites,
+        LostWritesAcknowledge,
+        LostWritesExport,
+        LostWritesOf(machine),
+        MirrorBootstrap,
+        MirrorPromote,
+        MirrorVerify,
+        Pause,
+        Recover,
+        RecoverDryRun,
+        Remove,
+        RemoveFormerStolen(machine),
+        RemoveMachine(machine),
+        RemoveStolen(machine),
+        Restore,
+        RestoreAllSites,
+        Resume,
+        Run,
+        RunDryRun,
+        RunIn(name),
+        Status,
+        StatusDetails,
+        Switchover,
+        SwitchoverDryRun,
+        SwitchoverTo(name),
+        Token,
+        TokenForSite,
+        TokenForWitness(name),
+        TokenForWitnessAt(name, &"example.org"),
+        TokenList,
+        TokenRevoke(name),
+    ];
+    let variants: HashSet<_> = all.iter().map(discriminant).collect();
+    assert_eq!(variants.len(), Advice::COUNT, "add the new variant above");
+    for advice in all {
+        let words = advice.to_string().split(' ').map(str::to_owned).collect();
+        assert_eq!(problem(&(words, false)), None);
+    }
+}
+
+#[test]
+fn no_library_spells_out_a_command() {
+    let mut sources = Vec::new();
+    read_sources(Path::new("../.."), &mut sources);
+    // The help texts of the binary have to be constants.
+    sources.retain(|(path, _)| path.ends_with(".rs") && !path.contains("app/cli/"));
+    assert!(
+        sources.len() > 100,
+        "only {} files were found",
+        sources.len()
+    );
+    for (path, text) in &sources {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        for line in code.lines().map(str::trim_start) {
+            let is_prose = line.starts_with("//") || line.starts_with("help: ");
+            assert!(
+                is_prose || !line.contains("`meridian "),
+                "{path}: format an `Advice` in {line}"
+            );
+        }
+    }
+}
+
+#[test]
+fn every_command_in_the_help_and_the_docs_is_accepted() {
     let mut sources = Vec::new();
     read_sources(Path::new("../.."), &mut sources);
     let mut count = 0;

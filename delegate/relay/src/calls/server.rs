@@ -4,6 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use meridian_advice::Advice;
 use meridian_home::{
     Call, CallError, EarlyReply, EtcdError, Floors, Home, Method, Outcome, Reply, StampRequest,
     StreamCall, certificate_user,
@@ -58,7 +59,6 @@ impl PeerRights<'_> {
         mut head: CallHead,
         message: Bytes,
     ) -> Result<(Call, ConvertError), CallError> {
-        const NO_RIGHT: &str = "add this gateway and that user to hub.certificate_users with `meridian config set`, or use a password";
         let user = head.certificate_user.take();
         let mut call = head.into_call(message)?;
         call.is_ungated &= self.is_hub;
@@ -70,11 +70,20 @@ impl PeerRights<'_> {
             Some(user) if self.users.iter().any(|name| *name == "*" || *name == user) => {
                 certificate_user::set(&mut call.metadata, &user);
             }
-            Some(_) => return Ok((call, |error| certificate_user::explain(error, NO_RIGHT))),
+            Some(_) => return Ok((call, explain_missing_right)),
             None => {}
         }
         Ok((call, |error| error))
     }
+}
+
+/// Tells the client of a gateway that may not act for its certificate's user how to change that.
+fn explain_missing_right(error: CallError) -> CallError {
+    let fix = format!(
+        "add this gateway and that user to hub.certificate_users with `{}`, or use a password",
+        Advice::ConfigSet
+    );
+    certificate_user::explain(error, &fix)
 }
 
 /// Forwards one call to `home`, or one read index request to `index`. Other kinds of streams are reset.

@@ -4,6 +4,7 @@ use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Dur
 
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_advice::Advice;
 use meridian_macros::async_trait;
 use meridian_problems::Problem;
 use meridian_runtime::{Backoff, unix_ms};
@@ -521,10 +522,10 @@ impl LocalRecord {
         {
             tracing::error!(
                 "{hub} has missed the recovery in {home}. Let it reach {home}, or stop it. If {home} is lost for good, run \
-                 `meridian remove {me}` on {hub}, and join this machine again with an empty directory",
+                 `{remove}` on {hub}, and join this machine again with an empty directory",
                 hub = hub.id(),
                 home = own.home,
-                me = self.me.id(),
+                remove = Advice::RemoveMachine(&self.me.id())
             );
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_home::cluster::MemberInfo;
 use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
@@ -74,11 +75,15 @@ impl Facts {
     }
 
     /// Returns what an operator can do if the cluster does not admit this member.
-    pub(crate) fn join_advice(&self) -> &'static str {
+    pub(crate) fn join_advice(&self) -> String {
         if self.all_machines_run {
-            "All machines of its cluster respond, so check the logs of their members. If one was stolen, see docs/security.md#after-a-theft"
+            "All machines of its cluster respond, so check the logs of their members. If one was stolen, see docs/security.md#after-a-theft".to_owned()
         } else {
-            "If a machine of its cluster is lost for good, run `meridian remove` for that. After a theft, run `meridian recover` at the home"
+            format!(
+                "If a machine of its cluster is lost for good, run `{}` for that. After a theft, run `{}` at the home",
+                Advice::Remove,
+                Advice::Recover
+            )
         }
     }
 }
@@ -395,7 +400,10 @@ impl Planner {
             Kind::Site => "here",
             Kind::Arbiter => "at the home, or at another site if that is lost too",
         };
-        let advice = format!("If most members are lost for good, run `meridian recover` {place}");
+        let advice = format!(
+            "If most members are lost for good, run `{}` {place}",
+            Advice::Recover
+        );
         Next::Wait(self.describe(problem, &advice, now))
     }
 

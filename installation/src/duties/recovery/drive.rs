@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
 use meridian_site::{Comparison, MoveProgress, MoveStep, StepRecord};
@@ -87,7 +88,7 @@ pub(crate) async fn execute(
         Err(error) => {
             let failure = MoveProgress::Failed {
                 why: format!("{error:#}"),
-                what_to_do: "`meridian status` shows more".to_owned(),
+                what_to_do: format!("`{}` shows more", Advice::Status),
                 elapsed_ms: report.elapsed_ms(),
             };
             report.send(failure, None).await
@@ -349,7 +350,7 @@ impl Recovery {
         let _ = self.machine.restore_login().await;
         let mut parts = vec![format!("still {activity}")];
         let problems = &self.machine.driver.problems;
-        parts.extend(problems.lock().values().map(|problem| problem.text.clone()));
+        parts.extend(problems.lock().values().map(ToString::to_string));
         self.report.note(MoveStep::TakeOver, parts.join("; ")).await;
     }
 
@@ -370,7 +371,7 @@ impl Recovery {
                 && matches!(hub.compare_with_home().await, Ok(Comparison::Following)),
             outlook,
             failed_restore: if has_failed {
-                driver.restore_progress()
+                driver.restore_progress().as_ref().map(ToString::to_string)
             } else {
                 None
             },

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
 use meridian_revlog::{Epoch, topology::clock_epoch};
 use meridian_site::{MoveStep, Outlook, Recovery};
 use tokio::time::Instant;
@@ -31,15 +32,15 @@ pub(crate) enum OrderError {
     #[error("refused: this site's etcd is external. Restore it with --data-dir")]
     RestoresExternal,
     #[error(
-        "refused: {0} is the home and works, but it cannot use the arbiter. To replace that, run `meridian recover` in {0}"
+        "refused: {0} is the home and works, but it cannot use the arbiter. To replace that, run `{recover}` in {0}", recover = Advice::Recover
     )]
     ArbiterOfAnotherHome(String),
     #[error(
-        "refused: {home} is the home, and works as seen from {observer}. To move it, run `meridian move switchover`"
+        "refused: {home} is the home, and works as seen from {observer}. To move it, run `{switchover}`", switchover = Advice::Switchover
     )]
     HomeWorks { home: String, observer: String },
     #[error(
-        "refused: {0} has the better copy of the data. Run `meridian recover` there, or stop its node to do without it"
+        "refused: {0} has the better copy of the data. Run `{recover}` there, or stop its node to do without it", recover = Advice::Recover
     )]
     BetterCopy(String),
     #[error(
@@ -49,10 +50,10 @@ pub(crate) enum OrderError {
     #[error("refused: this site's external etcd has no quorum. Restore its quorum first")]
     ExternalWithoutQuorum,
     #[error(
-        "refused: {0} is the home, and this site's etcd is external. To make it a standby again, run `meridian mirror bootstrap`"
+        "refused: {0} is the home, and this site's etcd is external. To make it a standby again, run `{mirror_bootstrap}`", mirror_bootstrap = Advice::MirrorBootstrap
     )]
     RebuildsExternal(String),
-    #[error("refused: repairs are paused. Run `meridian move resume` first")]
+    #[error("refused: repairs are paused. Run `{resume}` first", resume = Advice::Resume)]
     Paused,
     #[error("the situation has changed since you were asked. Now {0}")]
     Changed(String),
@@ -63,7 +64,7 @@ pub(crate) enum OrderError {
     #[error("the node is still {0}, and continues by itself")]
     Unfinished(&'static str),
     #[error("{0}")]
-    RestoreFails(&'static str),
+    RestoreFails(String),
 }
 
 #[derive(Debug)]
@@ -650,10 +651,12 @@ pub(crate) fn found_again(
 }
 
 /// Returns what the operator has to do if the hub has `outlook` at the end of an order.
-pub(crate) fn warning_of_blocked_writes(outlook: &Outlook) -> Option<&'static str> {
+pub(crate) fn warning_of_blocked_writes(outlook: &Outlook) -> Option<String> {
     if outlook.requires_standby && outlook.working_home.is_none() {
-        let warning = "warning: writes wait for a standby. If none will return, run \
-                `meridian config set move.on_standby_loss=continue`";
+        let warning = format!(
+            "warning: writes wait for a standby. If none will return, run `{}`",
+            Advice::ConfigSetTo(&"move.on_standby_loss=continue")
+        );
         Some(warning)
     } else {
         None
@@ -677,7 +680,7 @@ pub(crate) struct Observation {
     /// Asked only if the goal is a standby, and that has a quorum.
     pub(crate) follows_home: bool,
     /// The advice, if the member cannot found its cluster from restored data.
-    pub(crate) failed_restore: Option<&'static str>,
+    pub(crate) failed_restore: Option<String>,
     pub(crate) is_interrupted: bool,
 }
 
@@ -709,8 +712,8 @@ impl Wait {
         if now >= self.deadline || seen.is_interrupted {
             return Err(OrderError::Unfinished(activity));
         }
-        if let Some(advice) = seen.failed_restore {
-            return Err(OrderError::RestoreFails(advice));
+        if let Some(advice) = &seen.failed_restore {
+            return Err(OrderError::RestoreFails(advice.clone()));
         }
         let step = match self.last_note {
             Some((last, at)) if last == activity && now - at < NOTE_INTERVAL => {

@@ -6,6 +6,7 @@ mod tests;
 use std::{collections::VecDeque, sync::Arc};
 
 use anyhow::ensure;
+use meridian_advice::Advice;
 use meridian_home::cluster::MemberInfo;
 use meridian_revlog::Epoch;
 use meridian_site::Outlook;
@@ -115,12 +116,12 @@ pub(super) enum Obstacle {
     )]
     OnlyCopy(String),
     #[error(
-        "without {id} the home would have no majority, because {silent} does not respond. Start it, or run `meridian remove {silent}` first"
+        "without {id} the home would have no majority, because {silent} does not respond. Start it, or run `{remove_machine}` first", remove_machine = Advice::RemoveMachine(.silent)
     )]
     NoMajority { id: String, silent: String },
     #[error(
         "without {id} all writes would stop, because the arbiter would have no quorum and the site {region} does not work. \
-         Start {down}, or run `meridian remove {down}` first. If {id} was stolen, run `meridian remove {id} --stolen`"
+         Start {down}, or run `{remove_machine}` first. If {id} was stolen, run `{remove_stolen}`", remove_machine = Advice::RemoveMachine(.down), remove_stolen = Advice::RemoveStolen(.id)
     )]
     NoLease {
         id: String,
@@ -129,15 +130,15 @@ pub(super) enum Obstacle {
     },
     #[error(
         "without {id} the arbiter would have no majority, and could admit no other member, because that of {silent} does not work. \
-         Start that machine, or run `meridian remove {silent}` first"
+         Start that machine, or run `{remove_machine}` first", remove_machine = Advice::RemoveMachine(.silent)
     )]
     NoArbiterMajority { id: String, silent: String },
     #[error(
-        "without {id} the arbiter would have no majority. Wait until {silent} has joined it, or run `meridian remove {silent}` first"
+        "without {id} the arbiter would have no majority. Wait until {silent} has joined it, or run `{remove_machine}` first", remove_machine = Advice::RemoveMachine(.silent)
     )]
     SeatIsEmpty { id: String, silent: String },
     #[error(
-        "{id} has the arbiter's only working member. Wait until {next} has joined it, or run `meridian remove {next}` first"
+        "{id} has the arbiter's only working member. Wait until {next} has joined it, or run `{remove_machine}` first", remove_machine = Advice::RemoveMachine(.next)
     )]
     OnlyVoter { id: String, next: String },
     #[error(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use meridian_advice::Advice;
 use meridian_keyspace::Revision;
 use meridian_site::{Comparison, LostWrites};
 use tokio::time::Instant;
@@ -150,16 +151,16 @@ impl Planner {
         match home {
             _ if facts.is_paused => Next::wait("repairs are paused"),
             HomeState::Here => Next::wait(
-                "it is still the home. Unless another site takes over, run `meridian recover` on a machine that has the data, or restore a backup",
+                format!("it is still the home. Unless another site takes over, run `{}` on a machine that has the data, or restore a backup", Advice::Recover),
             ),
             HomeState::Unavailable(problem) => Next::wait(problem),
             HomeState::Restored => self.doubt(
-                "the home may have been restored from a backup, and this site may have the last copy of later writes. \
-                 If so, run `meridian recover` at the home",
+                &format!("the home may have been restored from a backup, and this site may have the last copy of later writes. \
+                 If so, run `{}` at the home", Advice::Recover),
                 facts,
             ),
             HomeState::RestoredHere if !facts.is_managed => self.doubt(
-                "its etcd seems to have been restored from a backup. To make it the home, run `meridian move pause` and `meridian recover` here",
+                &format!("its etcd seems to have been restored from a backup. To make it the home, run `{}` and `{}` here", Advice::Pause, Advice::Recover),
                 facts,
             ),
             HomeState::RestoredHere => self.doubt("its etcd seems to have been restored from a backup", facts),
@@ -208,9 +209,12 @@ impl Planner {
     fn doubt(&mut self, reason: &str, facts: &Facts) -> Next<Step> {
         self.needs_operator = true;
         let fix = if facts.is_managed {
-            "run `meridian recover` here"
+            format!("run `{}` here", Advice::Recover)
         } else {
-            "save a snapshot of it and run `meridian mirror bootstrap`"
+            format!(
+                "save a snapshot of it and run `{}`",
+                Advice::MirrorBootstrap
+            )
         };
         Next::Wait(format!(
             "{reason}. To replace this site's data with the home's, {fix}"

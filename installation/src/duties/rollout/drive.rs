@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
+use meridian_advice::Advice;
 use meridian_macros::async_trait;
 use meridian_problems::{Origin, Problem};
 use tokio::{
@@ -262,7 +263,7 @@ impl Rollout {
 
     async fn reload(&mut self, values: Values) -> Result<()> {
         if let Some(problem) = self.editor.objection(&values, false).await {
-            bail!("{problem}. See `meridian config show`");
+            bail!("{problem}. See `{}`", Advice::ConfigShow);
         }
         let mut applied = self.applied.clone();
         applied.values = values;

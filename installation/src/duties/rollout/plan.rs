@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use meridian_advice::Advice;
 use tokio::time::Instant;
 
 use super::turn::{OUTAGE_AFTER, RESTART_TIMEOUT, SETTLE_TIME};
@@ -257,8 +258,9 @@ impl Planner {
             Some(reason) => (
                 RolloutProgress::Failed(reason.to_owned()),
                 Next::Wait(format!(
-                    "the last change does not work on this machine: {}. See `meridian config show`",
-                    reason.trim_end_matches('.')
+                    "the last change does not work on this machine: {}. See `{config_show}`",
+                    reason.trim_end_matches('.'),
+                    config_show = Advice::ConfigShow
                 )),
             ),
             None if health.is_serving() => {
@@ -370,7 +372,8 @@ impl Handover {
             }
             // The other site has the home and cannot serve it, perhaps because of these settings.
             Some(error) if facts.stand_ins.is_empty() => Next::Do(Step::CancelRestart(format!(
-                "the rollout waits. If the last change is the cause, take it back: see `meridian config show`: {error}"
+                "the rollout waits. If the last change is the cause, take it back: see `{}`: {error}",
+                Advice::ConfigShow
             ))),
             Some(error) => Next::Do(Step::Restart(Some(error))),
         }

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use meridian_advice::Advice;
 use tokio::time::Instant;
 
 use crate::{
-    record::{Machine, Record, Role, access::UNANNOUNCED_ROTATION},
+    record::{Machine, Record, Role, access::unannounced_rotation},
     settings::{
         SharedSettings, is_restricted,
         progress::{Lagging, MachineReport, MachineSummary, RolloutProgress, TurnRefusal},
@@ -268,7 +269,7 @@ impl Reports {
     /// Describes a problem of the whole installation.
     pub(crate) fn find_problem(&self, at: Situation<'_>) -> Option<String> {
         if at.record.is_rotation_unannounced {
-            return Some(UNANNOUNCED_ROTATION.to_owned());
+            return Some(unannounced_rotation());
         }
         self.find_missed_removal(at).or_else(|| self.find_drift(at))
     }
@@ -279,10 +280,10 @@ impl Reports {
         at.record.started().filter(|one| one.role != Role::Site).find_map(|one| {
             let key = self.of(one, at.now)?.missed_removal.as_ref()?;
             Some(format!(
-                "{0} reports that {1} was removed, and that a recovery has brought it back. If so, run `meridian remove {1}` again, \
+                "{0} reports that {1} was removed, and that a recovery has brought it back. If so, run `{remove_machine}` again, \
                  with --stolen if it was stolen. Otherwise remove {0}",
                 one.id(),
-                at.record.machine(key)?.id()
+                at.record.machine(key)?.id(), remove_machine = Advice::RemoveMachine(&at.record.machine(key)?.id())
             ))
         })
     }
@@ -302,8 +303,9 @@ impl Reports {
                 {
                     return Some(format!(
                         "{} has its own {key}. Remove it from meridian.toml or the environment there, restart that node, and \
-                         use `meridian config set KEY=VALUE`",
-                        machine.id()
+                         use `{config_set_to}`",
+                        machine.id(),
+                        config_set_to = Advice::ConfigSetTo(&"KEY=VALUE")
                     ));
                 }
             }

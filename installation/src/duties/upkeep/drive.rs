@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
+use meridian_advice::Advice;
 use meridian_home::Durability;
 use meridian_macros::async_trait;
 use meridian_problems::{KEEP_ONE_HOME, Problem};
@@ -199,7 +200,7 @@ impl RecordUpkeep {
         }
         if !others.is_empty() {
             let (settings, outlook) = answer.context(
-                "this machine has missed the removal of a hub, and none of those that know of it responds. Start one, or run `meridian recover` here",
+                format!("this machine has missed the removal of a hub, and none of those that know of it responds. Start one, or run `{}` here", Advice::Recover),
             )?;
             self.machine.driver.exchange.replace(&settings)?;
             epoch_max = epoch_max.max(outlook.epoch);
@@ -282,7 +283,7 @@ impl Duty for RecordUpkeep {
             }
             RecordStep::Remove(removals) => {
                 let stored = store_removals(&self.machine, None, &removals, Commit::Normal).await;
-                stored.context("this hub refuses a machine that is still listed. If that has stopped the home, run `meridian recover`")?;
+                stored.context(format!("this hub refuses a machine that is still listed. If that has stopped the home, run `{}`", Advice::Recover))?;
                 Ok(())
             }
             RecordStep::RevokeTokens(ids) => {

@@ -11,7 +11,7 @@ use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
-    clusters::{REBUILD_ADVICE, SAVE_ADVICE, Side, Source, Standby},
+    clusters::{Side, Source, Standby, rebuild_advice, save_advice},
     compaction::RETENTION_ADVICE,
     reserved::{self, GUARD},
 };
@@ -57,16 +57,16 @@ pub struct CheckedStandby {
 pub enum CheckError {
     #[error("the {side} is unavailable")]
     Call { side: Side, source: CallError },
-    #[error("the standby is at revision {standby}, ahead of the home at {home}. {SAVE_ADVICE}")]
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {save_advice}", save_advice = save_advice())]
     Ahead { home: Revision, standby: Revision },
     #[error(
         "the standby is at revision {standby}, and the home (at {home}) has \
-             compacted its history past that. {REBUILD_ADVICE}. {RETENTION_ADVICE}"
+             compacted its history past that. {rebuild_advice}. {RETENTION_ADVICE}", rebuild_advice = rebuild_advice()
     )]
     Compacted { home: Revision, standby: Revision },
     #[error(
         "the standby is not a copy of this home: at revision {at}, it has {standby} \
-             keys and the home has {home}. {SAVE_ADVICE}"
+             keys and the home has {home}. {save_advice}", save_advice = save_advice()
     )]
     Count {
         at: Revision,
@@ -74,7 +74,7 @@ pub enum CheckError {
         standby: i64,
     },
     #[error(
-        "the standby is not a copy of this home: at revision {at}, {difference}. {SAVE_ADVICE}"
+        "the standby is not a copy of this home: at revision {at}, {difference}. {save_advice}", save_advice = save_advice()
     )]
     Differs { at: Revision, difference: String },
     #[error(

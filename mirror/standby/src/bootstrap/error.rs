@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use meridian_advice::Advice;
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
 
@@ -19,7 +20,7 @@ pub enum BootstrapError {
     Member(#[from] MemberError),
     #[error("cannot access {path}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("cannot reach the home. Check that it is running, and run `meridian doctor`")]
+    #[error("cannot reach the home. Check that it is running, and run `{doctor}`", doctor = Advice::Doctor)]
     Home(#[from] CallError),
     #[error(
         "{0} is in use by another bootstrap or its restore. Wait for it, or choose \
@@ -74,10 +75,10 @@ pub enum BootstrapError {
     )]
     Database(#[from] DatabaseError),
     #[error(
-        "the home is itself a standby. Run `meridian mirror promote` on it, or \
+        "the home is itself a standby. Run `{mirror_promote}` on it, or \
              mirror its home instead. If only logical mirrors write to it, an older \
              release has left a marker lease there: upgrade those mirrors, then revoke \
-             the lease (etcdctl lease revoke {MARKER})"
+             the lease (etcdctl lease revoke {MARKER})", mirror_promote = Advice::MirrorPromote
     )]
     HomeIsStandby,
     #[error(

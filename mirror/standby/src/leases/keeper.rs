@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_advice::Advice;
 use meridian_home::{
     CallError, Outcome, ResponseHeader,
     cluster::{Cluster, is_lease_id_taken},
@@ -521,8 +522,7 @@ impl LeaseKeeper {
                     tracing::warn!(
                         %lease,
                         "standby lease has no hold and expires soon if the mirror stops. This is \
-                    normal on an adopted cluster after a move. Otherwise, create the standby with `meridian mirror \
-                    bootstrap`"
+                    normal on an adopted cluster after a move. Otherwise, create the standby with `{}`", Advice::MirrorBootstrap
                     );
                 });
             }

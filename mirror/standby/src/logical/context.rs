@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use meridian_advice::Advice;
 use meridian_home::{
     CallError, ResponseHeader,
     cluster::{Cluster, RangePage, RangeRead},
@@ -125,16 +126,16 @@ pub enum LogicalError {
     #[error(
         "mirror `{name}` stopped because the home {change}. If the home was restored or \
              replaced, continuing would delete keys that only the standby still has. List \
-             them with `meridian run --dry-run`. To continue, delete the checkpoint on \
-             the standby (etcdctl del meridian/v1/mirror/logical/{name})"
+             them with `{run_dry_run}`. To continue, delete the checkpoint on \
+             the standby (etcdctl del meridian/v1/mirror/logical/{name})", run_dry_run = Advice::RunDryRun
     )]
     HomeChanged { name: String, change: String },
     #[error(
         "the copy of mirror `{name}` has been promoted. Stop the mirror. Mirroring \
              again would delete keys that the home does not have; list them with \
-             `meridian run --dry-run`. To mirror again, delete two keys on the standby (etcdctl \
+             `{run_dry_run}`. To mirror again, delete two keys on the standby (etcdctl \
              del meridian/v1/mirror/logical/{name}, then etcdctl del \
-             meridian/v1/mirror/promoted/{name}) and restart the mirror"
+             meridian/v1/mirror/promoted/{name}) and restart the mirror", run_dry_run = Advice::RunDryRun
     )]
     Promoted { name: String },
     #[error(

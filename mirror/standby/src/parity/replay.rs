@@ -35,7 +35,7 @@ use super::{
     start::Stop,
 };
 use crate::{
-    clusters::{REBUILD_ADVICE, Source, Standby, get_at, topology_in},
+    clusters::{Source, Standby, get_at, rebuild_advice, topology_in},
     leases::keeper::LeaseKeeper,
     retry::{Failure, NO_SPACE_MESSAGE, Retry, call_within},
     status::tracker::{State, StatusTracker},
@@ -669,7 +669,8 @@ impl<'a> Replay<'a> {
             }
             Failure::DuplicateKey => {
                 return Err(Stop::Blocked(format!(
-                    "the standby rejected revision {revision}: {error}. {REBUILD_ADVICE}"
+                    "the standby rejected revision {revision}: {error}. {rebuild_advice}",
+                    rebuild_advice = rebuild_advice()
                 )));
             }
             Failure::TooLarge | Failure::TooManyOps if !self.queue.revisions[0].is_shrunk => {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use meridian_advice::Advice;
 use meridian_home::{
     CallError,
     cluster::{Cluster, is_compacted, is_future_revision},
@@ -20,7 +21,7 @@ use super::guard::StandbyState;
 use crate::{
     bootstrap::check::{CheckError, Sample, check, check_with},
     clusters::{
-        EMPTY_REVISION, REBUILD_ADVICE, SAVE_ADVICE, Source, Standby, commit_at, get_at,
+        EMPTY_REVISION, Source, Standby, commit_at, get_at, rebuild_advice, save_advice,
         user_records,
     },
     compaction::RETENTION_ADVICE,
@@ -68,18 +69,19 @@ impl Stop {
     }
 
     pub(super) fn promoted() -> Self {
-        Self::NeedsBootstrap(
+        Self::NeedsBootstrap(format!(
             "the standby has been promoted. Stop this mirror. To mirror into that \
-             cluster again, run `meridian mirror bootstrap` first"
-                .to_owned(),
-        )
+             cluster again, run `{}` first",
+            Advice::MirrorBootstrap
+        ))
     }
 
     /// Reports a divergence, with the first foreign write at or after revision `from`.
     pub(super) async fn diverged(standby: &Cluster, from: Revision, symptom: String) -> Self {
         let cause = describe_foreign_write(standby, from).await;
         Self::Diverged(format!(
-            "another client wrote to the standby: {symptom}; {cause}. {REBUILD_ADVICE}"
+            "another client wrote to the standby: {symptom}; {cause}. {rebuild_advice}",
+            rebuild_advice = rebuild_advice()
         ))
     }
 }
@@ -94,7 +96,8 @@ impl From<LogError> for Stop {
             }
             LogError::Compacted { compacted } => Self::TooFarBehind(format!(
                 "the home has compacted its history up to revision {compacted}, past the \
-                 standby. {REBUILD_ADVICE}. {RETENTION_ADVICE}"
+                 standby. {rebuild_advice}. {RETENTION_ADVICE}",
+                rebuild_advice = rebuild_advice()
             )),
             error => Self::Unavailable(format!("cannot read the home's log: {error}")),
         }
@@ -265,7 +268,8 @@ async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Re
     let [home, copy] = [home, copy].map(|commit| user_records(&commit).count());
     Err(Stop::Diverged(format!(
         "another client wrote to the standby: revision {at} differs ({home} keys on \
-         the home, {copy} on the standby). {SAVE_ADVICE}"
+         the home, {copy} on the standby). {save_advice}",
+        save_advice = save_advice()
     )))
 }
 

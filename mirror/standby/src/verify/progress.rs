@@ -1,5 +1,6 @@
 //! Progress events and errors of a verification.
 
+use meridian_advice::Advice;
 use meridian_home::{
     CallError,
     cluster::{Cluster, is_compacted},
@@ -8,7 +9,7 @@ use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    clusters::{SAVE_ADVICE, Side},
+    clusters::{Side, save_advice},
     reserved::GUARD,
 };
 
@@ -36,7 +37,7 @@ pub type OnProgress<'a> = &'a (dyn Fn(VerifyProgress) + Send + Sync);
 #[derive(Clone, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum VerifyError {
-    #[error("the standby is at revision {standby}, ahead of the home at {home}. {SAVE_ADVICE}")]
+    #[error("the standby is at revision {standby}, ahead of the home at {home}. {save_advice}", save_advice = save_advice())]
     StandbyAhead { standby: Revision, home: Revision },
     #[error(
         "the {side} compacted revision {revision} while it was being read. Keep more \
@@ -45,7 +46,7 @@ pub enum VerifyError {
     Compacted { side: Side, revision: Revision },
     #[error(
         "the standby is at revision {standby} and did not reach {needed} within \
-             {waited_s} s. See `meridian status --details`"
+             {waited_s} s. See `{status_details}`", status_details = Advice::StatusDetails
     )]
     StandbyBehind {
         standby: Revision,

@@ -15,6 +15,7 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures_util::StreamExt;
+use meridian_advice::Advice;
 use meridian_home::{RangeChanges, WatchError, cluster::Cluster};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
 use meridian_runtime::spawn_blocking;
@@ -115,13 +116,15 @@ pub enum LostTailError {
 
 impl LostTailError {
     /// Returns advice for the operator.
-    pub fn fix(&self) -> &'static str {
-        match self {
+    pub fn fix(&self) -> String {
+        let fix = match self {
             Self::NotDiverged => "Run this against the hub of the former home",
             Self::Foreign(_) | Self::Compacted(_) | Self::Incomplete(..) | Self::NotSaved(_) => {
                 "Read the current values with etcdctl, or take a snapshot, before you rebuild this site"
             }
-            Self::TooLarge(_) => "Run `meridian lost-writes --export` before etcd compacts",
+            Self::TooLarge(_) => {
+                &format!("Run `{}` before etcd compacts", Advice::LostWritesExport)
+            }
             Self::NotComparable => {
                 "If the home was restored from a backup, this cluster may have newer writes: keep its data directory"
             }
@@ -130,7 +133,8 @@ impl LostTailError {
                 "Start this site's etcd with its old data directory, then retry"
             }
             Self::Disk(..) => "Free space in the node's directory or fix its permissions",
-        }
+        };
+        fix.to_owned()
     }
 }
 

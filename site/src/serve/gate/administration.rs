@@ -4,6 +4,7 @@
 //! Every protocol and every gateway reaches etcd through the gate. etcd's own ports accept only the certificates of nodes.
 
 use bytes::Bytes;
+use meridian_advice::Advice;
 use meridian_etcd_api::{
     Service,
     etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
@@ -37,7 +38,10 @@ pub(super) fn check_method(method: Method) -> Result<(), CallError> {
         Method::MaintenanceDefragment => "It defragments each member when that frees space",
         Method::MaintenanceAlarm => "Clients can only list alarms and disarm NOSPACE",
         Method::MaintenanceDowngrade => "Its version is that of the installed etcd binary",
-        _ => "Use `meridian join`, `leave` or `remove` to change its members",
+        _ => &format!(
+            "Use `{}`, `leave` or `remove` to change its members",
+            Advice::Join
+        ),
     };
     let text = format!(
         "meridian: {} is not allowed, because Meridian manages this etcd cluster. {advice}",
