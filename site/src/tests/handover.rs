@@ -358,7 +358,8 @@ fn site_that_departs_or_is_added_does_not_hold_writes_back() {
         ..AUTOMATIC
     };
     scenario(setup, async |world| {
-        let (home, standby) = (world.hub(US), world.hub(EU));
+        let home = world.hub(US);
+        let standby = world.hub(EU);
         let site = home.site().unwrap();
         let with_standby = site.config().clone();
         let mut alone = with_standby.clone();

@@ -50,7 +50,8 @@ async fn read_at(
 
 /// Starts a gateway whose periodic check goes to the second gateway's home, and so finds no compaction.
 async fn start_without_periodic_check() -> [TestGateway; 2] {
-    let (gateway, other) = (TestGateway::start().await, TestGateway::start().await);
+    let gateway = TestGateway::start().await;
+    let other = TestGateway::start().await;
     let member = other.upstream.clone();
     gateway.upstream.send_serializable_reads_to(member);
     [gateway, other]
