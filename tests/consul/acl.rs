@@ -214,7 +214,7 @@ async fn acls_apply_on_every_gateway_and_during_a_cut() -> Result<()> {
     )?;
 
     let etcd = us_gateway.gateway.connect()?;
-    let key = format!("meridian/v1/consul/acl/token/{ANONYMOUS}");
+    let key = format!("meridian/v1/catalog/acl/token/{ANONYMOUS}");
     ensure!(
         etcd.range(request::get(key)).await.is_err(),
         "an etcd client reads ACL records"

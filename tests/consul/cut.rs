@@ -93,7 +93,7 @@ async fn three_gateways() -> Result<(Installation, [Gateway; 3])> {
     eventually(TIMEOUT, "eu has two members", || async {
         let members = home
             .range(meridian_tests::request::get(
-                "meridian/v1/consul/members/eu",
+                "meridian/v1/catalog/members/eu",
             ))
             .await?;
         ensure!(

@@ -11,7 +11,8 @@ use serde_json::json;
 
 use crate::fixture::{REGISTER, Target, plan, send, single};
 
-const PREFIX: &str = "meridian/v1/consul";
+const CATALOG: &str = "meridian/v1/catalog";
+const CONSUL: &str = "meridian/v1/consul";
 
 #[tokio::test]
 async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
@@ -50,7 +51,7 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
         check["Interval"] = json!("1s");
         let record = json!({"Node": "gw-1", "CheckID": n.to_string(), "Origin": "agent", "Type": kind.to_lowercase(), "Definition": check});
         etcd.put(request::put(
-            format!("{PREFIX}/check/dc1/gw-1/{n}"),
+            format!("{CATALOG}/check/dc1/gw-1/{n}"),
             record.to_string(),
         ))
         .await?;
@@ -95,7 +96,10 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
     for n in 0..8 {
         let record =
             json!({"HTTP": stranger.address.to_string(), "Node": "gw-1", "IndexFloor": u64::MAX});
-        let mut put = request::put(format!("{PREFIX}/gateway/dc1/fake-{n}"), record.to_string());
+        let mut put = request::put(
+            format!("{CATALOG}/gateway/dc1/fake-{n}"),
+            record.to_string(),
+        );
         put.lease = lease;
         etcd.put(put).await?;
     }
@@ -122,20 +126,25 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
         ),
     ]);
     for (key, value) in &invalid {
-        etcd.put(request::put(format!("{PREFIX}/{key}"), value.clone()))
+        let prefix = if key.starts_with("session/") {
+            CONSUL
+        } else {
+            CATALOG
+        };
+        etcd.put(request::put(format!("{prefix}/{key}"), value.clone()))
             .await?;
     }
     etcd.put(request::put(
-        format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)),
+        format!("{CONSUL}/kv/{}", "k".repeat(1 << 20)),
         "",
     ))
     .await?;
     let thief = json!({"ID": "thief", "Lease": lease}).to_string();
-    etcd.put(request::put(format!("{PREFIX}/session/dc1/thief"), thief))
+    etcd.put(request::put(format!("{CONSUL}/session/dc1/thief"), thief))
         .await?;
     consul.put("/v1/session/destroy/thief", "").await?;
     let leased = etcd
-        .range(request::get(format!("{PREFIX}/gateway/dc1/fake-0")))
+        .range(request::get(format!("{CATALOG}/gateway/dc1/fake-0")))
         .await?;
     expect::same("keys on the lease that the session named", leased.count, 1)?;
 
@@ -281,7 +290,7 @@ async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()
         .await?;
     eventually(TIMEOUT, "the home has the status", || async {
         let found = etcd
-            .range(request::get(format!("{PREFIX}/check/dc1/gw-1/big")))
+            .range(request::get(format!("{CATALOG}/check/dc1/gw-1/big")))
             .await?;
         let record = found.kvs.first().context("the check")?;
         ensure!(String::from_utf8_lossy(&record.value).contains("warning"));

@@ -173,7 +173,7 @@ async fn local_reads_miss_no_write_and_no_revocation() -> Result<()> {
             .expect_success()?;
         eventually(TIMEOUT, "Consul's ACLs are covered too", || async {
             let setting = hub.site_status().await?["local_reads"].to_string();
-            ensure!(setting.contains("meridian/v1/consul/acl/"), "{setting}");
+            ensure!(setting.contains("meridian/v1/catalog/acl/"), "{setting}");
             Ok(())
         })
         .await?;

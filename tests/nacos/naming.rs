@@ -57,7 +57,7 @@ async fn instance_stays_when_its_later_connection_ends_first() -> Result<()> {
     let (mut gateway, other) = nacos_only(&single.home.endpoint(0), "").await?;
     let home = single.home.connect(0)?;
     let stored = async |kind: &str| {
-        home.range(request::list(&format!("meridian/v1/consul/{kind}").into()))
+        home.range(request::list(&format!("meridian/v1/catalog/{kind}").into()))
             .await
     };
     let created_with = async |fields: &str| {
@@ -154,7 +154,7 @@ async fn lost_instance_is_written_again() -> Result<()> {
     client.register("web", 1).await?;
     let home = single.home.connect(0)?;
     for kind in ["service", "node"] {
-        let prefix = format!("meridian/v1/consul/{kind}/eu/instances-").into();
+        let prefix = format!("meridian/v1/catalog/{kind}/eu/instances-").into();
         let is_stored = async || same(kind, home.range(request::list(&prefix)).await?.count, 1);
         poll("it is stored", is_stored).await?;
         home.delete(request::delete_all(&prefix)).await?;

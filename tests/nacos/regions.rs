@@ -55,7 +55,7 @@ async fn add_gateways(installation: &mut Installation) -> Result<([Nacos; 4], St
     ensure!(created.status.is_success(), "{created:?}");
     let password = add_login(consul, "write").await?.password;
     let home = installation.home()?;
-    let announced = meridian_tests::request::list(&"meridian/v1/consul/gateway/".into());
+    let announced = meridian_tests::request::list(&"meridian/v1/catalog/gateway/".into());
     poll("the gateways know of each other", || async {
         same("gateways", home.range(announced.clone()).await?.count, 4)
     })

@@ -54,8 +54,10 @@ impl Catalog {
     }
 
     fn prefixes(&self) -> impl Iterator<Item = &[u8]> {
-        let other = self.extension.as_deref().map(Extension::prefix);
-        [keys::PREFIX.as_bytes()].into_iter().chain(other)
+        let others = self.extension.as_deref().map(Extension::prefixes);
+        [keys::PREFIX.as_bytes()]
+            .into_iter()
+            .chain(others.into_iter().flatten())
     }
 
     /// Whether other regions appear with their WAN addresses.

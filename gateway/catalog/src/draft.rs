@@ -352,7 +352,7 @@ impl Draft {
     }
 
     /// Returns a guard for each read. If that exceeds etcd's limit, the keys that were read but did not exist
-    /// are grouped by [`keys::kind`], and each group gets one range guard.
+    /// are grouped by [`keys::component_and_kind`], and each group gets one range guard.
     fn guards(&self) -> Vec<Guard> {
         let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
         let mut guards = self.read_ranges.clone();
@@ -365,7 +365,9 @@ impl Draft {
                 guards.push(Guard::ModifiedAt { key, revision })
             }
         }
-        for group in missing.chunk_by(|a, b| keys::kind(a) == keys::kind(b)) {
+        for group in
+            missing.chunk_by(|a, b| keys::component_and_kind(a) == keys::component_and_kind(b))
+        {
             let end = [&group[group.len() - 1][..], &[0]].concat().into();
             guards.push(Guard::NotModifiedAfter {
                 key: group[0].clone(),

@@ -1,7 +1,7 @@
 //! The etcd keys of the catalog's records.
 //!
 //! Names are case-insensitive, so each key segment is a name in lower case, with `/` and `%` escaped.
-//! The value has the original spelling. Other kinds of keys belong to the catalog's extension.
+//! The value has the original spelling. The catalog's extension has keys of the same form under its own prefix.
 //!
 //! | key under [`PREFIX`] | value |
 //! |---|---|
@@ -16,15 +16,19 @@
 //! | `coordinate/REGION/NODE` | a node's network coordinate |
 //! | `gateway/REGION/NAME` | a live gateway and its node, on a lease |
 //! | `members/REGION` | the gateways that may end the region's sessions |
+//! | `acl/` | the tokens of all protocols that use the catalog. The extension defines and indexes them |
 
 use std::{borrow::Borrow, sync::Arc};
 
 use meridian_keyspace::{KeyRange, RangeQuery, Record, SharedKeyspace, shared::Step};
 
-/// The prefix of all records.
-pub const PREFIX: &str = "meridian/v1/consul/";
+/// The prefix of the catalog's records.
+pub const PREFIX: &str = "meridian/v1/catalog/";
 
-const REMOVED: &str = "meridian/v1/consul/removed/";
+/// The prefix of the tokens and their rules.
+pub const ACL_PREFIX: &str = "meridian/v1/catalog/acl/";
+
+const REMOVED: &str = "meridian/v1/catalog/removed/";
 
 /// A case-insensitive name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,20 +54,38 @@ impl Borrow<str> for Lowercase {
 
 /// Returns the names that follow the [`kind`] in a key, or `None` if the key is malformed.
 pub fn names(key: &[u8]) -> Option<Vec<Lowercase>> {
+    names_under(PREFIX, key)
+}
+
+/// Like [`names`], for a key under another prefix.
+pub fn names_under(prefix: &str, key: &[u8]) -> Option<Vec<Lowercase>> {
     let parse = |segment: &str| {
         let name = Lowercase::new(&segment.replace("%2f", "/").replace("%25", "%"));
         // Accept only the canonical spelling. The API could not update or delete a key that is spelled differently.
         (escape(name.as_str()) == segment).then_some(name)
     };
     // A valid key has at most three names. Parse up to four, so that the caller can reject a longer key.
-    let segments = str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.split('/');
+    let segments = str::from_utf8(key).ok()?.strip_prefix(prefix)?.split('/');
     segments.skip(1).take(4).map(parse).collect()
 }
 
 /// Returns the first segment after [`PREFIX`], such as `node`. Empty for other keys.
 pub fn kind(key: &[u8]) -> &[u8] {
-    let rest = key.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
+    kind_under(PREFIX, key)
+}
+
+/// Like [`kind`], for a key under another prefix.
+pub fn kind_under<'k>(prefix: &str, key: &'k [u8]) -> &'k [u8] {
+    let rest = key.strip_prefix(prefix.as_bytes()).unwrap_or_default();
     rest.split(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+/// Returns the component and the kind of one of Meridian's keys, such as `catalog` and `node`. Both are empty for
+/// other keys.
+pub(crate) fn component_and_kind(key: &[u8]) -> [&[u8]; 2] {
+    let rest = key.strip_prefix(b"meridian/v1/").unwrap_or_default();
+    let mut segments = rest.split(|byte| *byte == b'/');
+    std::array::from_fn(|_| segments.next().unwrap_or_default())
 }
 
 /// Whether a key is that of a node, service, check or coordinate.
@@ -161,7 +183,12 @@ pub fn gateway(region: &str, name: &str) -> Vec<u8> {
 
 /// Returns the key of a record of any kind.
 pub fn path(kind: &str, segments: &[&str]) -> Vec<u8> {
-    let mut key = format!("{PREFIX}{kind}");
+    path_under(PREFIX, kind, segments)
+}
+
+/// Like [`path`], for a key under another prefix.
+pub fn path_under(prefix: &str, kind: &str, segments: &[&str]) -> Vec<u8> {
+    let mut key = format!("{prefix}{kind}");
     for segment in segments {
         key.push('/');
         key.push_str(&escape(&segment.to_lowercase()));
@@ -202,7 +229,7 @@ mod tests {
     fn each_name_has_exactly_one_spelling() {
         assert_eq!(
             service("us", "Web/1", "a%b/c"),
-            b"meridian/v1/consul/service/us/web%2f1/a%25b%2fc"
+            b"meridian/v1/catalog/service/us/web%2f1/a%25b%2fc"
         );
         for other in ["Web", "a%2Fb", "%61", "%"] {
             assert_eq!(names(format!("{PREFIX}node/us/{other}").as_bytes()), None);

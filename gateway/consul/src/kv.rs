@@ -29,10 +29,12 @@ impl KvLayout {
         global_prefixes: Option<Arc<[String]>>,
     ) -> Self {
         let infer = || {
-            Arc::from_iter((!global_root.starts_with(keys::PREFIX.as_bytes())).then(String::new))
+            Arc::from_iter(
+                (!global_root.starts_with(keys::OWN_PREFIX.as_bytes())).then(String::new),
+            )
         };
         Self {
-            own_root: keys::all_of("dc", region),
+            own_root: keys::entries(region),
             global_prefixes: global_prefixes.unwrap_or_else(infer),
             global_root,
         }

@@ -29,7 +29,7 @@ use crate::{
     dns::{self, DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     frontend::serve,
     import,
-    keys::{KV_PREFIX, PREFIX},
+    keys::{ACL_PREFIX, KV_PREFIX, OWN_PREFIX, PREFIX},
     metrics::METRICS,
     records::Records,
     regions::RegionsConfig,
@@ -64,6 +64,7 @@ impl Protocol for Consul {
         let is_open = consul.allow_open && !consul.requires_token();
         let exposed = node_user
             .filter(|user| is_open && consul.login.as_ref().is_none_or(|own| own.user == **user));
+        let needed = [OWN_PREFIX, PREFIX, consul.kv_prefix.as_str()].map(str::as_bytes);
         let problems = [
             port::tls_problem("gateway.consul.dns_tls", consul.dns_tls.as_ref().map(|dns| &dns.tls)),
             exposed.map(|user| {
@@ -73,7 +74,7 @@ impl Protocol for Consul {
                      gateway.consul.user to a separate user"
                 )
             }),
-            scope_problem(scope, TABLE.path, [PREFIX.as_bytes(), consul.kv_prefix.as_bytes()]),
+            scope_problem(scope, TABLE.path, needed),
         ];
         problems.into_iter().flatten().collect()
     }
@@ -91,7 +92,9 @@ impl Protocol for Consul {
 
     /// Reads are local only if the ACLs are covered too, so that a revocation applies at once.
     fn local_reads_need(&self, prefix: &str) -> Option<String> {
-        prefix.starts_with(PREFIX).then(|| format!("{PREFIX}acl/"))
+        prefix
+            .starts_with(OWN_PREFIX)
+            .then(|| ACL_PREFIX.to_owned())
     }
 
     fn presentation(&self) -> Presentation {
@@ -104,7 +107,7 @@ impl Protocol for Consul {
     }
 
     fn claim(&self, _: &Conf, _: &Engine, key: &[u8]) -> Option<Claim> {
-        key.starts_with(PREFIX.as_bytes())
+        (key.starts_with(OWN_PREFIX.as_bytes()) || key.starts_with(PREFIX.as_bytes()))
             .then_some(Claim::Writable)
     }
 

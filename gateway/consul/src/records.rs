@@ -132,16 +132,18 @@ impl Extension for Records {
         ))
     }
 
-    fn prefix(&self) -> &[u8] {
-        &self.kv_prefix
+    fn prefixes(&self) -> [&[u8]; 2] {
+        [keys::OWN_PREFIX.as_bytes(), &self.kv_prefix[..]]
     }
 
     /// KV entries have a setting for that.
     fn record_bytes_max(&self, key: &[u8]) -> usize {
-        match keys::kind(key) {
-            kind if kind == b"kv" || self.is_entry(key) => usize::MAX,
-            b"acl" => ACL_BYTES_MAX,
-            _ => keys::record_bytes_max(key),
+        if self.is_entry(key) || key.starts_with(keys::KV_PREFIX.as_bytes()) {
+            usize::MAX
+        } else if key.starts_with(keys::ACL_PREFIX.as_bytes()) {
+            ACL_BYTES_MAX
+        } else {
+            keys::record_bytes_max(key)
         }
     }
 
@@ -152,8 +154,16 @@ impl Extension for Records {
             self.kv.apply(key, record, revision);
             return index.notify(Topic::Key(key.to_vec()));
         }
-        let names = keys::names(key).unwrap_or_default();
-        let topic = match (keys::kind(key), &names[..]) {
+        if key.starts_with(keys::ACL_PREFIX.as_bytes())
+            && let Some(names) = keys::names(key)
+            && matches!(names.len(), 1 | 2)
+        {
+            self.apply_acl(&names, record, index);
+            self.acls.index = self.acls.index.max(revision);
+            return index.notify(topics::acls());
+        }
+        let names = keys::names_under(keys::OWN_PREFIX, key).unwrap_or_default();
+        let topic = match (keys::kind_under(keys::OWN_PREFIX, key), &names[..]) {
             (b"session", [region, id]) => {
                 let session =
                     index.decode_in_region(region, record, |region, r: &SessionRecord| {
@@ -175,14 +185,14 @@ impl Extension for Records {
                     index.decode(record, |_: &Vec<String>| true).map(Arc::from);
                 Topic::Outage
             }
-            (b"acl", [_] | [_, _]) => {
-                self.apply_acl(&names, record, index);
-                self.acls.index = self.acls.index.max(revision);
-                topics::acls()
-            }
             (b"locks" | b"delay" | b"kv", _) => return,
             _ if record.is_tombstone() => return,
-            _ => return index.reject(record, "the key is not part of the Consul layout"),
+            _ => {
+                return index.reject(
+                    record,
+                    "the key is not part of the catalog's or Consul's layout",
+                );
+            }
         };
         index.notify(topic);
     }
@@ -201,7 +211,7 @@ impl Extension for Records {
     }
 
     fn extend_quotas(&self, engine: &Engine, region: &str) {
-        let own = keys::all_of("dc", region);
+        let own = keys::entries(region);
         engine.quotas().extend_prefixes(&self.kv_prefix, &own);
     }
 }
@@ -257,6 +267,21 @@ pub(crate) mod tests {
 
     pub(crate) fn fixture() -> Fixture {
         Fixture::extended(Records::new(b"kv/", None, AclConfig::default()))
+    }
+
+    #[test]
+    fn acl_records_count_only_under_the_catalogs_prefix() {
+        let fixture = fixture();
+        let recorded = || {
+            fixture
+                .catalog
+                .read(|index| Records::of(index).acls.recorded)
+        };
+        let misplaced = keys::path_under(keys::OWN_PREFIX, "acl", &["settings"]);
+        fixture.put(misplaced, &json!({}));
+        assert!(recorded().is_none());
+        fixture.put(keys::acl(&["settings"]), &json!({}));
+        assert!(recorded().is_some());
     }
 
     #[test]

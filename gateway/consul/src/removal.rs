@@ -86,9 +86,10 @@ pub(crate) async fn force_leave(
     }
     if is_last {
         let delete = |draft: &mut Draft| {
-            for kind in ["node", "service", "check", "coordinate", "event"] {
+            for kind in ["node", "service", "check", "coordinate"] {
                 draft.delete_all(&keys::all_of(kind, region));
             }
+            draft.delete_all(&keys::event(region, ""));
             draft.delete(&keys::region(region));
             draft.delete(&keys::members(region));
             Ok(())

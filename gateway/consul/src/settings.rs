@@ -18,11 +18,12 @@ use meridian_conf::{
 use meridian_runtime::address::is_word;
 
 use crate::{
-    keys::{KV_PREFIX, PREFIX},
+    keys::{KV_PREFIX, OWN_PREFIX, PREFIX},
     regions::StalePolicy,
 };
 
 pub(crate) static TABLE: ProtocolTable = ProtocolTable {
+    shared_prefix: Some(PREFIX),
     prefix_key: Some("kv_prefix"),
     listen_key: "http",
     advertise_key: Some("advertise"),
@@ -39,7 +40,7 @@ pub(crate) static TABLE: ProtocolTable = ProtocolTable {
     ..ProtocolTable::new(
         "gateway.consul",
         "Enables the Consul frontend: HTTP and DNS.",
-        PREFIX,
+        OWN_PREFIX,
         |section| Some(Arc::new(ConsulSettings::read(section)?)),
     )
 };

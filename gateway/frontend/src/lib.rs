@@ -180,7 +180,11 @@ pub struct SpaceRequest<'a> {
 }
 
 /// Returns a problem if the node's certificate excludes one of the `keys` that the frontend in `table` needs.
-pub fn scope_problem(scope: &KeyScope, table: &str, keys: [&[u8]; 2]) -> Option<String> {
+pub fn scope_problem<const N: usize>(
+    scope: &KeyScope,
+    table: &str,
+    keys: [&[u8]; N],
+) -> Option<String> {
     let missing = keys
         .into_iter()
         .find(|key| !scope.contains(key))?

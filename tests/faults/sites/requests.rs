@@ -231,6 +231,7 @@ pub(super) async fn compare_members(world: &Deployment, revision: i64) -> Result
         "leased/",
         "local/",
         "hostile/",
+        "meridian/v1/catalog/",
         "meridian/v1/consul/",
         "meridian/v1/nacos/",
         "meridian/v1/zookeeper/",

@@ -135,7 +135,7 @@ async fn faults_of_gateways_fire_their_alerts() -> Result<()> {
     prometheus
         .expect(&["ZooKeeperUnexpectedWrite", "DirectWrites us"])
         .await?;
-    etcd.write("meridian/v1/consul/members/ap", r#"["gone"]"#)
+    etcd.write("meridian/v1/catalog/members/ap", r#"["gone"]"#)
         .await?;
     prometheus.expect(&["ConsulSessionsBlocked ap"]).await?;
     etcd.write(topology::KEY, "forged").await?;

@@ -34,8 +34,8 @@ pub trait Extension: Any + Debug + Send + Sync {
     /// Returns one with the same settings and no records.
     fn empty(&self) -> Box<dyn Extension>;
 
-    /// The prefix of its keys besides those under [`keys::PREFIX`].
-    fn prefix(&self) -> &[u8];
+    /// The prefixes of its keys besides those under [`keys::PREFIX`]. They may overlap.
+    fn prefixes(&self) -> [&[u8]; 2];
 
     /// The size limit of a key and its value together.
     fn record_bytes_max(&self, key: &[u8]) -> usize;
@@ -492,7 +492,7 @@ impl CatalogIndex {
         if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
             let key = record.key();
             let key = key[..key.len().min(256)].escape_ascii();
-            tracing::warn!(%key, problem, total = self.invalid_records, "ignored an invalid Consul record; delete the key in etcd");
+            tracing::warn!(%key, problem, total = self.invalid_records, "ignored an invalid record; delete the key in etcd");
         }
     }
 

@@ -135,7 +135,7 @@ impl<'a> ReadOptions<'a> {
                 Topic::Key(key) | Topic::Prefix(key) => floors.of(KeySpan::single(key)),
                 _ => None,
             });
-            let acls = has_acls.then(|| floors.of(KeySpan::single(b"meridian/v1/consul/acl/")));
+            let acls = has_acls.then(|| floors.of(KeySpan::single(keys::ACL_PREFIX.as_bytes())));
             each.chain(acls).reduce(|a, b| Some(a?.max(b?)))?
         };
         let store = self.store;
@@ -320,7 +320,9 @@ fn estimate_steps(request: &ApiRequest, topic: &Topic, view: &View) -> usize {
     match topic {
         Topic::Key(_) | Topic::Outage => 1,
         Topic::Prefix(prefix) => count(prefix),
-        _ if terms > 2 || request.has("filter") => count(keys::PREFIX.as_bytes()) * (1 + terms),
+        _ if terms > 2 || request.has("filter") => {
+            (count(keys::PREFIX.as_bytes()) + count(keys::OWN_PREFIX.as_bytes())) * (1 + terms)
+        }
         _ => 1,
     }
 }
