@@ -278,7 +278,9 @@ impl Deployment {
             Protocol::Etcd | Protocol::EtcdLogin | Protocol::Join => String::new(),
             Protocol::Consul | Protocol::Dns => consul,
             Protocol::ConsulAcl => {
-                format!("{consul}tokens = ['{MANAGEMENT_TOKEN}']\nacl.default_policy = 'deny'")
+                format!(
+                    "{consul}tokens = ['{MANAGEMENT_TOKEN}']\n[gateway.acl]\ndefault_policy = 'deny'"
+                )
             }
             Protocol::ZooKeeper | Protocol::ZooKeeperSasl => {
                 let file = installation.dir().join("users");

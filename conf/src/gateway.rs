@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use crate::{
+    acl::Acl,
     address::Endpoint,
     listener::{Listener, Port, ServerTls, check_advertised},
     protocol::{Protocols, protocol_tables},
@@ -19,6 +20,8 @@ tables! {
         etcd: Option<Etcd> = table_unless(replacing_etcd(), Etcd::read),
         /// The other protocols.
         protocols: Protocols = flatten(Protocols::read),
+        /// Turns logins and ACL tokens on, on this gateway and on all others, for the protocols that share the service catalog.
+        acl: Option<Acl> = optional_table(Acl::read),
         /// The in-memory copy of the keyspace.
         replica: Replica = table(Replica::read),
         /// Local authorization, for a home with authentication enabled.
@@ -163,8 +166,14 @@ fn replacing_etcd() -> impl Iterator<Item = &'static str> {
 }
 
 impl Gateway {
-    /// The frontends share the engine's single etcd login.
     fn check(&self, section: &mut Section<'_>) {
+        for protocol in self.protocols.iter() {
+            let table = protocol.port().table.trim_start_matches("gateway.");
+            for (key, problem) in protocol.access_problems(self.acl.as_ref()) {
+                section.report(&format!("{table}.{key}"), problem);
+            }
+        }
+        // The frontends share the engine's single etcd login.
         let mut all = self.protocols.iter();
         let Some(first) = all.next() else { return };
         for other in all.filter(|other| other.login() != first.login()) {

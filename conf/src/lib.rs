@@ -6,6 +6,7 @@
 //! Every key is declared once, in a `tables!` block. That declaration provides the struct field, the
 //! parser, the output of `meridian config check` and `docs/reference/configuration.md`.
 
+mod acl;
 mod archive;
 mod audit;
 mod cluster;
@@ -24,6 +25,7 @@ mod section;
 mod setting;
 pub mod values;
 
+pub use acl::{Acl, DefaultPolicy};
 pub use archive::*;
 pub use audit::Audit;
 pub use cluster::*;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use crate::{
+    acl::Acl,
     address::{Endpoint, Scheme, is_word},
     archive::Archive,
     audit::Audit,
@@ -78,6 +79,11 @@ impl Conf {
     pub fn protocol<T: ProtocolSettings>(&self) -> Option<&T> {
         self.protocols()
             .find_map(|it| (it as &dyn Any).downcast_ref())
+    }
+
+    /// Returns `[gateway.acl]`, if the node has that table.
+    pub fn acl(&self) -> Option<&Acl> {
+        self.gateway.as_ref()?.acl.as_ref()
     }
 }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use crate::{
+    acl::Acl,
     cluster::Login,
     listener::{Listener, Port},
     scope::Scope,
@@ -108,8 +109,13 @@ pub trait ProtocolSettings: Any + Debug + Send + Sync {
     }
 
     /// Whether clients get everything without credentials. The frontends then get no etcd user by default.
-    fn is_open(&self) -> bool {
+    fn is_open(&self, _acl: Option<&Acl>) -> bool {
         true
+    }
+
+    /// Returns the problems that depend on `[gateway.acl]`, each with its key in the protocol's table.
+    fn access_problems(&self, _acl: Option<&Acl>) -> Vec<(&'static str, String)> {
+        Vec::new()
     }
 }
 

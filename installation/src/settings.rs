@@ -21,8 +21,9 @@ pub(crate) use self::secrets::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SEC
 use crate::record::{Machine, Record, Role, removal::FUTURE_MS_MAX};
 
 /// What a gateway that is restricted to prefixes does not receive, besides the protocols' tables. With the keys,
-/// it could pose as the other gateways.
-const NOT_OF_TENANTS: [&str; 4] = [
+/// it could pose as the other gateways, and `gateway.acl` has tokens.
+const NOT_OF_TENANTS: [&str; 5] = [
+    "gateway.acl",
     "gateway.etcd.tls.cert",
     "gateway.etcd.tls.key",
     "tracing.tls.cert",

@@ -83,7 +83,7 @@ async fn acls_apply_on_every_gateway_and_during_a_cut() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     let wan = TcpWan::start(cluster.address(0)).await?;
     let lines = format!(
-        "tokens = [{ROOT:?}]\nglobal_prefixes = [\"app/all/\"]\n[gateway.consul.acl]\ndns_token = \"dns-secret\""
+        "tokens = [{ROOT:?}]\nglobal_prefixes = [\"app/all/\"]\n[gateway.acl]\ndns_token = \"dns-secret\""
     );
     let us_gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), &lines).await?;
     // Its configuration does not mention ACLs.
@@ -252,7 +252,7 @@ async fn acls_apply_on_every_gateway_and_during_a_cut() -> Result<()> {
 #[tokio::test]
 async fn blocking_queries_end_with_their_token() -> Result<()> {
     let (cluster, open) = single().await?;
-    let lines = format!("tokens = [{ROOT:?}]\n[gateway.consul.acl]");
+    let lines = format!("tokens = [{ROOT:?}]\n[gateway.acl]");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
     let admin = gateway.consul;
     let other = open.consul;
@@ -304,7 +304,7 @@ async fn bootstrap_works_once_and_records_follow_the_api() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     let gateway = ConsulGateway::start(
         &plan(&cluster.endpoint(0), "dc1", 1),
-        "[gateway.consul.acl]\n[gateway.limits.response_bytes]\nper_client = 16777216",
+        "[gateway.acl]\n[gateway.limits.response_bytes]\nper_client = 16777216",
     )
     .await?;
     let consul = gateway.consul;

@@ -64,7 +64,7 @@ async fn import_copies_a_real_consul_and_can_be_repeated() -> Result<()> {
         &dir.path().join("consul.log"),
     )?;
     let cluster = Cluster::single(Release::newest()?).await?;
-    let lines = format!("tokens = [{ROOT:?}]\n[gateway.consul.acl]");
+    let lines = format!("tokens = [{ROOT:?}]\n[gateway.acl]");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), &lines).await?;
     let source = Consul { address: http };
     let target = gateway.consul;
@@ -318,7 +318,7 @@ async fn service_files_are_loaded_at_the_start_and_on_reload() -> Result<()> {
     )?;
     write("notes.txt", "not a definition")?;
     let lines = format!(
-        "service_files = [{:?}]\ntokens = [{ROOT:?}]\n[gateway.consul.acl]",
+        "service_files = [{:?}]\ntokens = [{ROOT:?}]\n[gateway.acl]",
         dir.path()
     );
     let mut gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "us", 1), &lines).await?;

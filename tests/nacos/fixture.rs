@@ -10,8 +10,9 @@ use meridian_tests::{
 };
 use serde_json::{Value, json};
 
-/// Enables logins in `[gateway.consul]`.
-pub(crate) const ACLS: &str = "tokens = ['management-token']\nacl.default_policy = 'deny'";
+/// Follows `[gateway.consul]`. It adds a management token, and turns logins on.
+pub(crate) const ACLS: &str =
+    "tokens = ['management-token']\n[gateway.acl]\ndefault_policy = 'deny'";
 pub(crate) const MANAGEMENT: &str = "management-token";
 
 /// One gateway with Nacos and Consul, which connects directly to its home.

@@ -2,7 +2,10 @@
 //!
 //! A node that serves clients may still have lost its home or its standby, which appears as a problem.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use meridian_archive::ArchiveStatus;
 use meridian_engine::{EngineStatus, FrontendStatus, RequestCounts};
@@ -307,8 +310,12 @@ impl NodeStatus {
                 });
             }
         }
+        // Frontends that share the catalog report its problems in the same words.
+        let mut reported = BTreeSet::new();
         for (protocol, frontend) in &self.frontends {
-            if let Some(reason) = frontend.problem.clone() {
+            if let Some(reason) = frontend.problem.clone()
+                && reported.insert(reason.clone())
+            {
                 all.push(Problem::Frontend {
                     protocol: protocol.clone(),
                     reason,

@@ -14,7 +14,7 @@ use meridian_runtime::TaskGroup;
 use meridian_site::Links;
 use tokio::sync::mpsc;
 
-use crate::{NodeSpec, Upstream};
+use crate::{NodeSpec, Upstream, protocols::stored_logins};
 
 pub(crate) fn start(
     mut setup: CatalogSetup,
@@ -30,7 +30,10 @@ pub(crate) fn start(
         None => Arc::new(NoRttSource),
     };
     let neighbours = upstream.take_neighbour_channels().map(neighbours);
-    meridian_catalog::start(setup, engine, rtt, neighbours, tasks)
+    let catalog = meridian_catalog::start(setup, engine, rtt, neighbours, tasks);
+    let recording = stored_logins::record_settings(catalog.store.clone());
+    catalog.tasks.spawn_until_stopped("acl", recording);
+    catalog
 }
 
 fn neighbours(mut channels: mpsc::Receiver<NeighbourChannel>) -> BoxStream<'static, Neighbour> {

@@ -4,6 +4,7 @@ use anyhow::{Result, bail};
 use meridian_catalog::CatalogSetup;
 use meridian_conf::{Conf, Login};
 use meridian_frontend::{CatalogUse, Opened, Protocol};
+pub(crate) use meridian_gateway_consul::logins as stored_logins;
 use meridian_history::protocol::Presentation;
 use meridian_keyspace::KeyScope;
 
@@ -17,7 +18,8 @@ pub static PROTOCOLS: &[&dyn Protocol] = &[
     &tests::toy::Toy,
 ];
 
-/// Sets the catalog up if a frontend shares it and none configures it. Its settings are in this protocol's table.
+/// Sets the catalog up if a frontend shares it and none configures it. Its settings are in this protocol's table,
+/// and this protocol also defines the records of [`stored_logins`].
 const DEFAULT_CATALOG: fn(&Conf) -> CatalogSetup = meridian_gateway_consul::Consul::default_catalog;
 
 /// Adds their tables to the settings of this process. Call it before any setting is read.

@@ -1,5 +1,9 @@
 //! The tokens that protect the catalog. They apply to every protocol, so that none is a way around them.
 
+/// The problem that a frontend reports while ACLs are on and etcd's authentication is off.
+pub const TOKENS_EXPOSED: &str = "ACLs are enabled but etcd authentication is not, so any etcd client can get all tokens and \
+    passwords from a snapshot. Enable etcd authentication (docs/security.md)";
+
 /// The result of looking up a secret.
 pub enum Token {
     /// No tokens are in use.

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use meridian_catalog::CatalogHandle;
+use meridian_catalog::{CatalogHandle, permissions::TOKENS_EXPOSED};
 use meridian_engine::{FrontendStatus, Reader};
 use meridian_frontend::{Frontend, Shared, SpaceRequest};
 use meridian_history::Space;
@@ -44,8 +44,6 @@ pub(crate) fn serve(
         dns,
     };
     let tasks = handle.server.tasks();
-    let recording = api::acl::write::record_settings(store.clone(), handle.acl.clone());
-    tasks.spawn_until_stopped("acl", recording);
     tasks.spawn("sessions", sessions::reap(store.clone()));
     let own = store.clone();
     tasks.spawn("layout", async move {
@@ -86,12 +84,9 @@ impl Frontend for FrontendHandle {
                 .is_some_and(|own| Some(own.tighten(recorded)) != recorded);
             index.is_loaded() && differs
         });
-        let exposed = is_exposed.then_some(
-            "Consul ACLs are enabled but etcd authentication is not, so any etcd client can get all Consul tokens \
-             from a snapshot. Enable etcd authentication (docs/security.md)",
-        );
+        let exposed = is_exposed.then_some(TOKENS_EXPOSED);
         let unrecorded = is_unrecorded.then_some(
-            "The Consul ACL settings are not stored at the home, so other gateways may not enforce them. \
+            "The ACL settings are not stored at the home, so other gateways may not enforce them. \
              Check that this gateway reaches the home, and that gateway.consul.user may write there",
         );
         let without_login = self.store.engine.lacks_login().then_some(

@@ -17,6 +17,7 @@ mod import;
 mod json;
 mod keys;
 mod kv;
+pub mod logins;
 mod metrics;
 mod policy;
 mod protocol;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use meridian_catalog::{CatalogConfig, CatalogSetup, CheckRules};
-use meridian_conf::{Conf, ProtocolTable, Secret};
+use meridian_conf::{Conf, DefaultPolicy, ProtocolTable, Secret};
 use meridian_engine::{Engine, Reader, quota::Content};
 use meridian_frontend::{
     CatalogUse, Opened, Protocol, Shared,
@@ -34,7 +34,7 @@ use crate::{
     records::Records,
     regions::RegionsConfig,
     service_files::read_service_files,
-    settings::{ConsulSettings, ConsulZone, DefaultPolicy, TABLE},
+    settings::{ConsulSettings, ConsulZone, TABLE},
 };
 
 /// Consul's default timeout for a DNS recursor.
@@ -61,7 +61,7 @@ impl Protocol for Consul {
             return Vec::new();
         };
         let node_user = operators_login(conf).map(|login| &login.user);
-        let is_open = consul.allow_open && !consul.requires_token();
+        let is_open = consul.allow_open && !consul.requires_token(conf.acl());
         let exposed = node_user
             .filter(|user| is_open && consul.login.as_ref().is_none_or(|own| own.user == **user));
         let needed = [OWN_PREFIX, PREFIX, consul.kv_prefix.as_str()].map(str::as_bytes);
@@ -138,7 +138,7 @@ impl Protocol for Consul {
 }
 
 impl Consul {
-    /// Sets the catalog up for a node that needs it without serving Consul's clients. Consul's tokens still apply.
+    /// Sets the catalog up for a node that needs it without serving Consul's clients. The ACLs still apply.
     pub fn default_catalog(conf: &Conf) -> CatalogSetup {
         let consul = ConsulSettings::default();
         let config = catalog_config(conf, &consul, consul.port.listen, None);
@@ -159,7 +159,7 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
         dns_tls =
             port::tls(Some(&table.tls), tls::Protocol::Dns)?.map(|tls| TlsPort { listener, tls });
     }
-    let settings = api_settings(consul, &http)?;
+    let settings = api_settings(conf, consul, &http)?;
     let config = catalog_config(conf, consul, settings.listen, dns_address);
     // Keys contain the region in lowercase.
     let region = conf.node.region.to_lowercase();
@@ -191,7 +191,11 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
         Ok(serve(settings, http.listener, dns_address, catalog, shared))
     };
     // The frontend may use the node's login only if its clients must present a token.
-    let node_login = operators_login(conf).filter(|_| consul.requires_token());
+    let node_login = if consul.requires_token(conf.acl()) {
+        operators_login(conf)
+    } else {
+        None
+    };
     let login = consul.login.clone().or(default_frontend_login(conf));
     Ok(Opened {
         catalog: CatalogUse::Configures(Box::new(catalog)),
@@ -200,7 +204,7 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
     })
 }
 
-fn api_settings(consul: &ConsulSettings, http: &BoundPort) -> Result<Settings> {
+fn api_settings(conf: &Conf, consul: &ConsulSettings, http: &BoundPort) -> Result<Settings> {
     let mut browsers = http.browsers.clone();
     // The name under which Consul clients usually find the API.
     browsers
@@ -212,7 +216,7 @@ fn api_settings(consul: &ConsulSettings, http: &BoundPort) -> Result<Settings> {
         listen: http.listener.local_addr()?,
         tls: http.tls.clone(),
         browsers,
-        acl: Arc::new(acl_config(consul)),
+        acl: Arc::new(acl_config(conf, consul)),
         table: consul.clone(),
     })
 }
@@ -221,7 +225,7 @@ fn catalog_setup(conf: &Conf, consul: &ConsulSettings, config: CatalogConfig) ->
     let records = Records::new(
         consul.kv_prefix.as_bytes(),
         consul.global_prefixes.as_deref().map(Arc::from),
-        acl_config(consul),
+        acl_config(conf, consul),
     );
     let region = conf.node.region.to_lowercase();
     CatalogSetup {
@@ -266,8 +270,8 @@ fn catalog_config(
     }
 }
 
-fn acl_config(consul: &ConsulSettings) -> AclConfig {
-    let acl = consul.acl.as_ref();
+fn acl_config(conf: &Conf, consul: &ConsulSettings) -> AclConfig {
+    let acl = conf.acl();
     let reveal = |secret: &Secret| secret.reveal().to_owned();
     AclConfig {
         tokens: consul.tokens.iter().map(reveal).collect(),

@@ -37,7 +37,7 @@ pub(crate) struct Records {
     recorded_prefixes: Option<Arc<[String]>>,
     pub(crate) kv: kv::KvIndex,
     pub(crate) acls: Acls,
-    acl_config: AclConfig,
+    pub(crate) acl_config: AclConfig,
     /// The sessions of all regions, by id.
     pub(crate) sessions: BTreeMap<Lowercase, Arc<Session>>,
     /// The lease of each session's `alive` key.

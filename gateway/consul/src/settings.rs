@@ -8,8 +8,8 @@ use std::{
 
 use ipnet::IpNet;
 use meridian_conf::{
-    Listener, Login, Port, ProtocolSettings, ProtocolTable, Scope, Section, ServerTls,
-    check_advertised, server_tls, tables,
+    Acl, DefaultPolicy, Listener, Login, Port, ProtocolSettings, ProtocolTable, Scope, Section,
+    ServerTls, check_advertised, server_tls, tables,
     values::{
         Parser, Secret, address, boolean, check_name, duration, list, name, number, one_of, path,
         secret, string, string_if,
@@ -73,10 +73,8 @@ tables! {
         /// Catalog and health reads without a consistency mode are served locally if the replica is at
         /// most this stale. With "0s" they ask the home first.
         discovery_max_stale: Duration = or("0s", duration("0s", "1day")),
-        /// Tokens that allow everything. Without `acl`, every request needs one of them, if there are any.
+        /// Tokens that allow everything. Without `[gateway.acl]`, every request needs one of them, if there are any.
         tokens: Vec<Secret> = or_empty(list(secret())),
-        /// Enables ACLs, on this gateway and on all others.
-        acl: Option<ConsulAcl> = optional_table(ConsulAcl::read),
         /// Allows everything without a token even if `http` is not a loopback address or `user` is set.
         allow_open: bool = or(false, boolean()),
         /// The catalog node of this machine. Defaults to `node.name`. Only gateways on the same machine
@@ -107,18 +105,6 @@ tables! {
         query: ConsulQuery = table(ConsulQuery::read),
         /// DNS responses, like Consul's `dns_config`.
         zone: ConsulZone = table(ConsulZone::read),
-    }
-
-    /// Consul's ACLs. Of all gateways' `default_policy` and `enable_key_list_policy`, the strictest apply.
-    pub(crate) struct ConsulAcl {
-        /// What applies where a token has no rule.
-        default_policy: DefaultPolicy = or("deny", one_of(DEFAULT_POLICIES)),
-        /// Listing keys needs the `list` permission on the prefix.
-        enable_key_list_policy: bool = or(false, boolean()),
-        /// The token of requests that have none. Defaults to the anonymous token.
-        default_token: Option<Secret> = optional(secret()),
-        /// The token of DNS queries. Defaults to `default_token`.
-        dns_token: Option<Secret> = optional(secret()),
     }
 
     /// The port for DNS over TLS.
@@ -178,32 +164,14 @@ impl Default for ConsulSettings {
 
 impl ConsulSettings {
     /// Whether a client without a token gets only what an ACL grants it.
-    pub(crate) fn requires_token(&self) -> bool {
-        match &self.acl {
+    pub(crate) fn requires_token(&self, acl: Option<&Acl>) -> bool {
+        match acl {
             Some(acl) => acl.default_policy == DefaultPolicy::Deny,
             None => !self.tokens.is_empty(),
         }
     }
 
     fn check(&self, section: &mut Section<'_>) {
-        const FIX: &str =
-            "set acl.default_policy = \"deny\" or tokens (without acl), or allow_open = true";
-        let is_open = !self.requires_token() && !self.allow_open;
-        if is_open && !self.port.listen.ip().is_loopback() {
-            section.report(
-                "http",
-                format!(
-                    "{} is reachable from other machines and requires no token; {FIX}",
-                    self.port.listen
-                ),
-            );
-        }
-        if is_open && self.login.is_some() {
-            section.report(
-                "user",
-                format!("would let anyone who reaches the port act as this user; {FIX}"),
-            );
-        }
         check_advertised(section, self.port.listen, self.advertise.is_some());
     }
 }
@@ -228,24 +196,29 @@ impl ProtocolSettings for ConsulSettings {
         self.login.as_ref()
     }
 
-    fn is_open(&self) -> bool {
-        !self.requires_token()
+    fn is_open(&self, acl: Option<&Acl>) -> bool {
+        !self.requires_token(acl)
+    }
+
+    fn access_problems(&self, acl: Option<&Acl>) -> Vec<(&'static str, String)> {
+        const FIX: &str = "set gateway.acl.default_policy = \"deny\", or tokens (without [gateway.acl]), or allow_open = true";
+        let mut problems = Vec::new();
+        if self.requires_token(acl) || self.allow_open {
+            return problems;
+        }
+        let listen = self.port.listen;
+        if !listen.ip().is_loopback() {
+            let problem =
+                format!("{listen} is reachable from other machines and requires no token; {FIX}");
+            problems.push(("http", problem));
+        }
+        if self.login.is_some() {
+            let problem = format!("would let anyone who reaches the port act as this user; {FIX}");
+            problems.push(("user", problem));
+        }
+        problems
     }
 }
-
-/// What applies where a Consul token has no rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DefaultPolicy {
-    /// Nothing is allowed.
-    Deny,
-    /// Everything is allowed, except access to the ACLs themselves.
-    Allow,
-}
-
-const DEFAULT_POLICIES: &[(&str, DefaultPolicy)] = &[
-    ("deny", DefaultPolicy::Deny),
-    ("allow", DefaultPolicy::Allow),
-];
 
 const STALE_REGIONS: &[(&str, StalePolicy)] = &[
     ("last", StalePolicy::Last),

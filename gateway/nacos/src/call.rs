@@ -36,7 +36,7 @@ use crate::{
 
 static REQUESTS: ProtocolStats = ProtocolStats::new("nacos");
 
-pub(crate) const NO_LOGINS: &str = "Nacos clients must log in, but nobody can. Set gateway.consul.acl.default_policy=deny and create \
+pub(crate) const NO_LOGINS: &str = "Nacos clients must log in, but nobody can. Set gateway.acl.default_policy=deny and create \
     tokens (docs/nacos.md), or set gateway.nacos.allow_open=true";
 
 /// A subscription keeps its token.

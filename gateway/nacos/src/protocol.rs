@@ -8,10 +8,10 @@ use std::{
 use anyhow::{Context, Result};
 use meridian_catalog::{
     catalog::{Catalog, Topic},
-    permissions::Token,
+    permissions::{TOKENS_EXPOSED, Token},
 };
 use meridian_conf::{Conf, ProtocolTable};
-use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
+use meridian_engine::{DerivedState, Engine, FrontendStatus, Reader, quota::Content};
 use meridian_frontend::{
     CatalogUse, Frontend, Opened, Protocol, Shared, SpaceRequest,
     command::Command,
@@ -192,10 +192,15 @@ impl Frontend for Running {
         let has_no_tokens = store
             .catalog
             .read(|index| index.is_loaded() && matches!(index.token(None), Token::NotNeeded));
+        let has_acls = store
+            .catalog
+            .read(|index| index.is_loaded() && matches!(index.token(None), Token::Known(_)));
+        let is_exposed = has_acls && store.engine.is_readable_by(Reader::Anonymous);
         let problems = [
             (store.engine.lacks_login(), NO_ETCD_USER),
             (self.gateway.catalog.owners.isolation.is_active(), ISOLATED),
             (has_no_tokens && !self.gateway.is_open(), NO_LOGINS),
+            (is_exposed, TOKENS_EXPOSED),
         ];
         let replica = store.engine.replica();
         let configs = replica.map_or(0, |it| {

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use meridian_conf::{
-    Listener, Login, Port, ProtocolSettings, ProtocolTable, Section, tables, values::boolean,
+    Acl, Listener, Login, Port, ProtocolSettings, ProtocolTable, Section, tables, values::boolean,
 };
 
 use crate::{names::PREFIX, wire::GRPC_PORT_OFFSET};
@@ -58,7 +58,7 @@ impl ProtocolSettings for Settings {
         self.login.as_ref()
     }
 
-    fn is_open(&self) -> bool {
+    fn is_open(&self, _: Option<&Acl>) -> bool {
         self.allow_open
     }
 }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use meridian_advice::Advice;
 use meridian_conf::{
-    Listener, Login, Port, ProtocolSettings, ProtocolTable, Scope, Section, tables,
+    Acl, Listener, Login, Port, ProtocolSettings, ProtocolTable, Scope, Section, tables,
     values::{Secret, address, boolean, duration, file, list, number, secret, string_if},
 };
 
@@ -121,7 +121,7 @@ impl ProtocolSettings for Settings {
     }
 
     /// Each node has an ACL.
-    fn is_open(&self) -> bool {
+    fn is_open(&self, _: Option<&Acl>) -> bool {
         false
     }
 }

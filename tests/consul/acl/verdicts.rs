@@ -204,7 +204,7 @@ impl Server {
 
 async fn start(settings: &str) -> Result<(Cluster, ConsulGateway, Server)> {
     let cluster = Cluster::single(Release::newest()?).await?;
-    let lines = format!("tokens = [{ROOT:?}]\n[gateway.consul.acl]\n{settings}");
+    let lines = format!("tokens = [{ROOT:?}]\n[gateway.acl]\n{settings}");
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 1), &lines).await?;
     let server = Server {
         consul: gateway.consul,

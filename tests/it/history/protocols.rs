@@ -567,7 +567,7 @@ async fn requests_that_need_no_permission_cannot_fill_the_audit_log() -> Result<
     let home = Cluster::single(Release::newest()?).await?;
     let mut plan = GatewayPlan::new(home.endpoints());
     plan.env.push((
-        "MERIDIAN__GATEWAY__CONSUL__ACL__DEFAULT_POLICY".into(),
+        "MERIDIAN__GATEWAY__ACL__DEFAULT_POLICY".into(),
         "deny".into(),
     ));
     let all = Everything::start(&home, plan, "").await?;

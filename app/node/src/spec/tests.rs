@@ -224,6 +224,17 @@ fn consul_keys_are_validated() {
 }
 
 #[test]
+fn only_acls_that_deny_by_default_close_consuls_port() {
+    const PORT: &str = "gateway.consul = { http = '10.0.0.1:1', allow_plaintext = true }";
+    let with_policy = |policy: &str| format!("{PORT}\ngateway.acl.default_policy = '{policy}'");
+    assert_round_trip(&read(GATEWAY, &with_policy("deny"), &[]).unwrap());
+    assert_eq!(
+        problem_keys(GATEWAY, &with_policy("allow")),
+        "gateway.consul.http"
+    );
+}
+
+#[test]
 fn tokens_are_never_printed_and_the_placeholder_is_rejected() {
     let conf = read(GATEWAY, "gateway.consul.tokens = 'a-long-secret'", &[]).unwrap();
     assert!(!format!("{conf:?}").contains("a-long-secret"));

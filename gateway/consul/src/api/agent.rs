@@ -200,7 +200,7 @@ pub(super) async fn set_token(request: &ApiRequest) -> Result<Response> {
     ensure!(
         !has_effect || request.acl_settings().is_none(),
         NOT_IMPLEMENTED,
-        "this token cannot be set through the API: set default_token or dns_token in [gateway.consul.acl]"
+        "this token cannot be set through the API: set default_token or dns_token in [gateway.acl]"
     );
     Ok(Response::default())
 }

@@ -152,14 +152,14 @@ impl Source {
         );
         if has_acls && self.client.denies_by_default && !target.denies_by_default {
             let warning = "the source denies by default, but the gateway does not, so clients without a token get \
-                           the copied data. Enable [gateway.consul.acl] with the default policy deny";
+                           the copied data. Enable [gateway.acl] with the default policy deny";
             self.warnings.push(warning.to_owned());
         }
         if has_acls && skip_acls {
             self.omissions
                 .insert("tokens, policies and roles: --skip-acls".to_owned());
         } else if has_acls {
-            let advice = "the source has ACLs. Enable [gateway.consul.acl] and pass --to-token-file, or pass --skip-acls";
+            let advice = "the source has ACLs. Enable [gateway.acl] and pass --to-token-file, or pass --skip-acls";
             ensure!(
                 target
                     .get("acl/policies", "")

@@ -1,9 +1,6 @@
-//! The writes under `/v1/acl/`, and the task that stores a gateway's ACL settings at the home.
+//! The writes under `/v1/acl/`.
 
-use std::{
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::time::UNIX_EPOCH;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use meridian_engine::Level;
@@ -17,17 +14,15 @@ use super::{
     json::{HIDDEN, render},
 };
 use crate::{
-    acl::{self, AclConfig, AclEntry, AclRecord, Kind, MANAGEMENT_ID, Resource},
+    acl::{self, AclEntry, AclRecord, Kind, MANAGEMENT_ID, Resource},
     api::{request::ApiRequest, response::Response},
     decode::Mode,
     draft::Draft,
-    error::{Background, Result, api_error, ensure},
+    error::{Result, api_error, ensure},
     go, keys,
     model::{Indexes, is_uuid, or_default, random_uuid, to_json},
     policy,
     records::Records,
-    store::Store,
-    topics,
 };
 
 /// Ids with this prefix are built in.
@@ -37,7 +32,6 @@ const RESERVED_IDS: &str = "00000000-0000-0000-0000-0000000000";
 const SWEEP_MAX: usize = 4;
 
 const IDENTITIES_MAX: usize = 1024;
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The body of any ACL write.
 #[derive(Default, Deserialize)]
@@ -337,47 +331,6 @@ pub(in crate::api) async fn delete_settings(request: &ApiRequest) -> Result<Resp
         .require_everywhere(Resource::Acl, "")?;
     let plan = |draft: &mut Draft| Ok(Response::json(&draft.delete(&keys::acl(&["settings"]))));
     request.store.write(request, plan).await
-}
-
-/// Keeps the settings at the home at least as strict as this gateway's, so that no other gateway serves without them.
-pub(crate) async fn record_settings(store: Arc<Store>, config: Arc<AclConfig>) {
-    let key = keys::acl(&["settings"]);
-    let waiter = store.catalog.waiter([topics::permissions()]);
-    let mut has_warned = false;
-    loop {
-        let (wanted, recorded, is_bootstrapped) = store.catalog.read(|index| {
-            let acls = &Records::of(index).acls;
-            (
-                config.settings.map(|own| own.tighten(acls.recorded)),
-                acls.recorded,
-                acls.is_bootstrapped,
-            )
-        });
-        // Otherwise anyone could bootstrap at a gateway that has no configured tokens.
-        let closes_bootstrap = wanted.or(recorded).is_some() && !config.tokens.is_empty();
-        if (wanted.is_none() || wanted == recorded) && (is_bootstrapped || !closes_bootstrap) {
-            waiter.changed().await;
-            continue;
-        }
-        let plan = |draft: &mut Draft| {
-            if let Some(own) = config.settings {
-                let settings = own.tighten(draft.get_json(&key));
-                draft.put_json(key.clone(), &settings);
-            }
-            if closes_bootstrap {
-                draft.put_json(keys::acl(&["bootstrap"]), &true);
-            }
-            Ok(())
-        };
-        if let Err(error) = store.write(&Background, plan).await
-            && !has_warned
-            && error.status != http::StatusCode::SERVICE_UNAVAILABLE
-        {
-            has_warned = true;
-            tracing::warn!(%error, "cannot store the Consul ACL settings; other gateways may not enforce them");
-        }
-        let _ = tokio::time::timeout(RETRY_INTERVAL, waiter.changed()).await;
-    }
 }
 
 /// Waits for all earlier changes of ACLs, so that links resolve and a revoked token cannot create another.
