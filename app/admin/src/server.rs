@@ -337,6 +337,7 @@ async fn respond(
             "Requested",
         );
         tracing::info!(action = %request.uri, operator = name, local = is_local, "operator action requested");
+        request.extensions.insert(operator.clone());
     }
     let socket = state.socket.clone().filter(|_| is_local);
     request.extensions.insert(Session {

@@ -8,6 +8,7 @@ mod doctor;
 mod generate;
 mod keys;
 mod logging;
+mod logins;
 mod lost_writes;
 mod mirror;
 mod moving;
@@ -78,6 +79,9 @@ enum Command {
     /// Show or change the settings of all machines
     #[command(subcommand)]
     Config(config::Command),
+    /// Create, list or delete the logins of Nacos clients
+    #[command(subcommand)]
+    Logins(logins::Command),
     /// Check a node and its peers, and suggest fixes
     Doctor(doctor::Options),
     /// Show whether the service would survive the loss of a region, and list the machines
@@ -130,6 +134,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => dev::execute(options),
         Command::Doctor(options) => block_on(async |tasks| doctor::run(&options, tasks).await),
         Command::Config(command) => config::execute(command),
+        Command::Logins(command) => block_on(async |_| logins::run(command).await),
         Command::Status(options) => block_on(async |_| status::run(options).await),
         Command::History(options) => block_on(async |_| keys::history(options).await),
         Command::Undo(options) => block_on(async |_| keys::undo(options).await),

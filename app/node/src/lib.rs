@@ -14,6 +14,7 @@ pub mod installation;
 mod keys;
 mod listener;
 mod local_reads;
+pub mod logins;
 pub mod metrics;
 mod mirror;
 mod moves;
@@ -468,6 +469,7 @@ fn start_admin(
     if let Some(driver) = node.driver.clone() {
         actions.push((RECOVER_PATH, moves::recover(driver, tasks)));
     }
+    actions.push((logins::PATH, logins::action(node.catalog.as_ref(), tasks)));
     let keys = keys::action(&spec.conf, node, tasks)?;
     // Start this after all certificates are loaded, so that its first expiry check covers them all.
     metrics.start_upkeep(tasks);

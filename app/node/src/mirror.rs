@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_admin::{describe_mirror, server::Action};
+use meridian_admin::{
+    describe_mirror,
+    server::{Action, Operator},
+};
 use meridian_conf::{Conf, LogicalMirror, Mirror as MirrorConf, MirrorMode as ModeConf};
 use meridian_runtime::TaskGroup;
 use meridian_standby::{
@@ -63,8 +66,9 @@ impl MirrorPlan {
         let verification = self.verification;
         let tracker = mirror.tracker().clone();
         let tasks = tasks.clone();
-        let verify =
-            Arc::new(move |query: &str| Ok(verification.start(query.parse()?, &tracker, &tasks)));
+        let verify = Arc::new(move |query: &str, _: Operator| {
+            Ok(verification.start(query.parse()?, &tracker, &tasks))
+        });
         RunningMirror { mirror, verify }
     }
 }

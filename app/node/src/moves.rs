@@ -12,7 +12,7 @@ use futures_util::{
 };
 use meridian_admin::{
     moves as protocol,
-    server::{Action, Lines},
+    server::{Action, Lines, Operator},
     verification as lines,
 };
 use meridian_advice::Advice;
@@ -44,7 +44,8 @@ pub(crate) fn actions(
         let commands = commands.clone();
         (
             path,
-            Arc::new(move |query: &str| commands.dispatch(format!("{prefix}{query}"))) as Action,
+            Arc::new(move |query: &str, _: Operator| commands.dispatch(format!("{prefix}{query}")))
+                as Action,
         )
     })
 }
@@ -52,7 +53,7 @@ pub(crate) fn actions(
 /// Returns the action behind [`RECOVER_PATH`](crate::RECOVER_PATH).
 pub(crate) fn recover(driver: Arc<Driver>, tasks: &TaskGroup) -> Action {
     let tasks = tasks.clone();
-    Arc::new(move |query| {
+    Arc::new(move |query, _| {
         let order = query.parse();
         let order = order.map_err(|error| format!("invalid order: {error}"))?;
         let (steps, mut progress) = mpsc::channel(1);

@@ -1,5 +1,7 @@
 //! The tokens that protect the catalog. They apply to every protocol, so that none is a way around them.
 
+use serde::{Deserialize, Serialize};
+
 /// The problem that a frontend reports while ACLs are on and etcd's authentication is off.
 pub const TOKENS_EXPOSED: &str = "ACLs are enabled but etcd authentication is not, so any etcd client can get all tokens and \
     passwords from a snapshot. Enable etcd authentication (docs/security.md)";
@@ -30,6 +32,29 @@ pub enum Access {
     Read,
     /// Create, change or delete.
     Write,
+}
+
+/// A rule for all names that start with a prefix. The rule with the longest prefix decides.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// What the names are.
+    pub resource: Resource,
+    /// The start of the names.
+    pub prefix: String,
+    /// `None` denies all access.
+    pub access: Option<Access>,
+}
+
+/// A token that an operator has created for some namespaces. Its secret is the password.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NamespaceLogin {
+    /// Identifies it in commands and in the audit log.
+    pub name: String,
+    /// The namespaces that it may read.
+    pub read: Vec<String>,
+    /// The namespaces that it may read and write.
+    pub write: Vec<String>,
 }
 
 /// The rights of one token at one moment.

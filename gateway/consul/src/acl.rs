@@ -10,7 +10,7 @@ use std::{
 };
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use meridian_catalog::permissions::{self, Rights, Token};
+use meridian_catalog::permissions::{self, NamespaceLogin, Rights, Token};
 use meridian_runtime::unix_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -163,6 +163,9 @@ pub(crate) struct AclRecord {
     pub(crate) created: u64,
     /// When it expires.
     pub(crate) expires: Option<u64>,
+    /// The login that a token stands for. Its `rules` are then those of the login's namespaces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) login: Option<Box<NamespaceLogin>>,
 }
 
 /// An indexed record.
@@ -358,7 +361,13 @@ pub(crate) struct Authorizer {
 
 impl Rights for Authorizer {
     fn user(&self) -> &str {
-        self.token.as_ref().map_or("", |token| &token.record.id)
+        let Some(token) = &self.token else {
+            return "";
+        };
+        match &token.record.login {
+            Some(login) => &login.name,
+            None => &token.record.id,
+        }
     }
 
     fn allows(
@@ -368,15 +377,7 @@ impl Rights for Authorizer {
         name: &str,
         access: permissions::Access,
     ) -> bool {
-        let resource = match resource {
-            permissions::Resource::Key => Resource::Key,
-            permissions::Resource::Service => Resource::Service,
-        };
-        let access = match access {
-            permissions::Access::Read => Access::Read,
-            permissions::Access::Write => Access::Write,
-        };
-        Self::allows(self, region, resource, name, access)
+        Self::allows(self, region, resource.into(), name, access.into())
     }
 }
 

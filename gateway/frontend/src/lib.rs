@@ -11,7 +11,10 @@ pub mod remote;
 use std::sync::Arc;
 
 use anyhow::Result;
-use meridian_catalog::{CatalogHandle, CatalogSetup};
+use meridian_catalog::{
+    CatalogHandle, CatalogSetup,
+    permissions::{Access, Rule},
+};
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
 use meridian_history::{Author, Claim, Space, protocol::Presentation};
@@ -58,6 +61,11 @@ pub trait Protocol: Sync {
     /// Returns a prefix that needs local reads too if `prefix` has them.
     fn local_reads_need(&self, _prefix: &str) -> Option<String> {
         None
+    }
+
+    /// Returns the rules that give a login `access` to one of its namespaces, and to no other. Fails if the name is invalid.
+    fn namespace_rules(&self, _namespace: &str, _access: Access) -> Result<Vec<Rule>> {
+        Ok(Vec::new())
     }
 
     /// How `history`, `undo` and the page present its names.

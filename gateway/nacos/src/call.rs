@@ -37,7 +37,7 @@ use crate::{
 static REQUESTS: ProtocolStats = ProtocolStats::new("nacos");
 
 pub(crate) const NO_LOGINS: &str = "Nacos clients must log in, but nobody can. Set gateway.acl.default_policy=deny and create \
-    tokens (docs/nacos.md), or set gateway.nacos.allow_open=true";
+    logins (docs/nacos.md), or set gateway.nacos.allow_open=true";
 
 /// A subscription keeps its token.
 const TOKEN_BYTES_MAX: usize = 512;
@@ -138,7 +138,7 @@ impl Client {
                 Ok(Grant(Some(rights)))
             }
             _ if secret.is_some() => Err(Kind::Denied.because(
-                "the password or accessToken is not valid; log in with the secret of an ACL token",
+                "the password or accessToken is not valid; ask an operator for a login (docs/nacos.md)",
             )),
             _ => Err(Kind::Denied.because(
                 "accessToken is missing; give the client a username and a valid password",
@@ -172,7 +172,7 @@ impl Grant {
 }
 
 /// Returns the name that `key` rules have for a config.
-fn rule_name(path: &str) -> String {
+pub(crate) fn rule_name(path: &str) -> String {
     ["nacos/", path].concat()
 }
 

@@ -7,6 +7,7 @@
 //! | `service/NAMESPACE/GROUP/NAME` | the settings of a service |
 //! | `namespace/NAMESPACE` | the title and description of a namespace |
 
+use meridian_catalog::permissions::{Access, Resource, Rule};
 use meridian_runtime::address::is_word;
 
 use crate::error::{Result, ensure};
@@ -228,6 +229,25 @@ impl ServiceName {
     }
 }
 
+/// Returns the rules that grant `access` to the services of one namespace.
+pub(crate) fn service_rules(name: &str, access: Access) -> Result<Vec<Rule>> {
+    // Clients send an empty name for `public`. From an operator, it is more likely a variable that is not set.
+    ensure!(!name.is_empty(), Missing, "namespace is missing");
+    let name = namespace(name)?;
+    let rule = |prefix: String, access: Option<Access>| Rule {
+        resource: Resource::Service,
+        prefix,
+        access,
+    };
+    let mut rules = vec![rule(format!("{MARKER}{}--", escape(name)), Some(access))];
+    // Most services of `public` have no prefix, so their rule needs an exception for all other namespaces.
+    if name == PUBLIC {
+        rules.push(rule(String::new(), Some(access)));
+        rules.push(rule(MARKER.to_owned(), None));
+    }
+    Ok(rules)
+}
+
 /// Keeps the dashes in a part from being read as the separator after it.
 fn escape(part: &str) -> String {
     if part.contains("--") || part.ends_with('-') {
@@ -264,6 +284,43 @@ mod tests {
                     assert_eq!(
                         ServiceName::from_catalog(&service.in_catalog),
                         Some(service)
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn rules_of_a_namespace_cover_its_services_and_no_others() {
+        let parts = [
+            PUBLIC,
+            DEFAULT_GROUP,
+            "public-",
+            "a",
+            "a-",
+            "-a",
+            "ab",
+            "a--b",
+            "-",
+            "ns--a--b",
+        ];
+        for granted in parts {
+            let rules = service_rules(granted, Access::Read).unwrap();
+            for namespace in parts {
+                for (group, name) in parts
+                    .into_iter()
+                    .flat_map(|group| parts.map(|name| (group, name)))
+                {
+                    let service = ServiceName::new(namespace, group, name).unwrap();
+                    let access = rules
+                        .iter()
+                        .filter(|rule| service.in_catalog.starts_with(rule.prefix.as_str()))
+                        .max_by_key(|rule| rule.prefix.len())
+                        .and_then(|rule| rule.access);
+                    assert_eq!(
+                        access.is_some(),
+                        namespace == granted,
+                        "{granted}: {service:?}"
                     );
                 }
             }

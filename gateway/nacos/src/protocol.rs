@@ -5,10 +5,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use meridian_catalog::{
     catalog::{Catalog, Topic},
-    permissions::{TOKENS_EXPOSED, Token},
+    permissions::{Access, Resource, Rule, TOKENS_EXPOSED, Token},
 };
 use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, Reader, quota::Content};
@@ -76,6 +76,17 @@ impl Protocol for Nacos {
             )
         };
         [CONFIGS, names::SERVICES].map(range).into()
+    }
+
+    fn namespace_rules(&self, namespace: &str, access: Access) -> Result<Vec<Rule>> {
+        let mut rules = names::service_rules(namespace, access)
+            .map_err(|error| anyhow!("{namespace:?}: {}", error.message))?;
+        rules.push(Rule {
+            resource: Resource::Key,
+            prefix: crate::call::rule_name(&format!("{namespace}/")),
+            access: Some(access),
+        });
+        Ok(rules)
     }
 
     fn presentation(&self) -> Presentation {

@@ -76,7 +76,7 @@ pub struct Documents {
 }
 
 /// Starts an operator action from a query string. Returns its output, or why the query is invalid.
-pub type Action = Arc<dyn Fn(&str) -> Result<Lines, String> + Send + Sync>;
+pub type Action = Arc<dyn Fn(&str, super::Operator) -> Result<Lines, String> + Send + Sync>;
 
 /// Starts a request for keys. It ends when the returned channel closes.
 pub type KeysAction =
@@ -211,7 +211,10 @@ async fn site(node: Node) -> Response {
 fn action(start: Action) -> MethodRouter<Arc<Routes>> {
     let permits = Arc::new(Semaphore::new(1));
     post(
-        move |node: Node, Extension(streaming): Extension<Streaming>, uri: Uri| async move {
+        move |node: Node,
+              Extension(streaming): Extension<Streaming>,
+              Extension(operator): Extension<super::Operator>,
+              uri: Uri| async move {
             let Ok(permit) = permits.try_acquire_owned() else {
                 return text(
                     StatusCode::CONFLICT,
@@ -219,7 +222,7 @@ fn action(start: Action) -> MethodRouter<Arc<Routes>> {
                 );
             };
             let _entered = node.runtime.enter();
-            match start(uri.query().unwrap_or_default()) {
+            match start(uri.query().unwrap_or_default(), operator) {
                 Ok(lines) => stream_lines(lines, |line| line, (permit, streaming.start())),
                 Err(problem) => text(StatusCode::BAD_REQUEST, &problem),
             }

@@ -34,7 +34,7 @@ fn start_with_metrics_port(
     let _entered = runtime.enter();
     let [admin, metrics] = [(); 2].map(|()| accept::bind("127.0.0.1:0".parse().unwrap()).unwrap());
     let address = metrics.local_addr().unwrap();
-    actions.push(("/action", Arc::new(|_| Err("the action ran".into()))));
+    actions.push(("/action", Arc::new(|_, _| Err("the action ran".into()))));
     let routes = Routes {
         key_names: Vec::new(),
         stall: Box::new(move || stall),
@@ -243,11 +243,11 @@ fn status_all_times_out_and_does_not_block_probes() {
 fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
     let (output, lines) = tokio::sync::mpsc::channel(8);
     let lines = parking_lot::Mutex::new(Some(lines));
-    let verify: Action = Arc::new(move |query| match query {
+    let verify: Action = Arc::new(move |query, _| match query {
         "" => Ok(lines.lock().take().unwrap()),
         other => Err(format!("no such option: {other}")),
     });
-    let moving: Action = Arc::new(|query| Err(format!("{query:?} moves nothing")));
+    let moving: Action = Arc::new(|query, _| Err(format!("{query:?} moves nothing")));
     let status = NodeStatus {
         site: Some(Default::default()),
         ..NodeStatus::default()

@@ -155,6 +155,8 @@ fn every_advised_command_is_accepted() {
         JoinWithToken,
         Leave,
         LeaveAll,
+        LoginsDelete(name),
+        LoginsList,
         LostWrites,
         LostWritesAcknowledge,
         LostWritesExport,

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
+use meridian_catalog::permissions;
 use serde::{Deserialize, Serialize};
 
 /// What a rule applies to. `Acl` and `Operator` have only the empty name.
@@ -37,6 +38,15 @@ impl Resource {
     }
 }
 
+impl From<permissions::Resource> for Resource {
+    fn from(resource: permissions::Resource) -> Self {
+        match resource {
+            permissions::Resource::Key => Self::Key,
+            permissions::Resource::Service => Self::Service,
+        }
+    }
+}
+
 /// What a rule grants. Of two rules for the same name, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -50,6 +60,15 @@ pub(crate) enum Access {
 impl Access {
     pub(super) fn includes(self, needed: Self) -> bool {
         self != Self::Deny && self >= needed
+    }
+}
+
+impl From<permissions::Access> for Access {
+    fn from(access: permissions::Access) -> Self {
+        match access {
+            permissions::Access::Read => Self::Read,
+            permissions::Access::Write => Self::Write,
+        }
     }
 }
 

@@ -205,6 +205,12 @@ fn new_token(mut token: AclRecord) -> Result<AclRecord> {
 /// Returns the new version of a record, with the fields that cannot change.
 fn updated(kind: Kind, old: &AclRecord, new: AclRecord) -> Result<AclRecord> {
     if kind == Kind::Token {
+        // The list of logins must keep showing the rights that each password has.
+        ensure!(
+            old.login.is_none(),
+            "Token {} is a login, which cannot be changed; delete it and create another",
+            old.id
+        );
         ensure!(
             ["", HIDDEN, &old.name].contains(&new.name.as_str()),
             "Changing a tokens SecretID is not permitted"
@@ -264,6 +270,7 @@ pub(in crate::api) async fn clone_token(request: &ApiRequest) -> Result<Response
         name: random_uuid(),
         description,
         created: acl::now(),
+        login: None,
         ..source.clone()
     };
     Ok(Response::json(
@@ -422,7 +429,7 @@ async fn save(
 }
 
 /// Deletes a record and frees its name. Returns whether it existed.
-fn remove(draft: &mut Draft, kind: Kind, id: &str) -> bool {
+pub(crate) fn remove(draft: &mut Draft, kind: Kind, id: &str) -> bool {
     let key = keys::acl(&[kind.as_str(), id]);
     if let Some(record) = draft.get_json::<AclRecord>(&key) {
         draft.delete(&name_key(kind, &record.name));
@@ -431,7 +438,7 @@ fn remove(draft: &mut Draft, kind: Kind, id: &str) -> bool {
 }
 
 /// Returns the key that reserves a name. It has only a hash, because keys appear in logs and a token's name is its secret.
-fn name_key(kind: Kind, name: &str) -> Vec<u8> {
+pub(crate) fn name_key(kind: Kind, name: &str) -> Vec<u8> {
     let hash = digest(
         &SHA256,
         format!("{}/{}", kind.as_str(), kind.normalize(name)).as_bytes(),

@@ -1,0 +1,113 @@
+//! `meridian logins`. The node does the work.
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use clap::{ArgGroup, Args, Subcommand};
+use meridian_admin::client::{self, AdminClient};
+use meridian_node::logins::{Line, NamespaceLogin, PATH, Request};
+use serde_json::json;
+
+use crate::command::{Exit, report, show, show_warning};
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Create a login with rights to namespaces, and print its password
+    Create(CreateOptions),
+    /// List the logins and their namespaces
+    List(AdminClient),
+    /// Delete a login; its password stops working at once
+    Delete(DeleteOptions),
+    /// Turn logins and Consul's ACLs off on all gateways, after you have unset gateway.acl
+    Disable(AdminClient),
+}
+
+#[derive(Args)]
+#[command(
+    group = ArgGroup::new("rights").args(["read", "write"]).required(true).multiple(true),
+    after_help = "Examples:\n  meridian logins create shop --write dev --read public\n  meridian logins create auditor --read dev,prod"
+)]
+pub(crate) struct CreateOptions {
+    /// Name of the login in the list and in the audit log
+    name: String,
+    /// Namespace whose configs and services it may read (repeatable)
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    read: Vec<String>,
+    /// Namespace in which it may also publish configs and register instances (repeatable)
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    write: Vec<String>,
+    #[command(flatten)]
+    admin: AdminClient,
+}
+
+#[derive(Args)]
+pub(crate) struct DeleteOptions {
+    /// Name of the login
+    name: String,
+    #[command(flatten)]
+    admin: AdminClient,
+}
+
+pub(crate) async fn run(command: Command) -> Result<Exit> {
+    let (request, mut admin) = match command {
+        Command::Create(CreateOptions {
+            name,
+            read,
+            write,
+            admin,
+        }) => (Request::Create(NamespaceLogin { name, read, write }), admin),
+        Command::List(admin) => (Request::List, admin),
+        Command::Delete(DeleteOptions { name, admin }) => (Request::Delete(name), admin),
+        Command::Disable(admin) => (Request::Disable, admin),
+    };
+    request.check().map_err(Error::msg)?;
+    crate::dev::select_if_alone(&mut admin).await;
+    let mut is_done = false;
+    let mut logins = Vec::new();
+    let mut each = |text: &str| {
+        let line: Line = serde_json::from_str(text)
+            .context("the node sent an invalid line; check that it runs the same release")?;
+        match line {
+            // Scripts capture the output, so it has nothing but the password.
+            Line::Password(password) => report(&password, json!({ "password": password })),
+            Line::Login(login) => logins.push(login),
+            Line::Warning(warning) => show_warning(&warning),
+            Line::Done => is_done = true,
+            Line::Failed(reason) => bail!("{reason}"),
+        }
+        Ok(())
+    };
+    client::stream_lines(&admin, &format!("{PATH}?{request}"), &mut each).await?;
+    ensure!(
+        is_done,
+        "the connection to the node ended early, so the outcome is unknown"
+    );
+    match request {
+        Request::Create(_) => {}
+        Request::List => report(&describe(&logins), &logins),
+        Request::Delete(name) => show(&format!("Deleted the login {name}.")),
+        Request::Disable => show(
+            "Logins are off, unless another gateway still has gateway.acl. They remain stored.",
+        ),
+    }
+    Ok(Exit::Success)
+}
+
+fn describe(logins: &[NamespaceLogin]) -> String {
+    if logins.is_empty() {
+        return "There are no logins.".to_owned();
+    }
+    let width = logins
+        .iter()
+        .map(|login| login.name.len())
+        .fold(0, usize::max);
+    let mut lines = Vec::new();
+    for login in logins {
+        let mut line = format!("{:width$}", login.name);
+        for (access, namespaces) in [("write", &login.write), ("read", &login.read)] {
+            if !namespaces.is_empty() {
+                line += &format!("  {access}: {}", namespaces.join(","));
+            }
+        }
+        lines.push(line);
+    }
+    lines.join("\n")
+}
