@@ -58,7 +58,7 @@ pub(crate) struct Login {
     pub(crate) password: String,
 }
 
-/// Creates a token that may `read` or `write` the namespace `dev`, as `docs/nacos.md` shows.
+/// Creates a token that may `read` or `write` the namespace `dev`, through Consul's API.
 pub(crate) async fn add_login(consul: Consul, access: &str) -> Result<Login> {
     let rules = format!(
         "key_prefix \"nacos/dev/\" {{ policy = {access:?} }}\nservice_prefix \"ns--dev--\" {{ policy = {access:?} }}"

@@ -238,7 +238,7 @@ async fn right_to_write_queries_changes_no_service() -> Result<()> {
     for (service, port) in [("prod/pay", 1), ("prod/spare", 2), ("dev/trap", 3)] {
         client.register(service, port).await?;
     }
-    // This is the token for the namespace `public` in `docs/nacos.md`, with rights to `dev` and to all queries.
+    // These are the rules of a login for the namespace `public`, with rights to `dev` and to all queries.
     let rules = r#"query_prefix "" { policy = "write" } service_prefix "" { policy = "write" }
         service_prefix "ns--" { policy = "deny" } service_prefix "ns--dev--" { policy = "write" }"#;
     let dev = add_token(single.consul, "dev", rules).await?.password;

@@ -1,6 +1,7 @@
 //! End-to-end tests of the Nacos frontend, with real gateways and a real etcd.
 
 mod clients;
+mod commands;
 mod configs;
 mod fixture;
 mod logins;
