@@ -1,4 +1,4 @@
-//! `POST /logins` on the admin port: creates, lists and deletes the logins for namespaces (decision 0052).
+//! `POST /logins` on the admin port: creates, lists and deletes the logins for namespaces (decision 0053).
 //!
 //! A password gives access to data. So while etcd's authentication is on, an operator's credential is not enough, as
 //! in `keys`: the request needs the local token, whose holder can read the node's own passwords anyway.

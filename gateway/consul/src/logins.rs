@@ -1,4 +1,4 @@
-//! What a node does with the ACLs whether or not it serves Consul's clients (decision 0052).
+//! What a node does with the ACLs whether or not it serves Consul's clients (decision 0053).
 //!
 //! A login is one token that contains its rules. **The caller must have checked that an operator asks.**
 
