@@ -22,20 +22,26 @@ use super::{
 };
 
 pub(super) async fn range(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
-    let request: pb::RangeRequest = decode(message)?;
+    Ok(encode(&read_range(node, &decode(message)?).await?))
+}
+
+async fn read_range(
+    node: &Node,
+    request: &pb::RangeRequest,
+) -> Result<pb::RangeResponse, CallError> {
     let mut kvs = Vec::new();
     let collect = |record: &Record| kvs.push(convert::key_value(record, request.keys_only));
     let RangeSummary {
         current,
         count,
         more,
-    } = scan(node, convert::range_query(&request)?, collect).await?;
-    Ok(encode(&pb::RangeResponse {
+    } = scan(node, convert::range_query(request)?, collect).await?;
+    Ok(pb::RangeResponse {
         header: node.header_at(current),
         kvs,
         more,
         count,
-    }))
+    })
 }
 
 /// Visits the results of `query`, and yields to other tasks between chunks.
@@ -153,11 +159,12 @@ pub(super) fn get(node: &Node, key: &[u8]) -> Option<Record> {
 pub(super) fn range_stream(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallError> {
     let mut request: pb::RangeRequest = decode(message)?;
     let query = convert::range_query(&request)?;
-    if !query.is_plain_scan() {
+    if !query.is_streamable() {
         let text = "range stream does not support custom sort orders or revision filters; \
                     use Range";
         return Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected));
     }
+    let is_sorted = !query.is_plain_scan();
     let scan = node
         .committed
         .keyspace
@@ -172,6 +179,17 @@ pub(super) fn range_stream(node: &Arc<Node>, message: Bytes) -> Result<Replies, 
         node.header_at(at)
     };
     request.revision = at.get();
+    if is_sorted {
+        // A sorted result cannot continue after a key, so it is one message.
+        let node = Arc::clone(node);
+        return Ok(Replies::new(stream::once(async move {
+            let mut response = read_range(&node, &request).await?;
+            response.header = header;
+            Ok(encode(&pb::RangeStreamResponse {
+                range_response: Some(response),
+            }))
+        })));
+    }
     let chunks = Chunks {
         node: Arc::clone(node),
         at,

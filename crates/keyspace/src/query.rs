@@ -46,6 +46,12 @@ impl<'a> RangeQuery<'a> {
         !self.needs_sorting() && self.filter == RevisionFilter::default()
     }
 
+    /// Returns whether etcd's `RangeStream` accepts the query. It allows a sort target without an order, which still sorts.
+    pub fn is_streamable(&self) -> bool {
+        let is_default_order = self.sort_order == SortOrder::None || !self.needs_sorting();
+        is_default_order && self.filter == RevisionFilter::default()
+    }
+
     pub(crate) fn needs_sorting(&self) -> bool {
         self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend
     }

@@ -227,9 +227,15 @@ async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: HiddenKe
 /// Handles `RangeStream` (etcd 3.7). Merging all chunks gives the response of `Range`.
 pub(crate) async fn streaming(call: &Call<'_>, message: Bytes) -> StreamResult {
     let request = decode(&message)?;
-    if !convert::range_query(&request)?.is_plain_scan() {
-        let text = "etcdserver: range stream supports neither sorting nor revision filters";
+    let query = convert::range_query(&request)?;
+    if !query.is_streamable() {
+        let text = "etcdserver: range stream supports neither sort orders nor revision filters";
         return Err(Failure::new(Code::Unimplemented, text));
+    }
+    if !query.is_plain_scan() {
+        // The first record of a sorted result is known only after all have been read.
+        let call = call.with_method(Method::KvRange);
+        return into_chunks(Box::pin(unary(&call, message)).await?);
     }
     let hidden = reserved::check(call, &request.key, &request.range_end).await?;
     if let Some(local) = admit_range(call, &request, hidden).await? {
@@ -289,7 +295,11 @@ async fn forward_streaming(
             result => return result,
         }
     }
-    let reply = forward_range(&call.with_method(Method::KvRange), request, hidden).await?;
+    into_chunks(forward_range(&call.with_method(Method::KvRange), request, hidden).await?)
+}
+
+/// Turns the response of `Range` into that of `RangeStream`.
+fn into_chunks(reply: Reply) -> StreamResult {
     let mut last: RangeResponse = reply.decode()?;
     let frames = stream::iter(std::mem::take(&mut last.kvs))
         .chunks(CHUNK_RECORDS)

@@ -24,6 +24,11 @@ async fn merged_range_stream_equals_range() {
             count_only: true,
             ..all()
         },
+        pb::RangeRequest {
+            sort_target: pb::range_request::SortTarget::Mod.into(),
+            limit: 700,
+            ..all()
+        },
         one("k00000"),
         one("none"),
     ] {

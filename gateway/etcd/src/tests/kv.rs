@@ -10,7 +10,7 @@ use meridian_etcd_api::{
         cluster_client::ClusterClient,
         compare::{CompareTarget, TargetUnion},
         kv_client::KvClient,
-        range_request::SortOrder,
+        range_request::{SortOrder, SortTarget},
         request_op::Request,
         response_op::Response,
     },
@@ -429,13 +429,18 @@ async fn range_stream_equals_range_for_every_option_revision_and_home() {
         range_end: "n0".into(),
         ..get("n/")
     };
-    let options: [fn(&mut RangeRequest); 6] = [
+    let options: [fn(&mut RangeRequest); 8] = [
         |_| {},
         |read| read.limit = 70,
         |read| read.keys_only = true,
         |read| read.count_only = true,
         |read| read.serializable = true,
         |read| read.sort_order = SortOrder::Ascend.into(),
+        |read| read.sort_target = SortTarget::Mod.into(),
+        |read| {
+            read.sort_target = SortTarget::Value.into();
+            read.limit = 70;
+        },
     ];
     for has_range_stream in [true, false] {
         let home = &gateway.upstream;
