@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use crate::{
     past::{Past, PastError, Reach, Stamp, Visitor},
     space::{Edit, Error, Item, Ownership, Selection, Space, Written, runs},
+    versions::{Former, Versions},
 };
 
 /// The prefix of Meridian's own keys.
@@ -230,34 +231,81 @@ impl Space for Prefixed {
 /// An edit's etcd key, and its new value and lease unless it is deleted.
 type Target = (Vec<u8>, Option<(Vec<u8>, LeaseId)>);
 
+/// The parts of a transaction that make one edit.
+struct GuardedWrite {
+    guard: Guard,
+    operation: WriteOp,
+    /// Keeps the former value. The edit is made without it if etcd refuses both together.
+    copy: Option<WriteOp>,
+}
+
+impl GuardedWrite {
+    fn new(edit: &Edit, (key, content): Target, versions: Option<&Versions>) -> Self {
+        let copy = versions
+            .zip(edit.before.as_ref())
+            .and_then(|(versions, before)| {
+                let former = Former {
+                    value: &before.stored,
+                    created: before.created,
+                    written: Revision::new(before.version),
+                };
+                versions.copy(&key, former, content.as_ref().map(|(value, _)| &value[..]))
+            });
+        let copy = copy.map(|(key, value)| WriteOp::Put {
+            key: key.into(),
+            value: value.into(),
+            lease: LeaseId::NONE,
+        });
+        let key = bytes::Bytes::from(key);
+        let version = edit.before.as_ref().map_or(0, |item| item.version);
+        let guard = Guard::ModifiedAt {
+            key: key.clone(),
+            revision: Revision::new(version),
+        };
+        let operation = match content {
+            Some((value, lease)) => WriteOp::Put {
+                key,
+                value: value.into(),
+                lease,
+            },
+            None => WriteOp::Delete { key },
+        };
+        Self {
+            guard,
+            operation,
+            copy,
+        }
+    }
+}
+
 /// Writes edits whose versions are `mod_revision`s. Up to 128 small edits are one transaction, unless one of them fails.
 pub async fn write_guarded(
     cluster: &Cluster,
     edits: &[Edit],
     target: &(dyn Fn(&Edit) -> Target + Sync),
 ) -> Result<Written, Error> {
+    write_edits(cluster, edits, target, None).await
+}
+
+/// Like [`write_guarded`], and keeps a copy of each former value. [`Item::stored`] must have that value.
+pub async fn write_with_versions(
+    cluster: &Cluster,
+    edits: &[Edit],
+    target: &(dyn Fn(&Edit) -> Target + Sync),
+    versions: &Versions,
+) -> Result<Written, Error> {
+    write_edits(cluster, edits, target, Some(versions)).await
+}
+
+async fn write_edits(
+    cluster: &Cluster,
+    edits: &[Edit],
+    target: &(dyn Fn(&Edit) -> Target + Sync),
+    versions: Option<&Versions>,
+) -> Result<Written, Error> {
     let writes: Vec<_> = edits
         .iter()
-        .map(|edit| {
-            let (key, content) = target(edit);
-            let key = bytes::Bytes::from(key);
-            let version = edit.before.as_ref().map_or(0, |item| item.version);
-            let guard = Guard::ModifiedAt {
-                key: key.clone(),
-                revision: Revision::new(version),
-            };
-            match content {
-                Some((value, lease)) => (
-                    guard,
-                    WriteOp::Put {
-                        key,
-                        value: value.into(),
-                        lease,
-                    },
-                ),
-                None => (guard, WriteOp::Delete { key }),
-            }
-        })
+        .map(|edit| GuardedWrite::new(edit, target(edit), versions))
         .collect();
     let mut waiting = runs(edits, TXN_OPS_MAX, TXN_BYTES).into_iter();
     let mut commits = stream::FuturesOrdered::new();
@@ -281,23 +329,23 @@ pub async fn write_guarded(
 }
 
 /// Commits a run of writes. Halves it until those that cannot be made stand alone.
-async fn commit(cluster: &Cluster, writes: &[(Guard, WriteOp)], run: Range<usize>) -> Written {
+async fn commit(cluster: &Cluster, writes: &[GuardedWrite], run: Range<usize>) -> Written {
     let mut pending = vec![run];
     let mut written = Written::default();
     while let Some(run) = pending.pop() {
-        let (guards, operations): (Vec<_>, Vec<_>) = writes[run.clone()].iter().cloned().unzip();
         let limits = [
             EtcdError::REQUEST_TOO_LARGE,
             EtcdError::TOO_MANY_OPS,
             EtcdError::LEASE_NOT_FOUND,
         ];
-        let reason = match cluster.transact(&guards, &operations).await {
-            Ok(result) if result.succeeded => {
-                written.revisions.push(result.header.revision);
+        let reason = match transact(cluster, &writes[run.clone()]).await {
+            Ok(Some(revision)) => {
+                written.revisions.push(revision);
                 continue;
             }
-            Ok(_) => CHANGED_MEANWHILE.to_owned(),
+            Ok(None) => CHANGED_MEANWHILE.to_owned(),
             Err(error) if limits.into_iter().any(|limit| error.is(limit)) => error.message,
+            Err(error) if error.is_too_large() => error.message,
             Err(error) => {
                 written.failure = Some(error);
                 break;
@@ -309,4 +357,27 @@ async fn commit(cluster: &Cluster, writes: &[(Guard, WriteOp)], run: Range<usize
         }
     }
     written
+}
+
+/// Sends one transaction. Returns its revision, or `None` if a guard has failed.
+async fn transact(
+    cluster: &Cluster,
+    writes: &[GuardedWrite],
+) -> Result<Option<Revision>, CallError> {
+    let guards: Vec<_> = writes.iter().map(|write| write.guard.clone()).collect();
+    let mut operations: Vec<_> = writes.iter().map(|write| write.operation.clone()).collect();
+    operations.extend(writes.iter().filter_map(|write| write.copy.clone()));
+    let mut result = cluster.transact(&guards, &operations).await;
+    if let Err(error) = &result
+        && operations.len() > writes.len()
+    {
+        // The caller halves a run that is too large, which keeps its copies.
+        let can_be_halved = error.is_too_large() && writes.len() > 1;
+        if (error.lacks_room() && !can_be_halved) || error.is(EtcdError::PERMISSION_DENIED) {
+            operations.truncate(writes.len());
+            result = cluster.transact(&guards, &operations).await;
+        }
+    }
+    let response = result?;
+    Ok(response.succeeded.then_some(response.header.revision))
 }

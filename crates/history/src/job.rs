@@ -78,6 +78,13 @@ impl Coverage<'_> {
         parts
     }
 
+    /// Returns the fastest source that has the keys at `revision`.
+    pub(crate) fn source_at(&self, revision: Revision) -> Option<&dyn Past> {
+        let mut reaches = self.reaches.iter();
+        let found = reaches.find(|(_, reach)| (reach.first..=reach.last).contains(&revision));
+        found.map(|(source, _)| *source)
+    }
+
     /// Says how far back the sources reach.
     pub(crate) fn describe(&self) -> String {
         let oldest = self.reaches.iter().min_by_key(|(_, reach)| reach.first);
@@ -102,6 +109,17 @@ impl Coverage<'_> {
             self.describe()
         ))
     }
+}
+
+/// Returns the last revision up to which `parts` have every change after `after`.
+pub(crate) fn reached(parts: &[(&dyn Past, Reach)], after: Revision) -> Revision {
+    let mut end = after;
+    for (_, part) in parts {
+        if part.first == end {
+            end = part.last;
+        }
+    }
+    end
 }
 
 /// Returns the keys at `revision`, and takes their size from `room`.
@@ -265,15 +283,12 @@ impl Job<'_> {
         room: &mut usize,
     ) -> Result<Items, Error> {
         let coverage = self.coverage(revision, revision).await;
-        let found = coverage
-            .reaches
-            .iter()
-            .find(|(_, reach)| (reach.first..=reach.last).contains(&revision));
-        let (source, _) = found.ok_or_else(|| coverage.missing(revision))?;
+        let source = coverage.source_at(revision);
+        let source = source.ok_or_else(|| coverage.missing(revision))?;
         let is_shared = source.name() == self.sources[0].name();
         let mut own = STATE_BYTES_MAX;
         let room = if is_shared { &mut own } else { room };
-        let records = records(*source, ranges, revision, room).await?;
+        let records = records(source, ranges, revision, room).await?;
         let mut items = Items::new();
         self.space.items(revision, records, &mut |name, item| {
             if items.len() <= ITEMS_MAX && self.selects(&name) {

@@ -13,14 +13,17 @@ mod past;
 mod point;
 pub mod protocol;
 mod space;
+mod timelines;
 mod undo;
+mod versions;
 
-pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded};
+pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded, write_with_versions};
 pub use job::Job;
 pub use meridian_runtime::audit::Author;
 pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
 pub use point::Point;
 pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
+pub use versions::{Former, Versions};
 
 /// Answers a request. Returns its last line, which the caller sends.
 pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {

@@ -6,11 +6,12 @@ use meridian_keyspace::Revision;
 use meridian_runtime::{escape, unescape};
 
 use crate::{
-    job::{Job, records},
-    past::{PastError, Stamp},
+    job::{Job, reached, records},
+    past::{PastError, Reach, Stamp},
     point::Point,
     protocol::Line,
     space::{Edit, Error, Item},
+    timelines::Timelines,
 };
 
 /// Older changes are left out when the newer ones have this size.
@@ -70,6 +71,32 @@ pub(crate) async fn list(job: &Job<'_>, after: &str) -> Result<Line, Error> {
     Ok(Line::End { more })
 }
 
+/// The newest of the changes that were added, within a number and [`HISTORY_BYTES_MAX`].
+#[derive(Default)]
+struct NewestChanges {
+    /// By their revision, and then the order in which they were added.
+    changes: BTreeMap<(Revision, usize), (Stamp, Edit)>,
+    bytes: usize,
+    added: usize,
+}
+
+impl NewestChanges {
+    fn add(&mut self, revision: Revision, stamp: Stamp, edit: Edit, limit: usize) {
+        self.bytes += edit.bytes();
+        self.added += 1;
+        self.changes.insert((revision, self.added), (stamp, edit));
+        while (self.changes.len() > limit || self.bytes > HISTORY_BYTES_MAX)
+            && let Some((_, (_, oldest))) = self.changes.pop_first()
+        {
+            self.bytes -= oldest.bytes();
+        }
+    }
+
+    fn omitted(&self) -> usize {
+        self.added - self.changes.len()
+    }
+}
+
 /// Sends the newest changes between two points, oldest first.
 pub(crate) async fn history(
     job: &Job<'_>,
@@ -93,27 +120,41 @@ pub(crate) async fn history(
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
 
-    let mut newest = BTreeMap::<(Revision, usize), (Stamp, Edit)>::new();
-    let mut bytes = 0;
-    let mut count = 0;
+    let mut newest = NewestChanges::default();
     // Older parts come from slower sources, and are read only while the newer ones have too few changes.
     let mut unread = parts.len();
-    while unread > 0 && count == newest.len() {
+    while unread > 0 && newest.omitted() == 0 {
         unread -= 1;
-        let mut keep = |revision, stamp, edit: Edit| {
-            (bytes, count) = (bytes + edit.bytes(), count + 1);
-            newest.insert((revision, count), (stamp, edit));
-            while newest.len() > job.limit || bytes > HISTORY_BYTES_MAX {
-                bytes -= newest.pop_first().map_or(0, |(_, (_, edit))| edit.bytes());
-            }
+        let mut keep = |revision, stamp, edit| {
+            newest.add(revision, stamp, edit, job.limit);
             Ok(())
         };
         for range in job.space.ranges(&job.selection) {
             job.walk(&range, &parts[unread..=unread], &mut keep).await?;
         }
     }
+    let mut shows_versions = false;
+    if unread == 0
+        && reached(&parts, after) < until
+        && let Some(timelines) = Timelines::read(job).await?
+    {
+        for change in timelines.changes() {
+            let revision = change.revision;
+            let is_read = |(_, part): &(_, Reach)| part.first < revision && revision <= part.last;
+            if after < revision && revision <= until && !parts.iter().any(is_read) {
+                newest.add(revision, change.stamp, change.edit, job.limit);
+                shows_versions = true;
+            }
+        }
+    }
 
-    if after < until && parts.first().is_none_or(|(_, part)| part.first > after) {
+    if shows_versions {
+        job.note(format!(
+            "{} Older changes come from the kept versions. Some can be missing, or lack their former value.",
+            coverage.describe()
+        ))
+        .await?;
+    } else if after < until && parts.first().is_none_or(|(_, part)| part.first > after) {
         job.note(format!(
             "Older changes are no longer available. {}",
             coverage.describe()
@@ -144,7 +185,7 @@ pub(crate) async fn history(
         )
         .await?;
     }
-    let omitted = count - newest.len();
+    let omitted = newest.omitted();
     if omitted > 0 {
         let bound = if unread > 0 { "At least " } else { "" };
         job.note(format!(
@@ -153,14 +194,14 @@ pub(crate) async fn history(
         .await?;
     }
     let mut stamps = Vec::new();
-    for ((revision, _), (stamp, _)) in &mut newest {
+    for ((revision, _), (stamp, _)) in &mut newest.changes {
         stamps.push((*revision, stamp));
     }
     job.fill(&mut stamps, |stamp| {
         stamp.time_ms.is_some() && stamp.author.is_some()
     })
     .await;
-    for ((revision, _), (stamp, edit)) in newest {
+    for ((revision, _), (stamp, edit)) in newest.changes {
         job.send(job.change(Some(revision), &stamp, &edit)).await?;
     }
     if since.is_none() && parts.first().is_some_and(|(_, part)| part.first == after) {

@@ -6,7 +6,7 @@ use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision};
 use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
-use crate::past::PastError;
+use crate::{past::PastError, versions::Versions};
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -188,6 +188,11 @@ pub trait Space: Send + Sync {
             });
             edits.collect()
         })
+    }
+
+    /// Returns where the space keeps former values beyond etcd's compaction, if it does.
+    fn versions(&self) -> Option<Versions> {
+        None
     }
 
     /// Returns the owner of an item that has one.

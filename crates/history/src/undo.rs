@@ -4,8 +4,9 @@
 //! compares its hash with that of the plan which the operator has confirmed.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     hash::{DefaultHasher, Hash, Hasher},
+    ops::RangeInclusive,
 };
 
 use meridian_keyspace::{KeyRange, Revision};
@@ -13,11 +14,12 @@ use meridian_runtime::escape;
 
 use crate::{
     etcd::CHANGED_MEANWHILE,
-    job::{ITEMS_MAX, Items, Job},
+    job::{ITEMS_MAX, Items, Job, reached},
     past::{PastError, STATE_BYTES_MAX, Stamp},
     point::{format_revisions, format_time, parse_revisions},
     protocol::{Line, Plan, Undo},
     space::{Edit, Error, Item, Selection, runs},
+    timelines::{KeptChange, State, Timelines},
 };
 
 /// Progress is reported after this much.
@@ -30,8 +32,12 @@ const SINGLE_READS_MAX: usize = 1024;
 /// A longer list of revisions is of no use on a command line.
 const REVISIONS_BYTES_MAX: usize = 4096;
 
+const NOT_KEPT: &str = "that revision is compacted, and no kept version shows its former value";
+
 /// The edits from the present to the past, each with the reason to leave it out, and the ranges that hold them.
 type Difference = (Vec<(Edit, Option<&'static str>)>, Vec<KeyRange>);
+
+type Names = BTreeSet<Vec<u8>>;
 
 pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     let confirmed = request.confirm.as_ref();
@@ -129,8 +135,9 @@ async fn return_to(
 ) -> Result<Difference, Error> {
     check_past(to, at)?;
     let ranges = job.space.ranges(&job.selection);
-    let mut past = job.items(&ranges, to, room).await?;
-    let present = job.items(&ranges, at, room).await?;
+    let (mut past, unknown) = past_items(job, &ranges, to, room).await?;
+    let mut present = job.items(&ranges, at, room).await?;
+    present.retain(|name, _| !unknown.contains(name));
     let mut edits: Vec<_> = present
         .into_iter()
         .map(|(name, item)| Edit {
@@ -146,7 +153,70 @@ async fn return_to(
     }));
     edits.retain(|edit| content(edit.before.as_ref()) != content(edit.after.as_ref()));
     edits.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok((edits.into_iter().map(|edit| (edit, None)).collect(), ranges))
+    let edits = edits.into_iter().map(|edit| (edit, None));
+    Ok((edits.chain(not_kept(unknown)).collect(), ranges))
+}
+
+/// Returns the selected items at a revision, and the names whose state at that revision is unknown.
+async fn past_items(
+    job: &Job<'_>,
+    ranges: &[KeyRange],
+    revision: Revision,
+    room: &mut usize,
+) -> Result<(Items, Names), Error> {
+    if job.space.versions().is_some() {
+        let coverage = job.coverage(revision, revision).await;
+        if coverage.source_at(revision).is_none()
+            && let Some(timelines) = Timelines::read(job).await?
+        {
+            let mut items = Items::new();
+            let mut unknown = Names::new();
+            let mut states = timelines.at(revision);
+            if states.all(|(_, state)| matches!(state, State::Unknown)) {
+                return Err(coverage.missing(revision));
+            }
+            for (name, state) in timelines.at(revision) {
+                match state {
+                    State::Present(item) => _ = items.insert(name.to_vec(), item.clone()),
+                    State::Deleted => {}
+                    State::Unknown => _ = unknown.insert(name.to_vec()),
+                }
+            }
+            note_versions(job, revision).await?;
+            return Ok((items, unknown));
+        }
+    }
+    Ok((job.items(ranges, revision, room).await?, Names::new()))
+}
+
+/// Returns the changes of `revisions` that the kept versions show.
+async fn kept_changes(
+    job: &Job<'_>,
+    revisions: &[RangeInclusive<Revision>],
+) -> Result<Vec<KeptChange>, Error> {
+    let timelines = Timelines::read(job).await?;
+    let mut changes = timelines.as_ref().map_or_else(Vec::new, Timelines::changes);
+    changes.retain(|change| revisions.iter().any(|run| run.contains(&change.revision)));
+    Ok(changes)
+}
+
+async fn note_versions(job: &Job<'_>, compacted: Revision) -> Result<(), Error> {
+    job.note(format!(
+        "Revision {compacted} is compacted, so this undo restores only what the kept versions show."
+    ))
+    .await
+}
+
+/// Lists names as left out, because their former value is unknown.
+fn not_kept(names: Names) -> impl Iterator<Item = (Edit, Option<&'static str>)> {
+    names.into_iter().map(|name| {
+        let edit = Edit {
+            name,
+            before: None,
+            after: None,
+        };
+        (edit, Some(NOT_KEPT))
+    })
 }
 
 async fn revert(
@@ -165,13 +235,7 @@ async fn revert(
     check_past(until, at)?;
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
-    let reached = parts.iter().fold(
-        after,
-        |end, (_, part)| if part.first == end { part.last } else { end },
-    );
-    if reached < until {
-        return Err(coverage.missing(reached));
-    }
+    let reached = reached(&parts, after);
     // What the revisions did to each name in all, and whether another write came between them.
     let mut made = BTreeMap::<Vec<u8>, (Edit, bool)>::new();
     let mut merge = |revision, _, edit: Edit| {
@@ -189,9 +253,26 @@ async fn revert(
             .then_some(())
             .ok_or(PastError::TooLarge)
     };
-    for range in job.space.ranges(&job.selection) {
-        job.walk(&range, &parts, &mut merge).await?;
+    let mut unknown = Names::new();
+    if reached < until {
+        let changes = kept_changes(job, &revisions).await?;
+        if changes.iter().all(|change| change.lacks_former) {
+            return Err(coverage.missing(reached));
+        }
+        for change in changes {
+            if change.lacks_former {
+                unknown.insert(change.edit.name);
+            } else {
+                merge(change.revision, change.stamp, change.edit)?;
+            }
+        }
+        note_versions(job, reached).await?;
+    } else {
+        for range in job.space.ranges(&job.selection) {
+            job.walk(&range, &parts, &mut merge).await?;
+        }
     }
+    made.retain(|name, _| !unknown.contains(name));
 
     let mut selections = Vec::new();
     match made.keys().next().zip(made.keys().next_back()) {
@@ -233,7 +314,7 @@ async fn revert(
             reason,
         ))
     });
-    Ok((edits.collect(), ranges))
+    Ok((edits.chain(not_kept(unknown)).collect(), ranges))
 }
 
 async fn apply(

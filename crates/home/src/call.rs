@@ -315,6 +315,14 @@ impl CallError {
             || self.code == Code::ResourceExhausted && self.message.contains("larger than max")
     }
 
+    /// Whether a write was refused for its size, by the limit on requests, by a quota or by a full database.
+    pub fn lacks_room(&self) -> bool {
+        let is_full = self.code == Code::ResourceExhausted
+            && self.outcome != Outcome::Unknown
+            && self.message != EtcdError::TOO_MANY_REQUESTS.message();
+        is_full || self.is_too_large()
+    }
+
     /// Whether the home returned `error`.
     pub fn is(&self, error: EtcdError) -> bool {
         self.outcome == Outcome::Rejected && self.message == error.message()
