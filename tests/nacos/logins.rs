@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::fixture::{ACLS, MANAGEMENT, Single, add_login, add_token, nacos_only};
 
 /// Each request about one name, and whether it writes. Those with a blank are HTTP.
-const REQUESTS: [(&str, bool); 29] = [
+const REQUESTS: [(&str, bool); 31] = [
     ("ConfigQueryRequest", false),
     ("ConfigBatchListenRequest", false),
     ("ServiceQueryRequest", false),
@@ -42,9 +42,11 @@ const REQUESTS: [(&str, bool); 29] = [
     ("PUT v1/ns/instance", true),
     ("PUT v1/ns/instance/beat", true),
     ("DELETE v1/ns/instance", true),
+    ("POST v1/ns/service", true),
     ("PUT v1/ns/service", true),
     ("DELETE v1/ns/service", true),
     ("POST v1/console/namespaces", true),
+    ("PUT v1/console/namespaces", true),
     ("DELETE v1/console/namespaces", true),
 ];
 
@@ -78,7 +80,7 @@ async fn every_request_needs_a_right_to_its_namespace_also_at_an_open_gateway_wi
             let fields = json!({"content": "x", "type": "registerInstance", "instance": {"ip": "127.0.0.1", "port": 1}, "configListenContexts": [named(&name, json!({}))]});
             let fields = named(&name, fields);
             let form = format!(
-                "accessToken={}&namespaceId={namespace}&customNamespaceId={namespace}&group=G&dataId=a&content=x\
+                "accessToken={}&namespaceId={namespace}&customNamespaceId={namespace}&namespace={namespace}&group=G&dataId=a&content=x\
                  &serviceName=a&ip=127.0.0.1&port=1&Listening-Configs=a%02G%02%02{namespace}%01",
                 client.token
             );
@@ -116,6 +118,49 @@ async fn every_request_needs_a_right_to_its_namespace_also_at_an_open_gateway_wi
         }
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn denied_or_invalid_listener_reveals_nothing_and_silences_no_other() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let login = add_login(single.consul, "read").await?;
+    let operator = single.nacos.log_in(MANAGEMENT).await?;
+    let mut client = single.nacos.log_in(&login.password).await?;
+    for name in ["prod/secret", "dev/app"] {
+        operator.publish(name, "one").await?;
+    }
+    let names = ["prod/secret", "prod/absent", "dev/in valid", "dev/app"];
+    let listeners = names.map(|name| named(name, json!({"md5": "old"})));
+    let fields = json!({"listen": true, "configListenContexts": listeners});
+    let response = client.attempt("ConfigBatchListenRequest", &fields).await?;
+    let changed = json!([{"tenant": "dev", "group": "DEFAULT_GROUP", "dataId": "app"}]);
+    same("changed configs", &response["changedConfigs"], &changed)?;
+    for name in ["prod/secret", "dev/app"] {
+        operator.publish(name, "two").await?;
+    }
+    let push: Value = serde_json::from_slice(&client.next_push().await?.json)?;
+    same("first push", &push["dataId"], "app")?;
+
+    let entry = |name: &str| {
+        let (tenant, data_id) = name.split_once('/').unwrap_or_default();
+        format!("{data_id}%02DEFAULT_GROUP%02old%02{tenant}%01")
+    };
+    let entries = names.map(entry).concat();
+    let form = format!("accessToken={}&Listening-Configs={entries}", client.token);
+    let response = single
+        .nacos
+        .send("POST v1/cs/configs/listener", &form)
+        .await?;
+    same("long poll", response.trim(), "app%02DEFAULT_GROUP%02dev%01")?;
+    poll("the audit log has the denial", || async {
+        let log = std::fs::read_to_string(single.home.dir().join("audit"))?;
+        let is_denial = |line: &str| {
+            line.contains(r#""event":"denied""#) && line.contains("prod/DEFAULT_GROUP/secret")
+        };
+        ensure!(log.lines().any(is_denial), "{log}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]

@@ -6,4 +6,6 @@ mod configs;
 mod fixture;
 mod logins;
 mod naming;
+mod parameters;
 mod regions;
+mod versions;

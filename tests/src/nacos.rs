@@ -8,7 +8,7 @@ use h2::{
     RecvStream, SendStream,
     client::{ResponseFuture, SendRequest},
 };
-use http::Method;
+use http::{HeaderValue, Method, header::CONTENT_TYPE};
 use meridian_gateway_nacos::wire::{
     GRPC_PORT_OFFSET, Header, Message, PREFIX_BYTES, REQUEST_PATH, STREAM_PATH,
 };
@@ -54,12 +54,14 @@ impl Nacos {
     /// Sends `METHOD PATH`, where the path is under `/nacos/`.
     pub async fn request(&self, line: &str, form: &str) -> Result<HttpResponse> {
         let (method, path) = line.split_once(' ').context("no method")?;
-        let request = plain_http::request(
+        let mut request = plain_http::request(
             self.http,
             method.parse::<Method>()?,
             &format!("/nacos/{path}"),
             form.to_owned().into(),
         )?;
+        let form_type = HeaderValue::from_static("application/x-www-form-urlencoded");
+        request.headers_mut().insert(CONTENT_TYPE, form_type);
         plain_http::call(self.http, request).await
     }
 

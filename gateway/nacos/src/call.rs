@@ -6,7 +6,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -42,11 +42,16 @@ pub(crate) const NO_LOGINS: &str = "Nacos clients must log in, but nobody can. S
 /// A subscription keeps its token.
 const TOKEN_BYTES_MAX: usize = 512;
 
+/// Clients repeat their listeners every 30 s or so, and a stranger could send any number.
+const SKIPPED_LISTENER_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// What all connections share.
 pub(crate) struct Gateway {
     pub(crate) catalog: CatalogHandle,
     settings: Settings,
     last_ms: AtomicI64,
+    /// When the log last reported a skipped listener.
+    last_skip_logged: Mutex<Option<Instant>>,
 }
 
 impl Gateway {
@@ -55,6 +60,7 @@ impl Gateway {
             catalog,
             settings,
             last_ms: AtomicI64::new(0),
+            last_skip_logged: Mutex::default(),
         })
     }
 
@@ -184,6 +190,8 @@ pub(crate) struct Call<'a> {
     action: &'static str,
     grant: OnceLock<Grant>,
     may_write: AtomicBool,
+    /// Whether a part of the request was denied, although the request succeeds.
+    is_partly_denied: AtomicBool,
     /// What it writes, or was denied.
     target: OnceLock<String>,
     revision: OnceLock<i64>,
@@ -206,6 +214,7 @@ impl<'a> Call<'a> {
             action,
             grant: OnceLock::new(),
             may_write: AtomicBool::new(false),
+            is_partly_denied: AtomicBool::new(false),
             target: OnceLock::new(),
             revision: OnceLock::new(),
             timer: REQUESTS.start(action, started),
@@ -306,6 +315,21 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
+    /// Logs why one listener of a batch gets no changes. The protocol has no way to report that to the client.
+    pub(crate) fn report_skipped_listener(&self, error: &Error) {
+        self.is_partly_denied
+            .fetch_or(error.kind == Kind::Denied, Relaxed);
+        let mut last_logged = self.client.gateway.last_skip_logged.lock();
+        if last_logged.is_none_or(|time| time.elapsed() >= SKIPPED_LISTENER_LOG_INTERVAL) {
+            *last_logged = Some(Instant::now());
+            tracing::warn!(
+                client = %self.client.address(),
+                reason = %error.message,
+                "a Nacos client gets no changes of one config that it listens to"
+            );
+        }
+    }
+
     /// Keeps a request that has changed nothing out of the audit log.
     pub(crate) fn omit_from_audit(&self) {
         self.may_write.store(false, Relaxed);
@@ -366,6 +390,9 @@ impl Caller for Call<'_> {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
+        if self.is_partly_denied.load(Relaxed) {
+            self.result = Some(Err(Kind::Denied));
+        }
         let event = match self.result {
             _ if !audit::is_enabled() => return,
             Some(Err(Kind::Denied)) => Event::Denied,

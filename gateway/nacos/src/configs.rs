@@ -1,12 +1,12 @@
 //! Reads, writes and watches configs. A stored value is one line of JSON, and then the content.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
 use meridian_catalog::{
     catalog::Topic,
-    draft::Draft,
+    draft::StoredValue,
     model::{is_default, to_json},
     permissions::Access,
 };
@@ -21,12 +21,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     call::{Call, Client},
-    error::{Kind, Result, ensure},
+    error::{Error, Kind, Result, ensure},
     names::{self, ConfigName, Variant},
+    versions::{self, Update},
 };
 
 /// Nacos stores any other type as the first.
 const TYPES: [&str; 7] = ["text", "properties", "yaml", "json", "xml", "html", "toml"];
+
+/// The texts that describe a config to people: the name under which each is stored and which v2 and v3 use, and its
+/// name in v1 and gRPC.
+pub(crate) const DESCRIPTIONS: [(&str, &str); 7] = [
+    ("appName", "appName"),
+    ("configTags", "config_tags"),
+    ("desc", "desc"),
+    ("effect", "effect"),
+    ("schema", "schema"),
+    ("srcUser", "src_user"),
+    ("use", "use"),
+];
 
 const ATTRIBUTE_BYTES_MAX: usize = 4096;
 const AUDIENCE_BYTES_MAX: usize = 128;
@@ -46,6 +59,17 @@ pub(crate) struct Attributes {
     /// The addresses of the clients that get a beta, with commas.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) beta_ips: String,
+    /// By the first names of [`DESCRIPTIONS`]. In a publication, an empty text deletes the stored one, and an absent
+    /// text keeps it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) descriptions: BTreeMap<String, String>,
+}
+
+impl Attributes {
+    /// Returns one of [`DESCRIPTIONS`], or else an empty string.
+    pub(crate) fn description(&self, name: &str) -> &str {
+        self.descriptions.get(name).map_or("", String::as_str)
+    }
 }
 
 pub(crate) fn known_type(text: &str) -> &'static str {
@@ -249,45 +273,109 @@ pub(crate) async fn publish(
             names::word(field, text, "+/=_-.:,%[] ", ATTRIBUTE_BYTES_MAX)?;
         }
     }
+    for (field, text) in &attributes.descriptions {
+        ensure!(
+            text.len() <= ATTRIBUTE_BYTES_MAX,
+            Invalid,
+            "{field} must have at most {ATTRIBUTE_BYTES_MAX} bytes"
+        );
+    }
     let key = name.key(if attributes.beta_ips.is_empty() {
         Variant::of_tag(tag)?
     } else {
         Variant::Beta
     });
-    let plan = |draft: &mut Draft| {
-        if let Some(stored) = draft.get(&key) {
-            let old = Config::decode(&stored.value, 0);
+    let decide = |stored: Option<&StoredValue>| {
+        let old = stored.map(|stored| Config::decode(&stored.value, 0));
+        let mut attributes = attributes.clone();
+        if let Some(old) = &old {
             ensure!(
                 expected_md5.is_empty() || expected_md5 == old.header.md5,
                 Conflict,
                 "casMd5 is not the MD5 of {}; read it again",
                 name.path()
             );
-            if old.content == content && old.header.attributes == attributes {
-                return Ok(());
+            for (field, text) in old.header.attributes.descriptions.clone() {
+                attributes.descriptions.entry(field).or_insert(text);
             }
         }
-        draft.put(
-            key.clone(),
-            Config::encode(content.as_bytes(), attributes.clone()),
-        );
-        Ok(())
+        attributes.descriptions.retain(|_, text| !text.is_empty());
+        if old.is_some_and(|old| old.content == content && old.header.attributes == attributes) {
+            return Ok(Update::Nothing);
+        }
+        Ok(Update::Put(Config::encode(content.as_bytes(), attributes)))
     };
-    call.write(plan).await
+    versions::write(call, &key, &decide).await
 }
 
-/// Removes a variant, and with the main one all others.
+/// Removes one variant. As in Nacos, a beta or a tag outlives its config.
 pub(crate) async fn remove(call: &Call<'_>, name: &ConfigName, variant: Variant<'_>) -> Result<()> {
     call.require_config(name.path(), Access::Write)?;
-    let key = name.key(variant);
-    let plan = |draft: &mut Draft| {
-        draft.delete(&key);
-        if variant == Variant::Main {
-            draft.delete_all(&[&key[..], b"@"].concat());
+    versions::write(call, &name.key(variant), &|_| Ok(Update::Delete)).await
+}
+
+/// Starts the listeners of one request.
+///
+/// A client sends all its listeners together, and Spring listens to names that nobody has created. A name that is denied
+/// or invalid must therefore not fail the request, unless the request has no other name.
+pub(crate) struct ListenerBatch<'a> {
+    call: &'a Call<'a>,
+    view: View,
+    audience: Audience,
+    has_readable_name: bool,
+    first_error: Option<Error>,
+}
+
+impl<'a> ListenerBatch<'a> {
+    pub(crate) async fn new(call: &'a Call<'a>, audience: Audience) -> Result<Self> {
+        Ok(Self {
+            call,
+            view: call.client.view().await?,
+            audience,
+            has_readable_name: false,
+            first_error: None,
+        })
+    }
+
+    /// Returns a listener that starts at the current content, and whether that content differs from the client's `md5`.
+    /// Returns `None` for an invalid name, because such a config can never exist.
+    ///
+    /// The listener of a denied name reveals nothing until the client has the right, and then reports one change.
+    pub(crate) fn add(&mut self, name: Result<ConfigName>, md5: &str) -> Option<(Listener, bool)> {
+        let name = match name {
+            Ok(name) => name,
+            Err(error) => {
+                self.first_error.get_or_insert(error);
+                return None;
+            }
+        };
+        let permission = self.call.require_config(name.path(), Access::Read);
+        let mut listener = Listener {
+            name,
+            audience: self.audience.clone(),
+            token: self.call.token.to_owned(),
+            md5: String::new(),
+            revision: None,
+        };
+        if let Err(error) = permission {
+            self.first_error.get_or_insert(error);
+            return Some((listener, false));
+        }
+        self.has_readable_name = true;
+        listener.advance(&self.view);
+        let is_changed = listener.md5 != md5;
+        Some((listener, is_changed))
+    }
+
+    /// Fails if the request has names, and all are denied or invalid.
+    pub(crate) fn finish(self) -> Result<()> {
+        match self.first_error {
+            Some(error) if self.has_readable_name => self.call.report_skipped_listener(&error),
+            Some(error) => return Err(error),
+            None => {}
         }
         Ok(())
-    };
-    call.write(plan).await
+    }
 }
 
 /// Follows the variant that one client gets.
@@ -296,40 +384,22 @@ pub(crate) struct Listener {
     audience: Audience,
     token: String,
     /// Empty while the config is absent.
-    pub(crate) md5: String,
+    md5: String,
     /// The client may have read a content that has been replaced by the former one, so the MD5 is not enough.
-    revision: i64,
+    /// `None` until the client has had the right to read the config.
+    revision: Option<i64>,
 }
 
 impl Listener {
-    /// Starts at the current content.
-    pub(crate) fn new(
-        call: &Call<'_>,
-        view: &View,
-        name: ConfigName,
-        audience: Audience,
-    ) -> Result<Self> {
-        call.require_config(name.path(), Access::Read)?;
-        let mut listener = Self {
-            name,
-            audience,
-            token: call.token.to_owned(),
-            md5: String::new(),
-            revision: 0,
-        };
-        listener.advance(view);
-        Ok(listener)
-    }
-
     /// Returns whether there was a change.
     fn advance(&mut self, view: &View) -> bool {
         let found = self.audience.select(view, &self.name, Variant::Main);
         let (md5, revision) = found
             .map(|(it, _)| (it.header.md5, it.revision))
             .unwrap_or_default();
-        let has_changed = md5 != self.md5 || revision != self.revision;
+        let has_changed = md5 != self.md5 || Some(revision) != self.revision;
         self.md5 = md5;
-        self.revision = revision;
+        self.revision = Some(revision);
         has_changed
     }
 

@@ -13,6 +13,8 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 pub(crate) struct Error {
     pub(crate) kind: Kind,
     pub(crate) message: String,
+    /// Whether a write was refused for its size, so that a smaller one may succeed.
+    pub(crate) lacks_room: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub(crate) enum Kind {
     Refused,
     Denied,
     NotFound,
+    /// A request to create a service has found that service.
+    ServiceExists,
     /// A compare-and-swap has failed.
     Conflict,
     /// The home has not done it, or the outcome is unknown.
@@ -43,6 +47,7 @@ impl Kind {
         Error {
             kind: self,
             message,
+            lacks_room: false,
         }
     }
 
@@ -52,7 +57,7 @@ impl Kind {
             Self::NotFound | Self::Loading => 300,
             Self::NotSetUp => 301,
             Self::UnknownType => 302,
-            Self::Missing | Self::Invalid | Self::Refused => 400,
+            Self::Missing | Self::Invalid | Self::Refused | Self::ServiceExists => 400,
             Self::Denied => 403,
             Self::Conflict | Self::Failed => 500,
             Self::Unreadable => 502,
@@ -67,6 +72,7 @@ impl Kind {
             Self::Invalid | Self::Refused | Self::Unreadable | Self::NotSetUp => {
                 (StatusCode::BAD_REQUEST, 20002)
             }
+            Self::ServiceExists => (StatusCode::BAD_REQUEST, 21007),
             Self::Denied => (StatusCode::FORBIDDEN, 10001),
             Self::NotFound => (StatusCode::NOT_FOUND, 20004),
             Self::UnknownType => (StatusCode::NOT_FOUND, 30000),
@@ -97,7 +103,11 @@ pub(crate) use ensure;
 
 impl From<CatalogError> for Error {
     fn from(error: CatalogError) -> Self {
-        match &error {
+        let lacks_room = match &error {
+            CatalogError::Call(call) => call.lacks_room(),
+            other => matches!(other, CatalogError::TooLarge(_)),
+        };
+        let mut converted = match &error {
             CatalogError::ReplicaLoading | CatalogError::RegionLoading => {
                 Kind::Loading.because(error)
             }
@@ -107,7 +117,9 @@ impl From<CatalogError> for Error {
                 "content is too large ({error}). Split it; etcd stores up to 1.5 MiB by default"
             )),
             _ => Kind::Failed.because(error),
-        }
+        };
+        converted.lacks_room = lacks_room;
+        converted
     }
 }
 

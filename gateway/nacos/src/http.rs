@@ -2,6 +2,7 @@
 
 mod configs;
 mod naming;
+mod prometheus;
 mod request;
 
 use std::{
@@ -23,10 +24,10 @@ use meridian_runtime::{
 };
 use serde_json::json;
 
-use self::request::{RECEIVE_TIMEOUT, Request, Response, Version, json_response};
+use self::request::{RECEIVE_TIMEOUT, Request, Response, Version, json_response, own_path};
 use crate::{
     call::{Call, Client, Gateway, access_token},
-    error::{Kind, Result},
+    error::{Kind, Result, ensure},
 };
 
 const HEAD_BYTES_MAX: usize = 128 << 10;
@@ -40,13 +41,24 @@ const TOKEN_TTL_SECONDS: u32 = 18_000;
 const LOGIN: &str = "POST auth/login";
 const STATUS: &str = "GET ns/operator/metrics";
 const LONG_POLL: &str = "POST cs/configs/listener";
+const PROMETHEUS: &str = "GET prometheus";
 
 struct Route {
     /// The method and a path, for metrics and the audit log.
     name: &'static str,
-    /// Its paths under `/nacos/`, with blanks.
+    /// Its paths under `/nacos/`, with blanks. A final `*` stands for anything.
     paths: &'static str,
     handle: for<'a> fn(&'a Call<'a>, &'a Request) -> BoxFuture<'a, Result<Response>>,
+}
+
+impl Route {
+    fn matches(&self, method: &str, path: &str) -> bool {
+        let has_path = |known: &str| match known.strip_suffix('*') {
+            Some(prefix) => path.starts_with(prefix),
+            None => path == known,
+        };
+        self.name.split(' ').next() == Some(method) && self.paths.split(' ').any(has_path)
+    }
 }
 
 macro_rules! routes {
@@ -75,17 +87,51 @@ static ROUTES: &[Route] = routes! {
     "GET ns/instance", INSTANCE => naming::instance;
     "GET ns/service/list", "v1/ns/service/list v2/ns/service/list" => naming::service_names;
     "GET ns/service", "v1/ns/service" => naming::service;
-    "POST ns/service", SERVICE => naming::put_service;
-    "PUT ns/service", SERVICE => naming::put_service;
+    "POST ns/service", SERVICE => naming::create_service;
+    "PUT ns/service", SERVICE => naming::update_service;
     "DELETE ns/service", SERVICE => naming::delete_service;
     "GET ns/catalog/services", "v1/ns/catalog/services" => naming::all_services;
     "GET ns/catalog/instances", "v1/ns/catalog/instances" => naming::all_instances;
     "GET console/namespaces", NAMESPACES => configs::namespaces;
-    "POST console/namespaces", NAMESPACES => configs::put_namespace;
+    "POST console/namespaces", NAMESPACES => configs::create_namespace;
+    "PUT console/namespaces", NAMESPACES => configs::update_namespace;
     "DELETE console/namespaces", NAMESPACES => configs::delete_namespace;
+    PROMETHEUS, "prometheus prometheus/*" => prometheus::targets;
     LOGIN, "v1/auth/login v1/auth/users/login v3/auth/user/login" => log_in;
-    STATUS, "v1/ns/operator/metrics v1/console/health/readiness v1/console/health/liveness" => status;
+    STATUS, "v1/ns/operator/metrics v1/console/health/readiness v1/console/health/liveness actuator/health" => status;
 };
+
+/// The parameters that change what Nacos does, and that a gateway cannot apply: the route, the parameters, and what to use
+/// instead. A request with one of them is refused, because its caller would take the response for something else.
+const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
+    (
+        "GET cs/configs",
+        &["export", "exportV2", "ids"],
+        "search=blur, or the console",
+    ),
+    (
+        "POST cs/configs",
+        &["import", "clone"],
+        "one request for each config, or the console",
+    ),
+    (
+        "POST cs/configs",
+        &["grayName", "grayRuleExp"],
+        "betaIps or tag",
+    ),
+    ("DELETE cs/configs", &["delType", "ids"], "dataId and group"),
+    ("DELETE cs/configs", &["grayName"], "beta=true or tag"),
+    (
+        "GET ns/catalog/services",
+        &["withInstances", "instance"],
+        "ns/catalog/instances",
+    ),
+    (
+        "GET console/namespaces",
+        &["show", "checkNamespaceIdExist"],
+        "the list of all namespaces",
+    ),
+];
 
 pub(crate) fn listen(
     server: &Server,
@@ -140,16 +186,10 @@ async fn respond(
         Verdict::Allow(cors) => cors,
         Verdict::Respond(response) => return response,
     };
-    let path = head.uri.path().trim_matches('/');
-    let path = path
-        .strip_prefix("nacos/")
-        .unwrap_or(path)
-        .trim_start_matches('/');
+    let path = own_path(&head.uri);
     let version = Version::of(path);
     let method = head.method.as_str();
-    let route = ROUTES.iter().find(|it| {
-        it.name.split(' ').next() == Some(method) && it.paths.split(' ').any(|known| known == path)
-    });
+    let route = ROUTES.iter().find(|route| route.matches(method, path));
     let route = route.ok_or_else(|| {
         Kind::UnknownType.because(format!(
             "this gateway does not support {method} {}. See docs/nacos.md",
@@ -171,6 +211,7 @@ async fn execute(
     let name = route.as_ref().map_or("unknown", |it| it.name);
     // Some clients never log in, and send their password with each request.
     let token = match request.token() {
+        "" if name == PROMETHEUS => &access_token(&request.basic_or_own_password()),
         token if name == LOGIN || token.is_empty() => &access_token(request.text("password")),
         token => token,
     };
@@ -180,11 +221,25 @@ async fn execute(
         if name != STATUS {
             call.authenticate().await?;
         }
+        refuse_unsupported(route, request)?;
         (route.handle)(&call, request).await
     };
     let result = running.await;
     call.finish(&result);
     result
+}
+
+fn refuse_unsupported(route: &Route, request: &Request) -> Result<()> {
+    for (_, parameters, instead) in UNSUPPORTED.iter().filter(|(name, ..)| *name == route.name) {
+        for parameter in *parameters {
+            ensure!(
+                matches!(request.text(parameter), "" | "false"),
+                Invalid,
+                "{parameter} is not supported; use {instead}"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The password alone identifies the user.

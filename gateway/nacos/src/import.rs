@@ -222,7 +222,7 @@ impl Import {
             .filter(|key| !wanted.records.contains_key(key))
             .count();
         if !is_copied {
-            text += "\nNot copied: ephemeral instances, which register themselves; users; the history, descriptions and tagged variants of configs.";
+            text += "\nNot copied: ephemeral instances, which register themselves; users; the history and tagged variants of configs.";
             text.extend(warnings.iter().map(|it| format!("\nWarning: {it}.")));
         } else if extras > 0 {
             text += &format!("\nOnly at the gateway, and kept: {extras}");

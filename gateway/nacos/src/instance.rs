@@ -1,7 +1,7 @@
 //! An instance as a client describes it, and its record in the catalog.
 
 use aws_lc_rs::digest::{SHA256, digest};
-use meridian_catalog::model::{Announcement, ServiceRecord, StringMap, Timeouts, is_unspecified};
+use meridian_catalog::model::{Announcement, ServiceRecord, StringMap, Timeouts};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -63,11 +63,6 @@ impl Instance {
     /// Returns its id in the catalog. The hash keeps names apart that differ only in case.
     pub(crate) fn id(&self, service: &ServiceName) -> Result<String> {
         let ip = names::word("ip", &self.ip, ".:_-%[]", 255)?;
-        ensure!(
-            !is_unspecified(ip),
-            Invalid,
-            "ip is a wildcard; use the address at which others reach the instance"
-        );
         ensure!(
             u16::try_from(self.port).is_ok(),
             Invalid,

@@ -16,6 +16,7 @@ mod naming;
 mod protocol;
 mod settings;
 mod space;
+mod versions;
 pub mod wire;
 
 pub use protocol::Nacos;

@@ -16,7 +16,7 @@ use meridian_engine::View;
 use meridian_keyspace::fnv1a;
 use meridian_runtime::limits::{self, ResponseKind};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::{
     call::{Call, Client, Grant},
@@ -24,7 +24,7 @@ use crate::{
     error::{Result, ensure},
     instance::{self, Lifetime},
     names::{self, DEFAULT_CLUSTER, SERVICES, ServiceName},
-    wire::append_json,
+    wire::{append_json, parse_json},
 };
 
 const CLUSTERS_BYTES_MAX: usize = 1024;
@@ -53,6 +53,22 @@ impl ServiceSettings {
         let record = view.keyspace.read(|keys| keys.get(&key).cloned())?;
         serde_json::from_slice(record.fields().value).ok()
     }
+}
+
+/// Fails unless the JSON of a `selector` parameter selects everything.
+pub(crate) fn refuse_selector(selector: &str) -> Result<()> {
+    if matches!(selector, "" | "null") {
+        return Ok(());
+    }
+    limits::add_json_tree(selector.as_bytes())?;
+    // Java 3 sends `type` twice, which a map accepts and a struct does not.
+    let fields: Map<String, Value> = parse_json("selector", selector.as_bytes())?;
+    ensure!(
+        fields.get("type").is_some_and(|kind| kind == "none"),
+        Invalid,
+        "selector is not supported; omit it, or use a prepared query"
+    );
+    Ok(())
 }
 
 /// An instance in Nacos' terms.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `config/NAMESPACE/GROUP/DATAID` | a config |
 //! | the same, then `@beta` or `@tag=TAG` | its variant for some clients |
+//! | `version/`, the name of a config or variant, then `#REVISION` | a former version of it |
 //! | `service/NAMESPACE/GROUP/NAME` | the settings of a service |
 //! | `namespace/NAMESPACE` | the title and description of a namespace |
 
@@ -14,6 +15,7 @@ use crate::error::{Result, ensure};
 
 pub(crate) const PREFIX: &str = "meridian/v1/nacos/";
 pub(crate) const CONFIGS: &str = "meridian/v1/nacos/config/";
+pub(crate) const VERSIONS: &str = "meridian/v1/nacos/version/";
 pub(crate) const SERVICES: &str = "meridian/v1/nacos/service/";
 pub(crate) const NAMESPACES: &str = "meridian/v1/nacos/namespace/";
 
@@ -65,8 +67,11 @@ pub(crate) fn cluster(text: &str) -> Result<&str> {
     }
 }
 
-/// Returns the key of the config that a variant belongs to. Other keys stay as they are.
-pub(crate) fn without_variant(key: &[u8]) -> &[u8] {
+/// Returns the key whose waiters a change of `key` wakes: the config for a variant, and [`VERSIONS`] for any version.
+pub(crate) fn topic_of(key: &[u8]) -> &[u8] {
+    if key.starts_with(VERSIONS.as_bytes()) {
+        return VERSIONS.as_bytes();
+    }
     match key.iter().position(|byte| *byte == b'@') {
         Some(end) if key.starts_with(CONFIGS.as_bytes()) => &key[..end],
         Some(_) | None => key,

@@ -31,6 +31,7 @@ use crate::{
     names::{self, CONFIGS, PREFIX},
     settings::{GRPC_KEY, Settings, TABLE, grpc_address},
     space::Configs,
+    versions,
 };
 
 /// With port 0, the port for gRPC can be in use.
@@ -151,6 +152,8 @@ fn open(conf: &Conf, settings: &Settings) -> Result<Opened> {
             changes.0.get_or_init(|| catalog.store.catalog.clone());
             let gateway = Gateway::new(catalog.clone(), settings);
             let server = Server::new("nacos", shared.tasks);
+            let pruning = versions::prune_for_ever(catalog.store.clone());
+            server.tasks().spawn_until_stopped("versions", pruning);
             http::listen(&server, main, shared.limiter, gateway.clone());
             let own = gateway.clone();
             server.listen(second, grpc_tls, shared.limiter, move |client| {
@@ -185,7 +188,7 @@ impl DerivedState for Changes {
             if key.starts_with(PREFIX.as_bytes())
                 && let Some(catalog) = self.0.get()
             {
-                catalog.wake(Topic::Key(names::without_variant(key).to_vec()));
+                catalog.wake(Topic::Key(names::topic_of(key).to_vec()));
             }
         }
     }

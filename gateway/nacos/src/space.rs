@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use meridian_catalog::model::to_json;
-use meridian_history::{Edit, Error, Item, Selection, Space, Written, write_guarded};
+use meridian_history::{
+    Edit, Error, Item, Selection, Space, Versions, Written, write_with_versions,
+};
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{KeyRange, LeaseId, Record};
 use meridian_macros::async_trait;
@@ -10,6 +12,7 @@ use meridian_macros::async_trait;
 use crate::{
     configs::{Attributes, Config, known_type},
     names::{CONFIGS, ConfigName, Variant},
+    versions::KEPT,
 };
 
 pub(crate) struct Configs;
@@ -30,9 +33,14 @@ impl Space for Configs {
             },
             attributes: to_json(&config.header.attributes).into(),
             value: config.content,
+            stored: Item::of(record).value,
             ..Item::of(record)
         };
         Some((name.to_vec(), item))
+    }
+
+    fn versions(&self) -> Option<Versions> {
+        Some(KEPT)
     }
 
     fn with_value(&self, name: &[u8], before: Option<&Item>, value: Bytes) -> Result<Item, Error> {
@@ -77,6 +85,6 @@ impl Space for Configs {
             });
             ([CONFIGS.as_bytes(), &edit.name].concat(), content)
         };
-        write_guarded(cluster, edits, &target).await
+        write_with_versions(cluster, edits, &target, &KEPT).await
     }
 }

@@ -1,6 +1,6 @@
 //! The unary requests, and the pushes that they subscribe to.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::session::{Push, Session, Subject};
 use crate::{
     call::Call,
-    configs::{self, Attributes, Listener, Publication},
+    configs::{self, Attributes, Listener, ListenerBatch, Publication},
     error::{Error, Kind, Result, ensure},
     instance::{Instance, Lifetime, WATCHES_EACH},
     listing::{self, Listing, Page, Selection, Subscriber},
@@ -119,7 +119,7 @@ impl Method {
 }
 
 /// Encodes an error. The type `ErrorResponse` makes a client try another gateway.
-pub(super) fn failure(method: Option<&Method>, Error { kind, message }: &Error) -> Bytes {
+pub(super) fn failure(method: Option<&Method>, Error { kind, message, .. }: &Error) -> Bytes {
     let is_general = matches!(
         kind,
         Kind::Loading | Kind::NotSetUp | Kind::Unreadable | Kind::Refused
@@ -196,6 +196,33 @@ struct Additions {
     beta_ips: Text,
     encrypted_data_key: Text,
     gray_name: Text,
+    app_name: Option<String>,
+    #[serde(rename = "config_tags")]
+    config_tags: Option<String>,
+    desc: Option<String>,
+    effect: Option<String>,
+    schema: Option<String>,
+    #[serde(rename = "src_user")]
+    src_user: Option<String>,
+    #[serde(rename = "use")]
+    usage: Option<String>,
+}
+
+impl Additions {
+    fn take_descriptions(&mut self) -> BTreeMap<String, String> {
+        let all = [
+            ("appName", &mut self.app_name),
+            ("configTags", &mut self.config_tags),
+            ("desc", &mut self.desc),
+            ("effect", &mut self.effect),
+            ("schema", &mut self.schema),
+            ("srcUser", &mut self.src_user),
+            ("use", &mut self.usage),
+        ];
+        all.into_iter()
+            .filter_map(|(name, text)| Some((name.to_owned(), text.take()?)))
+            .collect()
+    }
 }
 
 impl ConfigFields {
@@ -222,7 +249,7 @@ async fn get_config(
 
 async fn publish_config(Request { call, message, .. }: Request<'_>) -> Result<Vec<u8>> {
     let mut fields: ConfigFields = message.fields()?;
-    let more = fields.addition_map.take().unwrap_or_default();
+    let mut more = fields.addition_map.take().unwrap_or_default();
     ensure!(
         more.gray_name.is_empty(),
         Invalid,
@@ -231,6 +258,7 @@ async fn publish_config(Request { call, message, .. }: Request<'_>) -> Result<Ve
     let publication = Publication {
         content: &fields.content,
         attributes: Attributes {
+            descriptions: more.take_descriptions(),
             kind: more.kind.0,
             encrypted_data_key: more.encrypted_data_key.0,
             beta_ips: more.beta_ips.0,
@@ -263,18 +291,19 @@ async fn listen(
     }
     limits::add_json_tree(&message.json)?;
     let fields: Fields = message.fields()?;
-    let audience = session.audience(message)?;
-    let view = call.client.view().await?;
+    let mut batch = ListenerBatch::new(call, session.audience(message)?).await?;
     let mut subscriptions = Vec::new();
     let mut changed = Vec::new();
     for config in fields.config_listen_contexts.unwrap_or_default() {
-        let name = config.name()?;
         let mut pushes = None;
-        if fields.listen != Some(false) {
-            let listener = Listener::new(call, &view, name, audience.clone())?;
+        if fields.listen != Some(false)
+            && let Some((listener, is_changed)) = batch.add(config.name(), &config.md5)
+        {
             let mut key =
                 json!({"tenant": config.tenant, "group": config.group, "dataId": config.data_id});
-            changed.extend((listener.md5 != *config.md5).then(|| key.clone()));
+            if is_changed {
+                changed.push(key.clone());
+            }
             key["module"] = "config".into();
             pushes = Some(notifications(call, listener, to_json(&key))?);
         }
@@ -284,6 +313,7 @@ async fn listen(
         ));
         limits::yield_if_due().await;
     }
+    batch.finish()?;
     for (subject, pushes) in subscriptions {
         session.subscribe(subject, pushes)?;
     }
@@ -333,6 +363,7 @@ struct NamingFields {
     subscribe: Option<bool>,
     page_no: Option<i64>,
     page_size: Option<i64>,
+    selector: Text,
 }
 
 impl NamingFields {
@@ -480,6 +511,7 @@ fn lists(call: &Call<'_>, subscriber: Subscriber) -> Result<BoxStream<'static, P
 
 async fn list_services(Request { call, message, .. }: Request<'_>) -> Result<Vec<u8>> {
     let fields = NamingFields::of(message)?;
+    listing::refuse_selector(&fields.selector)?;
     let page = Page {
         number: fields.page_no.unwrap_or(1),
         size: fields.page_size.unwrap_or(0),

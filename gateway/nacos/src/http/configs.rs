@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::HeaderValue;
 use meridian_catalog::{draft::Draft, keys::scan, model::or_default, permissions::Access};
+use meridian_keyspace::Record;
 use meridian_runtime::limits::{self, Resource, ResponseKind};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -12,7 +13,7 @@ use tokio::time::timeout;
 use super::request::{Request, Response, Version, coded, json_response, text_response};
 use crate::{
     call::Call,
-    configs::{self, Attributes, Audience, Config, Listener, Publication},
+    configs::{self, Attributes, Audience, Config, DESCRIPTIONS, ListenerBatch, Publication},
     error::{Kind, Result, ensure},
     listing,
     names::{self, CONFIGS, ConfigName, NAMESPACES, PUBLIC, Variant},
@@ -24,6 +25,7 @@ const POLL_MIN: Duration = Duration::from_secs(10);
 const POLL_MAX: Duration = Duration::from_secs(600);
 
 const DESCRIPTION_BYTES_MAX: usize = 1024;
+const FILTER_BYTES_MAX: usize = 1024;
 
 fn name(request: &Request) -> Result<ConfigName> {
     let group = request.either("group", "groupName");
@@ -111,11 +113,20 @@ pub(super) async fn get(call: &Call<'_>, request: &Request) -> Result<Response> 
 
 fn details(name: &ConfigName, config: &Config) -> Value {
     let [tenant, group, data_id] = name.parts();
-    json!({
+    let mut details = json!({
         "tenant": tenant, "group": group, "dataId": data_id,
         "content": config.text(), "md5": config.header.md5, "type": config.kind(), "modifyTime": config.header.modified,
         "encryptedDataKey": config.header.attributes.encrypted_data_key, "betaIps": config.header.attributes.beta_ips,
-    })
+    });
+    for (field, _) in DESCRIPTIONS {
+        let shown = if field == "srcUser" {
+            "createUser"
+        } else {
+            field
+        };
+        details[shown] = config.header.attributes.description(field).into();
+    }
+    details
 }
 
 /// Wraps a result as the paths for Nacos' console do.
@@ -136,10 +147,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// Returns the main variants under a prefix that the client may read.
-async fn readable(
-    call: &Call<'_>,
-    prefix: &str,
-) -> Result<Vec<(ConfigName, meridian_keyspace::Record)>> {
+async fn readable(call: &Call<'_>, prefix: &str) -> Result<Vec<(ConfigName, Record)>> {
     let view = call.client.view().await?;
     limits::expect_long_work().await;
     let grant = call.grant()?;
@@ -157,22 +165,83 @@ async fn readable(
     Ok(found)
 }
 
+/// The filters of a search. An empty filter matches every config.
+struct Search<'a> {
+    /// Whether `*` in the group and the dataId stands for anything.
+    is_blurred: bool,
+    group: &'a str,
+    data_id: &'a str,
+    app_name: &'a str,
+    /// A config must have one of these tags.
+    tags: Vec<&'a str>,
+    /// A config must have one of these types.
+    types: Vec<&'a str>,
+    /// A pattern for the whole content.
+    content: &'a str,
+}
+
+impl<'a> Search<'a> {
+    fn new(request: &'a Request) -> Result<Self> {
+        let mode = request.text("search");
+        ensure!(
+            matches!(mode, "blur" | "accurate"),
+            Invalid,
+            "search must be blur or accurate"
+        );
+        let filter = |name: &str, other: &str| -> Result<&'a str> {
+            let text = request.either(name, other);
+            ensure!(
+                text.len() <= FILTER_BYTES_MAX,
+                Invalid,
+                "{name} must have at most {FILTER_BYTES_MAX} bytes"
+            );
+            Ok(text)
+        };
+        Ok(Self {
+            is_blurred: mode == "blur",
+            group: filter("group", "groupName")?,
+            data_id: filter("dataId", "dataId")?,
+            app_name: filter("appName", "appName")?,
+            tags: list(filter("config_tags", "configTags")?).collect(),
+            types: list(filter("types", "type")?).collect(),
+            content: filter("config_detail", "configDetail")?,
+        })
+    }
+
+    fn matches(&self, name: &ConfigName, record: &Record) -> bool {
+        let [_, group, data_id] = name.parts();
+        for (pattern, part) in [(self.group, group), (self.data_id, data_id)] {
+            let is_match = if self.is_blurred {
+                matches(pattern, part)
+            } else {
+                pattern.is_empty() || pattern == part
+            };
+            if !is_match {
+                return false;
+            }
+        }
+        let config = Config::of(record);
+        let attributes = &config.header.attributes;
+        let mut tags = list(attributes.description("configTags"));
+        (self.app_name.is_empty() || self.app_name == attributes.description("appName"))
+            && (self.tags.is_empty() || tags.any(|tag| self.tags.contains(&tag)))
+            && (self.types.is_empty() || self.types.contains(&config.kind()))
+            && (self.content.is_empty() || matches(self.content, &config.text()))
+    }
+}
+
+/// Splits a list with commas.
+fn list(text: &str) -> impl Iterator<Item = &str> {
+    let items = text.split(',').map(str::trim);
+    items.filter(|item| !item.is_empty())
+}
+
 async fn search(call: &Call<'_>, request: &Request) -> Result<Response> {
     let page = request.page()?;
-    let [group, data_id] = ["group", "dataId"]
-        .map(|field| names::word(field, or_default(request.text(field), "*"), "_-:.*", 256));
-    let patterns = ["", group?, data_id?];
-    let mut found = readable(
-        call,
-        &[names::namespace(request.text("tenant"))?, "/"].concat(),
-    )
-    .await?;
-    found.retain(|(name, _)| {
-        patterns
-            .iter()
-            .zip(name.parts())
-            .all(|(pattern, part)| matches(pattern, part))
-    });
+    let search = Search::new(request)?;
+    let namespace = names::namespace(request.either("tenant", "namespaceId"))?;
+    let mut found = readable(call, &[namespace, "/"].concat()).await?;
+    found.retain(|(name, record)| search.matches(name, record));
     let total = found.len();
     let shown: Vec<_> = page.of(found).collect();
     limits::reserve_response(
@@ -193,17 +262,19 @@ async fn search(call: &Call<'_>, request: &Request) -> Result<Response> {
 }
 
 pub(super) async fn publish(call: &Call<'_>, request: &Request) -> Result<Response> {
-    ensure!(
-        request.text("grayName").is_empty(),
-        Invalid,
-        "grayName is not supported; use betaIps or tag"
-    );
+    let mut descriptions = BTreeMap::new();
+    for (field, in_v1) in DESCRIPTIONS {
+        if request.has(field) || request.has(in_v1) {
+            descriptions.insert(field.to_owned(), request.either(field, in_v1).to_owned());
+        }
+    }
     let publication = Publication {
         content: request.text("content"),
         attributes: Attributes {
             kind: request.text("type").to_owned(),
             encrypted_data_key: request.text("encryptedDataKey").to_owned(),
             beta_ips: request.header_or_text("betaIps").to_owned(),
+            descriptions,
         },
         tag: request.text("tag"),
         expected_md5: request.header_or_text("casMd5"),
@@ -239,8 +310,7 @@ pub(super) async fn poll(call: &Call<'_>, request: &Request) -> Result<Response>
         .client
         .account
         .charge(Resource::Watches, entries.clone().count())?;
-    let audience = audience(call, request);
-    let view = call.client.view().await?;
+    let mut batch = ListenerBatch::new(call, audience(call, request)).await?;
     let mut changed = String::new();
     let mut waiting = FuturesUnordered::new();
     for entry in entries {
@@ -253,15 +323,13 @@ pub(super) async fn poll(call: &Call<'_>, request: &Request) -> Result<Response>
                 ));
             }
         };
-        let mut listener = Listener::new(
-            call,
-            &view,
-            ConfigName::new(tenant, group, data_id)?,
-            audience.clone(),
-        )?;
+        let name = ConfigName::new(tenant, group, data_id);
+        let Some((mut listener, is_changed)) = batch.add(name, md5) else {
+            continue;
+        };
         let separator = if tenant.is_empty() { "" } else { "%02" };
         let key = format!("{data_id}%02{group}{separator}{tenant}%01").replace(':', "%3A");
-        if listener.md5 != md5 {
+        if is_changed {
             changed += &key;
         }
         waiting.push(async move {
@@ -270,7 +338,7 @@ pub(super) async fn poll(call: &Call<'_>, request: &Request) -> Result<Response>
         });
         limits::yield_if_due().await;
     }
-    drop(view);
+    batch.finish()?;
     if changed.is_empty()
         && request.header("long-pulling-timeout-no-hangup") != "true"
         && let Ok(millis) = request.header("long-pulling-timeout").parse()
@@ -331,20 +399,43 @@ fn namespace_key(call: &Call<'_>, request: &Request, field: &str) -> Result<Vec<
     Ok([NAMESPACES, id].concat().into())
 }
 
-pub(super) async fn put_namespace(call: &Call<'_>, request: &Request) -> Result<Response> {
+/// As in Nacos, the response is `false` if the namespace was created before, and its title stays.
+pub(super) async fn create_namespace(call: &Call<'_>, request: &Request) -> Result<Response> {
     let key = namespace_key(call, request, "customNamespaceId")?;
-    let texts = ["namespaceName", "namespaceDesc"].map(|field| request.text(field));
-    ensure!(
-        texts.iter().all(|it| it.len() <= DESCRIPTION_BYTES_MAX),
-        Invalid,
-        "namespaceName and namespaceDesc must have at most {DESCRIPTION_BYTES_MAX} bytes"
-    );
+    let texts = namespace_texts(request, "namespaceName")?;
+    let mut is_new = false;
+    let plan = |draft: &mut Draft| {
+        is_new = !draft.exists(&key);
+        if is_new {
+            draft.put_json(key.clone(), &texts);
+        }
+        Ok(())
+    };
+    call.write(plan).await?;
+    Ok(request.version.data(is_new))
+}
+
+/// A namespace can be in use without having been created, so this also gives such a namespace its title.
+pub(super) async fn update_namespace(call: &Call<'_>, request: &Request) -> Result<Response> {
+    let key = namespace_key(call, request, "namespace")?;
+    let texts = namespace_texts(request, "namespaceShowName")?;
     let plan = |draft: &mut Draft| {
         draft.put_json(key.clone(), &texts);
         Ok(())
     };
     call.write(plan).await?;
     Ok(request.version.data(true))
+}
+
+/// Returns the title and the description of a namespace.
+fn namespace_texts<'a>(request: &'a Request, title_field: &str) -> Result<[&'a str; 2]> {
+    let texts = [title_field, "namespaceDesc"].map(|field| request.text(field));
+    ensure!(
+        texts.iter().all(|text| text.len() <= DESCRIPTION_BYTES_MAX),
+        Invalid,
+        "{title_field} and namespaceDesc must have at most {DESCRIPTION_BYTES_MAX} bytes"
+    );
+    Ok(texts)
 }
 
 /// As in Nacos, its configs stay.

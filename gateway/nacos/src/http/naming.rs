@@ -172,10 +172,20 @@ pub(super) async fn list(call: &Call<'_>, request: &Request) -> Result<Response>
 }
 
 /// Returns what is registered in this region, without regard to prepared queries and the threshold.
-async fn registered(call: &Call<'_>, service: &ServiceName, clusters: &str) -> Result<Listing> {
+pub(super) async fn registered(
+    call: &Call<'_>,
+    service: &ServiceName,
+    clusters: &str,
+) -> Result<Listing> {
     call.require_service(service, Access::Read)?;
     call.store.admit_regional().await?;
     Ok(Selection::new(service.clone(), clusters, false)?.registered(call.store))
+}
+
+/// Returns whether a service has an instance in this region. The caller has checked the right to the service.
+fn has_instances(call: &Call<'_>, service: &ServiceName) -> bool {
+    Selection::new(service.clone(), "", false)
+        .is_ok_and(|all| !all.registered(call.store).instances.is_empty())
 }
 
 pub(super) async fn instance(call: &Call<'_>, request: &Request) -> Result<Response> {
@@ -211,6 +221,7 @@ pub(super) async fn all_instances(call: &Call<'_>, request: &Request) -> Result<
 }
 
 pub(super) async fn service_names(call: &Call<'_>, request: &Request) -> Result<Response> {
+    listing::refuse_selector(request.text("selector"))?;
     let (count, names) = listing::service_names(
         call,
         request.text("namespaceId"),
@@ -234,7 +245,10 @@ pub(super) async fn all_services(call: &Call<'_>, request: &Request) -> Result<R
             && it.name.contains(request.text("serviceNameParam"))
             && it.group.contains(request.text("groupNameParam"))
     };
-    let all = listing::services(call, is_wanted).await?;
+    let mut all = listing::services(call, is_wanted).await?;
+    if request.flag("hasIpCount")? == Some(true) {
+        all.retain(|service| has_instances(call, service));
+    }
     let count = all.len();
     let mut list = Vec::new();
     for service in request.page()?.of(all) {
@@ -274,21 +288,47 @@ pub(super) async fn service(call: &Call<'_>, request: &Request) -> Result<Respon
     })))
 }
 
-pub(super) async fn put_service(call: &Call<'_>, request: &Request) -> Result<Response> {
-    #[derive(Deserialize)]
-    struct Selector {
-        #[serde(rename = "type")]
-        kind: String,
-    }
+/// As in Nacos, a service that has settings or instances cannot be created again. Start-up scripts rely on that.
+pub(super) async fn create_service(call: &Call<'_>, request: &Request) -> Result<Response> {
     let service = service_name(request)?;
     call.require_service_everywhere(&service)?;
-    let selector = request.text("selector");
+    let settings = service_settings(request)?;
+    call.store.admit_regional().await?;
+    let key = service.settings_key();
+    let plan = |draft: &mut Draft| {
+        ensure!(
+            !draft.exists(&key) && !has_instances(call, &service),
+            ServiceExists,
+            "{} already exists; change it with PUT",
+            service.long()
+        );
+        draft.put_json(key.clone(), &settings);
+        Ok(())
+    };
+    call.write(plan).await?;
+    Ok(request.version.data("ok"))
+}
+
+/// Replaces the settings of a service. The service may have its instances in another region, so it need not exist here.
+pub(super) async fn update_service(call: &Call<'_>, request: &Request) -> Result<Response> {
+    let service = service_name(request)?;
+    call.require_service_everywhere(&service)?;
     ensure!(
-        matches!(selector, "" | "null")
-            || parse_json::<Selector>("selector", selector.as_bytes())?.kind == "none",
-        Invalid,
-        "selector is not supported; use a prepared query"
+        request.version != Version::V1 || !request.text("protectThreshold").is_empty(),
+        Missing,
+        "protectThreshold is missing"
     );
+    let settings = service_settings(request)?;
+    let plan = |draft: &mut Draft| {
+        draft.put_json(service.settings_key(), &settings);
+        Ok(())
+    };
+    call.write(plan).await?;
+    Ok(request.version.data("ok"))
+}
+
+fn service_settings(request: &Request) -> Result<ServiceSettings> {
+    listing::refuse_selector(request.text("selector"))?;
     let settings = ServiceSettings {
         protect_threshold: request.number("protectThreshold")?.unwrap_or(0.0),
         metadata: instance::metadata(metadata(request)?.as_ref())?,
@@ -298,12 +338,7 @@ pub(super) async fn put_service(call: &Call<'_>, request: &Request) -> Result<Re
         Invalid,
         "protectThreshold must be from 0 to 1"
     );
-    let plan = |draft: &mut Draft| {
-        draft.put_json(service.settings_key(), &settings);
-        Ok(())
-    };
-    call.write(plan).await?;
-    Ok(request.version.data("ok"))
+    Ok(settings)
 }
 
 pub(super) async fn delete_service(call: &Call<'_>, request: &Request) -> Result<Response> {

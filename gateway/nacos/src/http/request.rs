@@ -1,9 +1,11 @@
 //! The parameters of an HTTP request, and the forms of its response.
 
-use std::{str::FromStr, time::Duration};
+use std::{convert::Infallible, str::FromStr, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, header, request::Parts};
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use meridian_catalog::model::{or_default, to_json};
@@ -61,7 +63,7 @@ impl Version {
         }
     }
 
-    pub(super) fn failure(self, Error { kind, message }: Error) -> Response {
+    pub(super) fn failure(self, Error { kind, message, .. }: Error) -> Response {
         let (status, code) = kind.http();
         let mut response = match self {
             Self::V1 => text_response(message + "\n"),
@@ -99,8 +101,16 @@ fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response {
     response
 }
 
+/// Returns the path without `/nacos/`, which a proxy may have removed already.
+pub(super) fn own_path(uri: &Uri) -> &str {
+    let path = uri.path().trim_matches('/');
+    let path = path.strip_prefix("nacos/").unwrap_or(path);
+    path.trim_start_matches('/')
+}
+
 pub(super) struct Request {
     pub(super) version: Version,
+    uri: Uri,
     headers: HeaderMap,
     /// Those of the query, and then those of the body.
     parameters: Vec<(String, String)>,
@@ -113,29 +123,79 @@ impl Request {
         if body.len() >= LONG_BODY_BYTES {
             limits::expect_long_work().await;
         }
-        let forms = [head.uri.query().unwrap_or_default().as_bytes(), &body];
-        let pairs = forms
-            .into_iter()
-            .flat_map(|form| form.split(|byte| *byte == b'&'));
-        let mut parameters = Vec::new();
+        let mut request = Self {
+            version,
+            uri: head.uri.clone(),
+            headers: head.headers,
+            parameters: Vec::new(),
+        };
+        request.add_form(head.uri.query().unwrap_or_default().as_bytes())?;
+        if !body.is_empty() {
+            request.add_body(body).await?;
+        }
+        Ok(request)
+    }
+
+    /// A body of another type is refused. If it were read as a form, a part of a file could become a parameter.
+    async fn add_body(&mut self, body: Vec<u8>) -> Result<()> {
+        let content_type = self.header("content-type").to_owned();
+        let media_type = content_type.split(';').next().unwrap_or_default();
+        match &*media_type.trim().to_ascii_lowercase() {
+            "" | "application/x-www-form-urlencoded" => self.add_form(&body),
+            "multipart/form-data" => self.add_parts(&content_type, body).await,
+            other => Err(Kind::Invalid.because(format!(
+                "Content-Type {other} is not supported; send the parameters as application/x-www-form-urlencoded or multipart/form-data"
+            ))),
+        }
+    }
+
+    fn add_form(&mut self, form: &[u8]) -> Result<()> {
+        let pairs = form.split(|byte| *byte == b'&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
-            ensure!(
-                parameters.len() < PARAMETERS_MAX,
-                Invalid,
-                "a request may have at most {PARAMETERS_MAX} parameters"
-            );
             let mut parts = pair.splitn(2, |byte| *byte == b'=').map(decode);
             let name = String::from_utf8_lossy(&parts.next().unwrap_or_default()).into_owned();
-            let value = String::from_utf8(parts.next().unwrap_or_default());
-            let value =
-                value.map_err(|_| Kind::Invalid.because(format!("{name} must be UTF-8")))?;
-            parameters.push((name, value));
+            self.add(name, parts.next().unwrap_or_default())?;
         }
-        Ok(Self {
-            version,
-            headers: head.headers,
-            parameters,
-        })
+        Ok(())
+    }
+
+    async fn add_parts(&mut self, content_type: &str, body: Vec<u8>) -> Result<()> {
+        let malformed = |error: multer::Error| {
+            Kind::Unreadable.because(format!("the multipart body is malformed: {error}"))
+        };
+        // The parser has a copy of the body.
+        limits::add_request_bytes(body.len())?;
+        let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
+        let chunks = stream::iter([Ok::<_, Infallible>(Bytes::from(body))]);
+        let mut parts = multer::Multipart::new(chunks, boundary);
+        while let Some(part) = parts.next_field().await.map_err(malformed)? {
+            let name = part.name().unwrap_or_default().to_owned();
+            let value = part.bytes().await.map_err(malformed)?;
+            self.add(name, value.to_vec())?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, name: String, value: Vec<u8>) -> Result<()> {
+        ensure!(
+            self.parameters.len() < PARAMETERS_MAX,
+            Invalid,
+            "a request may have at most {PARAMETERS_MAX} parameters"
+        );
+        let value = String::from_utf8(value);
+        let value = value.map_err(|_| Kind::Invalid.because(format!("{name} must be UTF-8")))?;
+        self.parameters.push((name, value));
+        Ok(())
+    }
+
+    /// Returns the path under `/nacos/`, still encoded.
+    pub(super) fn path(&self) -> &str {
+        own_path(&self.uri)
+    }
+
+    /// Returns whether the request has a parameter, even an empty one.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.parameters.iter().any(|(known, _)| known == name)
     }
 
     /// Returns a parameter, or else an empty string.
@@ -167,6 +227,16 @@ impl Request {
         self.header("authorization")
             .strip_prefix("Bearer ")
             .unwrap_or_else(|| self.header_or_text("accessToken"))
+    }
+
+    /// Returns the password of HTTP's basic authentication, or else the parameter `password`.
+    pub(super) fn basic_or_own_password(&self) -> String {
+        let encoded = self.header("authorization").strip_prefix("Basic ");
+        let login = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
+        match String::from_utf8_lossy(&login.unwrap_or_default()).split_once(':') {
+            Some((_, password)) => password.to_owned(),
+            None => self.text("password").to_owned(),
+        }
     }
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {

@@ -266,8 +266,8 @@ impl Server {
             if id != PUBLIC && contents.namespaces.contains(&id) {
                 let title = or_default(text(&namespace["namespaceShowName"]), &id);
                 let fields = [
-                    ("customNamespaceId", &*id),
-                    ("namespaceName", title),
+                    ("namespace", &*id),
+                    ("namespaceShowName", title),
                     ("namespaceDesc", text(&namespace["namespaceDesc"])),
                 ];
                 contents.add(Kind::Namespace, id.clone(), &fields);
@@ -373,6 +373,9 @@ impl Server {
                 ("content", text(&config["content"])),
                 ("type", known_type(text(&config["type"]))),
                 ("betaIps", addresses),
+                ("appName", text(&config["appName"])),
+                ("config_tags", text(&config["configTags"])),
+                ("desc", text(&config["desc"])),
             ];
             contents.add(kind, name, &fields);
         }
@@ -457,17 +460,18 @@ impl Server {
         kind: Kind,
         fields: &Fields,
     ) -> Result<Result<(), String>> {
-        let path = match kind {
-            Kind::Namespace => NAMESPACES[0].0,
-            Kind::Config | Kind::Beta => CONFIG[0].0,
-            Kind::Service => SERVICE[0].0,
-            Kind::Instance => "v1/ns/instance",
+        // A POST would not replace a namespace or a service.
+        let (method, path) = match kind {
+            Kind::Namespace => (Method::PUT, NAMESPACES[0].0),
+            Kind::Config | Kind::Beta => (Method::POST, CONFIG[0].0),
+            Kind::Service => (Method::PUT, SERVICE[0].0),
+            Kind::Instance => (Method::POST, "v1/ns/instance"),
         };
         let parameters: Vec<_> = fields
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
             .collect();
-        let response = self.send(Method::POST, path, &parameters).await?;
+        let response = self.send(method, path, &parameters).await?;
         Ok(response.map(drop).map_err(|(_, refusal)| refusal))
     }
 }
