@@ -9,7 +9,7 @@ use crate::{Consequence, LoginKind, OutageHint, Problem, Remedy};
 
 /// Why clients must not use an external home directly once the home has moved. etcd cannot change a lease's TTL, and the
 /// hub cannot reliably tell such a renewal from its own, so Meridian can only warn.
-pub const DIRECT_RENEWAL: &str = "a client that takes a lease from a gateway and renews it directly at etcd is told a TTL of 47 years. \
+pub const DIRECT_RENEWAL: &str = "a client that takes a lease from a gateway and renews it directly at etcd receives a TTL of 47 years. \
     It then stops renewing, and loses the lease without an error";
 
 /// What to do when an installation has split into two.
