@@ -197,6 +197,9 @@ impl Node {
     }
 
     async fn shut_down(self: &Arc<Self>, hands_over: bool) -> Heal {
+        // A real process exits after its shutdown and is started again, also if the caller has stopped waiting for it.
+        let node = self.clone();
+        let _restart_if_cancelled = Heal::by(move || drop(node.crash()));
         let running = self.running.lock().clone();
         if let Some(running) = running {
             let (done, stopped) = tokio::sync::oneshot::channel::<()>();
