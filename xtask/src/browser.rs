@@ -2,17 +2,22 @@
 
 use anyhow::{Context, Result};
 
-use crate::{build, process, workspace::Workspace};
+use crate::{long_test::Binary, process, workspace::Workspace};
 
 /// Options of `browser`.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Also replace the screenshots in docs/images. Needs pngquant.
     #[arg(long)]
     screenshots: bool,
+    #[command(flatten)]
+    binary: Binary,
+    /// The tests to run. Each is a file NAME.test.mjs in tests/browser.
+    #[arg(default_values = ["data", "page"])]
+    names: Vec<String>,
 }
 
-pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+pub(crate) fn run(workspace: &Workspace, options: Options) -> Result<()> {
     let find = |name| {
         process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"))
     };
@@ -32,17 +37,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         "--prefix",
         "tests/browser",
     ]))?;
-    process::run(
-        node.env(
-            "MERIDIAN",
-            build::optimized(workspace, "release", "meridian")?,
-        )
-        .args([
-            "--test",
-            "--test-concurrency=1",
-            "--test-reporter=spec",
-            "tests/browser/data.test.mjs",
-            "tests/browser/page.test.mjs",
-        ]),
-    )
+    node.env("MERIDIAN", options.binary.resolve(workspace)?);
+    node.args(["--test", "--test-concurrency=1", "--test-reporter=spec"]);
+    for name in &options.names {
+        node.arg(format!("tests/browser/{name}.test.mjs"));
+    }
+    process::run(&mut node)
 }

@@ -49,7 +49,7 @@ impl Suite {
                 LongTest::build(workspace, ADOPTION, binary)?.run("")
             }
             Self::Alerts => LongTest::build(workspace, ALERTS, Binary::default())?.run(""),
-            Self::Browser(options) => browser::run(workspace, &options),
+            Self::Browser(options) => browser::run(workspace, options),
             Self::Chart(binary) => chart::run(workspace, binary),
             Self::Kubernetes {
                 events,
