@@ -15,6 +15,9 @@ use crate::{
     versions::KEPT,
 };
 
+/// Nacos' clients encrypt a config whose dataId starts with this.
+const ENCRYPTED_PREFIX: &str = "cipher-";
+
 pub(crate) struct Configs;
 
 #[async_trait]
@@ -50,7 +53,11 @@ impl Space for Configs {
                 "the name must be NAMESPACE/GROUP/DATAID, such as public/DEFAULT_GROUP/app.yaml",
             );
         };
-        if !str::from_utf8(&value).is_ok_and(|text| !text.trim().is_empty()) {
+        if is_encrypted(&name, before) {
+            return refuse(
+                "only clients can encrypt this config, so they could not read a value from here. Publish it with a client",
+            );
+        } else if !str::from_utf8(&value).is_ok_and(|text| !text.trim().is_empty()) {
             return refuse("a Nacos config must be UTF-8, and not blank");
         } else if variant == Variant::Beta && before.is_none() {
             return refuse(
@@ -80,11 +87,51 @@ impl Space for Configs {
     async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
         let target = |edit: &Edit| {
             let content = edit.after.as_ref().map(|after| {
-                let attributes = serde_json::from_slice(&after.attributes).unwrap_or_default();
+                let attributes = attributes_of(after);
                 (Config::encode(&after.value, attributes), LeaseId::NONE)
             });
             ([CONFIGS.as_bytes(), &edit.name].concat(), content)
         };
         write_with_versions(cluster, edits, &target, &KEPT).await
+    }
+}
+
+fn is_encrypted(name: &ConfigName, stored: Option<&Item>) -> bool {
+    let [_, _, data_id] = name.parts();
+    let has_key = stored.is_some_and(|item| !attributes_of(item).encrypted_data_key.is_empty());
+    data_id.starts_with(ENCRYPTED_PREFIX) || has_key
+}
+
+fn attributes_of(item: &Item) -> Attributes {
+    serde_json::from_slice(&item.attributes).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encrypted_config_gets_no_plaintext() {
+        let stored_with = |key: &str| {
+            let attributes = Attributes {
+                encrypted_data_key: key.to_owned(),
+                ..Attributes::default()
+            };
+            Item {
+                attributes: to_json(&attributes).into(),
+                ..Item::default()
+            }
+        };
+        for (name, before, is_accepted) in [
+            ("a/b/cipher-aes-c", None, false),
+            ("a/b/cipher-aes-c", Some(stored_with("")), false),
+            ("a/b/cipher-aes-c@beta", Some(stored_with("key")), false),
+            ("a/b/c", Some(stored_with("key")), false),
+            ("a/b/c", Some(stored_with("")), true),
+            ("cipher-a/cipher-b/c", None, true),
+        ] {
+            let result = Configs.with_value(name.as_bytes(), before.as_ref(), "plain".into());
+            assert_eq!(result.is_ok(), is_accepted, "{name}");
+        }
     }
 }
