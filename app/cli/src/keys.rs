@@ -137,6 +137,7 @@ impl Target {
             reserved: self.include_reserved,
             limit: Some(self.limit),
             login: login.transpose()?,
+            ..HistoryRequest::default()
         })
     }
 
@@ -434,6 +435,7 @@ fn lines(
         text,
         binary,
         label,
+        ..
     }: &Value,
 ) -> String {
     let content = match text {

@@ -101,6 +101,7 @@ impl Keys {
             || matches!(request.command, Command::Write(_));
         let verb = match &request.command {
             Command::List { .. } => "list",
+            Command::Search { .. } => "search",
             Command::History { .. } => "history",
             Command::Undo(_) if writes => "undo",
             Command::Undo(_) => "plan undo",
@@ -288,6 +289,7 @@ impl Keys {
             cluster,
             now,
             shows_values: request.values,
+            is_exact: request.exact,
             limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
             output,
         };

@@ -1,6 +1,7 @@
 //! Reads one key for an operator, and writes the operator's change of it.
 
-use meridian_runtime::{escape, escape_lines, unescape};
+use bytes::Bytes;
+use meridian_runtime::escape;
 
 use crate::{
     etcd::CHANGED_MEANWHILE,
@@ -17,24 +18,46 @@ pub(crate) async fn get(job: &Job<'_>) -> Result<Line, Error> {
         let line = Line::Current {
             version: version(&item),
             value: job.value(&item),
-            content: is_editable.then(|| encode(&item.value)),
+            content: is_editable.then(|| Content::of(&item.value)),
+            read_only: why_read_only(job, item),
         };
         job.send(line).await?;
     }
     Ok(Line::End { more: false })
 }
 
+/// Returns why a write of a new value would be refused, so that nobody edits the key in vain.
+fn why_read_only(job: &Job<'_>, item: Item) -> Option<String> {
+    if item.value.len() > SHOWN_BYTES_MAX {
+        return Some(too_large());
+    }
+    let name = job.selection.name.clone();
+    let any_value = Bytes::from_static(b"value");
+    let after = match job.space.with_value(&name, Some(&item), any_value) {
+        Ok(after) => after,
+        Err(error) => return Some(error.to_string()),
+    };
+    let edit = Edit {
+        name,
+        before: Some(item),
+        after: Some(after),
+    };
+    job.space.refusal(&edit).map(str::to_owned)
+}
+
+fn too_large() -> String {
+    let limit = SHOWN_BYTES_MAX >> 10;
+    format!("the value is larger than {limit} KiB. Write it with a client")
+}
+
 pub(crate) async fn write(job: &Job<'_>, request: &Write) -> Result<Line, Error> {
     let name = job.selection.name.clone();
-    let value = request.content.as_ref().map(decode);
+    let value = request.content.as_ref().map(Content::to_bytes);
     if value
         .as_ref()
         .is_some_and(|value| value.len() > SHOWN_BYTES_MAX)
     {
-        let limit = SHOWN_BYTES_MAX >> 10;
-        return Err(Error::Other(format!(
-            "the value is larger than {limit} KiB. Write it with a client"
-        )));
+        return Err(Error::Other(too_large()));
     }
     let before = current(job).await?;
     if before.as_ref().map(version) != request.version {
@@ -98,49 +121,4 @@ async fn skip(job: &Job<'_>, reason: &str) -> Result<Line, Error> {
 /// It is text, because JavaScript rounds large numbers.
 fn version(item: &Item) -> String {
     item.version.to_string()
-}
-
-fn encode(value: &[u8]) -> Content {
-    let is_visible = |part: &str| escape_lines(part.as_bytes()) == part;
-    match str::from_utf8(value) {
-        Ok(text) if text.split('\t').all(is_visible) => Content {
-            text: text.to_owned(),
-            escaped: false,
-        },
-        Ok(_) | Err(_) => {
-            let lines: Vec<_> = value.split(|byte| *byte == b'\n').map(escape).collect();
-            Content {
-                text: lines.join("\n"),
-                escaped: true,
-            }
-        }
-    }
-}
-
-fn decode(Content { text, escaped }: &Content) -> Vec<u8> {
-    if *escaped {
-        unescape(text)
-    } else {
-        text.clone().into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_value_survives_an_editor_and_plain_text_stays_plain() {
-        for (value, is_escaped) in [
-            (&b""[..], false),
-            (b"{\n\t\"path\": \"C:\\\\x41\\n\"\n}", false),
-            (b"line\r\n\\x41", true),
-            (b"\xff\x00\\\n\\", true),
-            ("\u{202e}txt.exe".as_bytes(), true),
-        ] {
-            let content = encode(value);
-            assert_eq!((&*decode(&content), content.escaped), (value, is_escaped));
-            assert!(!content.text.contains(['\r', '\0', '\u{202e}']));
-        }
-    }
 }

@@ -11,7 +11,7 @@ use tokio::{sync::mpsc, time::timeout};
 use crate::{
     past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps},
     point::{CLOCK_TOLERANCE_MS, Point, format_time},
-    protocol::{KeyChange, Line, SHOWN_BYTES_MAX, Value},
+    protocol::{Content, KeyChange, Line, SHOWN_BYTES_MAX, Value},
     space::{Edit, Error, Item, Selection, Space},
 };
 
@@ -42,6 +42,8 @@ pub struct Job<'a> {
     pub now: Revision,
     /// Whether to send values.
     pub shows_values: bool,
+    /// Whether to send them in the form that can be written again.
+    pub is_exact: bool,
     /// How many keys or changes to send at most.
     pub limit: usize,
     /// Receives all lines but the last. The job ends when this closes.
@@ -302,6 +304,35 @@ impl Job<'_> {
         }
     }
 
+    /// Visits the selected items that the replica has now.
+    pub(crate) async fn scan(
+        &self,
+        visit: &mut (dyn FnMut(Vec<u8>, Item) + Send),
+    ) -> Result<(), Error> {
+        let mut visit_selected = |name: Vec<u8>, item: Item| {
+            if self.selects(&name) {
+                visit(name, item);
+            }
+        };
+        let replica = &*self.sources[0];
+        let ranges = self.space.ranges(&self.selection);
+        if self.space.needs_all_keys() {
+            let records = records(replica, &ranges, self.now, &mut { usize::MAX }).await?;
+            self.space.items(self.now, records, &mut visit_selected);
+        } else {
+            let mut visit_record = |record: Record| {
+                if let Some((name, item)) = self.space.item(&record) {
+                    visit_selected(name, item);
+                }
+                Ok(())
+            };
+            for range in &ranges {
+                replica.keys_at(range, self.now, &mut visit_record).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Visits the selected edits in one range, oldest first.
     pub(crate) async fn walk(
         &self,
@@ -358,9 +389,11 @@ impl Job<'_> {
 
     pub(crate) fn value(&self, item: &Item) -> Value {
         let shown = &item.value[..item.value.len().min(SHOWN_BYTES_MAX)];
+        let has_content = self.shows_values && self.is_exact && shown.len() == item.value.len();
         Value {
             size: item.value.len(),
-            text: self.shows_values.then(|| escape_lines(shown)),
+            text: (self.shows_values && !has_content).then(|| escape_lines(shown)),
+            content: has_content.then(|| Content::of(shown)),
             binary: str::from_utf8(&item.value).is_err(),
             label: escape(item.label.as_bytes()),
         }

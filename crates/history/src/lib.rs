@@ -4,6 +4,7 @@
 //! sources, and shows them under the names of a [`Space`]: etcd's keys, or those of another protocol.
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
 
+mod content;
 mod edit;
 mod etcd;
 mod job;
@@ -12,6 +13,7 @@ mod owners;
 mod past;
 mod point;
 pub mod protocol;
+mod search;
 mod space;
 mod timelines;
 mod undo;
@@ -29,6 +31,7 @@ pub use versions::{Former, Versions};
 pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {
     match command {
         protocol::Command::List { after } => look::list(job, after).await,
+        protocol::Command::Search { text } => search::run(job, text).await,
         protocol::Command::History { since, until } => {
             look::history(job, since.as_deref(), until.as_deref()).await
         }

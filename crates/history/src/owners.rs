@@ -9,7 +9,7 @@ use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::escape;
 
 use crate::{
-    job::{Job, records},
+    job::Job,
     past::Stamp,
     point::format_time,
     protocol::Line,
@@ -100,7 +100,6 @@ async fn collect(job: &Job<'_>) -> Result<Listing, Error> {
     let mut listing = Listing::default();
     let mut add = |name: Vec<u8>, item: Item| {
         if item.is_owned
-            && job.selects(&name)
             && let Some(mut ownership) = job.space.ownership(&name, &item)
         {
             // With only some of a lock's keys, the first one need not be the holder's.
@@ -108,22 +107,7 @@ async fn collect(job: &Job<'_>) -> Result<Listing, Error> {
             listing.add(&name, ownership, job.limit.min(OWNERS_MAX));
         }
     };
-    let replica = &*job.sources[0];
-    let ranges = job.space.ranges(&job.selection);
-    if job.space.needs_all_keys() {
-        let records = records(replica, &ranges, job.now, &mut { usize::MAX }).await?;
-        job.space.items(job.now, records, &mut add);
-    } else {
-        let mut visit = |record| {
-            if let Some((name, item)) = job.space.item(&record) {
-                add(name, item);
-            }
-            Ok(())
-        };
-        for range in &ranges {
-            replica.keys_at(range, job.now, &mut visit).await?;
-        }
-    }
+    job.scan(&mut add).await?;
     Ok(listing)
 }
 

@@ -27,6 +27,9 @@ pub struct HistoryRequest {
     pub prefix: bool,
     /// Whether to send values.
     pub values: bool,
+    /// Whether to send them as [`Value::content`], which can be compared and written again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exact: bool,
     /// Whether to include Meridian's own keys.
     pub reserved: bool,
     /// How many keys or changes to send at most; 1,000 by default.
@@ -74,6 +77,12 @@ pub enum Command {
     List {
         /// The last name of the previous page.
         after: String,
+    },
+    /// Lists the keys at any depth under the prefix whose names contain a text. If values are requested, it searches
+    /// those too.
+    Search {
+        /// The text, in any case.
+        text: String,
     },
     /// Lists changes.
     History {
@@ -187,9 +196,12 @@ pub struct Plan {
 pub struct Value {
     /// Its size in bytes.
     pub size: usize,
-    /// Its start, if values were requested.
+    /// Its start, if values were requested and it has no `content`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
+    /// All of it, if exact values were requested and it is small enough.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content: Option<Content>,
     /// Whether it is not UTF-8.
     pub binary: bool,
     /// Its lease, flags, lock or ACL.
@@ -228,6 +240,8 @@ pub enum Line {
         version: String,
         value: Value,
         content: Option<Content>,
+        /// Why it cannot get a new value here.
+        read_only: Option<String>,
     },
     /// A lease or a session, with the first of its `count` keys. `ttl` has the remaining and the granted seconds.
     Owner {
