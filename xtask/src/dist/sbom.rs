@@ -56,6 +56,8 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
         }
     }
     components.extend(go_modules(&release.etcd(arch)?)?);
+    let licences = fs::read_to_string(release.source("app/admin/page/vendor/LICENSE"))?;
+    components.extend(licences.lines().filter_map(npm_package));
     let document = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -77,6 +79,20 @@ pub(super) fn write(release: &Release<'_>, arch: Arch, binary: &Path) -> Result<
         .join(format!("meridian-{VERSION}-linux-{}.cdx.json", arch.name()));
     fs::write(&path, format!("{document:#}\n"))?;
     Ok(path)
+}
+
+/// Returns the component for a heading in the licences of the pages' libraries, such as `== diff 1.0.0 (MIT): diff.js`.
+fn npm_package(line: &str) -> Option<Value> {
+    let (package, rest) = line.strip_prefix("== ")?.split_once(" (")?;
+    let (name, version) = package.split_once(' ')?;
+    let (license, _files) = rest.split_once("):")?;
+    Some(json!({
+        "type": "library",
+        "name": name,
+        "version": version,
+        "purl": format!("pkg:npm/{name}@{version}"),
+        "licenses": [{ "expression": license }],
+    }))
 }
 
 /// Returns a component for each Go module in the programs of a directory.
