@@ -63,8 +63,7 @@ export async function checkLayout(page, name) {
   for (const width of [360, 1200]) {
     await page.setViewportSize({ ...size, width });
     assert(await fitsWidth(page), `${name} is wider than ${width}`);
-    const fullPage = await page.locator("#keys").isHidden();
-    if (process.env.REVIEW_SCREENSHOTS) await page.screenshot({ path: `${process.env.REVIEW_SCREENSHOTS}/${name}-${width}.png`, fullPage });
+    if (process.env.REVIEW_SCREENSHOTS) await page.screenshot({ path: `${process.env.REVIEW_SCREENSHOTS}/${name}-${width}.png`, fullPage: true });
   }
   await page.setViewportSize(size);
 }

@@ -5,9 +5,9 @@ import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { after, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
-import { MARKUP, checkLayout, enter, open, press, screenshot, see } from "./browser.mjs";
-import { admin, directory, etcdctlOptions, send, start, token } from "./installation.mjs";
+import { MARKUP, checkLayout, enter, open, screenshot, see } from "./browser.mjs";
+import { act, changedLines, editorText, review } from "./data.mjs";
+import { admin, directory, etcdctlOptions, eventually, send, start, token } from "./installation.mjs";
 
 const NODE = "eu/gateway";
 const SCRIPT = `</textarea><script>alert(1)</script>${MARKUP}`;
@@ -18,57 +18,46 @@ const etcdctl = (...args) => execFileSync("etcdctl", [...etcdctlOptions(NODE), .
 const stored = (key, ...args) => etcdctl("get", key, "--print-value-only", ...args).slice(0, -1);
 const consul = (node, method, path, body) => send(node, 8500, method, `/v1/${path}?token=${token}`, body);
 
-async function eventually(check) {
-  for (const deadline = Date.now() + 60_000; !(await check()); await sleep(200)) assert(Date.now() < deadline, String(check));
-}
-
 /** Follows a link in a new tab. */
 async function visit(fragment) {
   const page = await open(NODE);
   await see(page, "#nodes", /(ready.*){3}/);
   await page.goto("about:blank");
-  await page.goto(`${admin(NODE)}/${fragment}`);
+  await page.goto(`${admin(NODE)}/data.html${fragment}`);
   await enter(page, "Operator token", token);
   return page;
 }
-
-async function review(page, value) {
-  await page.getByLabel("Value").fill(value);
-  await press(page, "Review");
-}
-
-const changedLines = (page) => Promise.all(["del", "ins"].map((tag) => page.locator(`#keys ${tag}`).allTextContents()));
 
 test("a key with a script is created, edited, deleted and restored, and each write is audited", async () => {
   const key = `app/${MARKUP} a+b&c#100%`;
   const page = await visit("#etcd/list/app/");
   await see(page, "#key-content", "There are none");
-  await press(page, "New key");
+  await act(page, "New key");
   await page.getByLabel("Key", { exact: true }).fill(key);
   await review(page, `\none\n${SCRIPT}\nthree\n`);
   assert.equal(stored(key), "");
-  await press(page, "Create");
+  await act(page, "Create");
   await see(page, "#keys-outcome.ok", "Saved in revision");
 
   const linked = await visit(new URL(page.url()).hash);
   await see(linked, "#key-content h3", key);
   assert.doesNotMatch(await linked.innerText("#key-content"), /three/);
-  await press(linked, "Edit");
-  assert.equal(await linked.getByLabel("Value").inputValue(), stored(key));
+  await act(linked, "Edit");
+  assert.equal(await editorText(linked), stored(key));
   const edited = `\n1\n${SCRIPT}\nthree\n${SCRIPT}\n`;
   await review(linked, edited);
   assert.deepEqual(await changedLines(linked), [["one"], ["1", SCRIPT]]);
-  await press(linked, "Save");
+  await act(linked, "Save");
   await see(linked, "#keys-outcome.ok", "Saved");
   assert.equal(stored(key), edited);
 
-  await press(linked, "Delete…");
+  await act(linked, "Delete…");
   await see(linked, "#keys del", SCRIPT);
   assert.equal(await linked.locator("#keys :is(img, script)").count(), 0);
-  await press(linked, "Delete");
+  await act(linked, "Delete");
   await see(linked, "#key-content", "does not exist");
-  await press(linked, "Undo this");
-  await press(linked, "Make these changes");
+  await act(linked, "Undo this");
+  await act(linked, "Make these changes");
   await see(linked, "#keys-outcome.ok", "Changed 1");
   assert.equal(stored(key), edited);
 
@@ -82,18 +71,18 @@ test("a concurrent change is not overwritten, and the operator's text is kept", 
   const config = (replicas, level) => `name: shop\nreplicas: ${replicas}\nlog: ${level}`;
   etcdctl("put", "shop/config", config(3, "info"));
   const page = await visit("#etcd/key/shop/config");
-  await press(page, "Edit");
+  await act(page, "Edit");
   await review(page, config(5, "info"));
   etcdctl("put", "shop/config", config(3, "debug"));
-  await press(page, "Save");
+  await act(page, "Save");
   await see(page, "#keys-outcome.warning", "someone has changed this key");
   assert.equal(stored("shop/config"), config(3, "debug"));
   assert.deepEqual(await changedLines(page), [["replicas: 3", "log: debug"], ["replicas: 5", "log: info"]]);
   await checkLayout(page, "conflict");
-  await screenshot(page, "edit", "#key-content");
-  await press(page, "Back");
+  await screenshot(page, "edit", "#keys");
+  await act(page, "Back");
   await review(page, config(5, "debug"));
-  await press(page, "Save");
+  await act(page, "Save");
   await see(page, "#keys-outcome.ok", "Saved");
   assert.equal(stored("shop/config"), config(5, "debug"));
 });
@@ -102,9 +91,9 @@ test("an edit keeps the bytes that a text field would change", async () => {
   const value = "a\r\n\x1b\\x41\u202e";
   etcdctl("put", "binary", value);
   const page = await visit("#etcd/key/binary");
-  await press(page, "Edit");
-  await review(page, `${await page.getByLabel("Value").inputValue()}!`);
-  await press(page, "Save");
+  await act(page, "Edit");
+  await review(page, `${await editorText(page)}!`);
+  await act(page, "Save");
   await see(page, "#keys-outcome.ok", "Saved");
   assert.equal(stored("binary"), `${value}!`);
 });
@@ -125,13 +114,13 @@ test("a lock shows its holder, and a lease its keys", async (t) => {
   await checkLayout(page, "locks");
 
   // Without its lease, the holder's key would block the lock for ever.
-  await press(page, `jobs/nightly/${lease}`);
-  await press(page, "Delete…");
+  await act(page, `jobs/nightly/${lease}`);
+  await act(page, "Delete…");
   await see(page, "#key-content", "cannot bring back");
-  await press(page, "Delete");
+  await act(page, "Delete");
   await see(page, "#keys-outcome.ok", "Deleted");
   etcdctl("lease", "revoke", lease);
-  await press(page, "Undo this");
+  await act(page, "Undo this");
   await see(page, "#key-content", "0 to put, 0 to delete, 1 skipped");
 });
 
@@ -146,10 +135,10 @@ test("services show their health in every region, and a query the answer in each
   const page = await visit("#services/catalog/");
   await see(page, "#keys table", /^Serviceapeuus<img.*web1 warning1 critical1 passing$/);
   await checkLayout(page, "services");
-  await press(page, "web");
+  await act(page, "web");
   await see(page, "#keys tr", `critical${SCRIPT}euweb-1`);
   await page.goBack();
-  await press(page, "nearest");
+  await act(page, "nearest");
   for (const [node, expected] of [["us/hub-1", "us"], [NODE, "us"], ["ap/gateway", "ap"]]) {
     const { Datacenter, Nodes } = await consul(node, "GET", "query/nearest/execute");
     assert.equal(Datacenter, expected);
@@ -169,18 +158,18 @@ test("an operator gets only the permissions of their etcd login", async () => {
   };
   await see(page, "#keys-outcome.critical", "needs an etcd user");
   await actAs("ann");
-  await press(page, "Edit");
+  await act(page, "Edit");
   await review(page, "mine");
-  await press(page, "Save");
+  await act(page, "Save");
   await see(page, "#keys-outcome.critical", "permission denied");
   assert.match(stored("shop/config", "--user=root:secret"), /replicas/);
   await actAs("root");
-  await press(page, "Save");
+  await act(page, "Save");
   await see(page, "#keys-outcome.ok", "Saved");
 
   await actAs("ann");
   for (const view of ["etcd/key/binary", "etcd/owners/jobs/", "services/catalog/w", "services/service/web", "services/query/nearest"]) {
-    const [response] = await Promise.all([page.waitForResponse("**/keys"), page.goto(`${admin(NODE)}/#${view}`)]);
+    const [response] = await Promise.all([page.waitForResponse("**/keys"), page.goto(`${admin(NODE)}/data.html#${view}`)]);
     assert.equal(response.status(), 200);
     await see(page, "#keys-outcome.critical", "permission denied");
     assert.equal(await page.innerText("#key-content"), "");

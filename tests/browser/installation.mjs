@@ -1,5 +1,6 @@
 // Runs an installation on loopback, set up with `init` and `join`. A site in eu has an external etcd.
 
+import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { randomInt, randomUUID } from "node:crypto";
 import { once } from "node:events";
@@ -7,7 +8,7 @@ import { appendFileSync, mkdtempSync, openSync, readFileSync, readdirSync, rmSyn
 import http from "node:http";
 import https from "node:https";
 import { tmpdir } from "node:os";
-import { json } from "node:stream/consumers";
+import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const REGIONS = ["us", "eu", "ap"];
@@ -31,12 +32,39 @@ export const meridian = (...args) => execFileSync(process.env.MERIDIAN, args, { 
 export const etcdctlOptions = (node) =>
   [`--endpoints=https://${ip(node)}:2379`, ...[["cacert", "ca.crt"], ["cert", "client.crt"], ["key", "client.key"]].map(([option, file]) => `--${option}=${directory}/client/${file}`)];
 
-/** Sends JSON to a port of `machine`, with the client's certificate. */
-export async function send(machine, port, method, path, body) {
+/** Returns the options for a TLS connection to `machine`, with the client's certificate. */
+export function clientOptions(machine) {
   const [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map((name) => readFileSync(`${directory}/client/${name}`));
-  const options = { host: ip(machine), port, path, method, ca, cert, key, signal: AbortSignal.timeout(10_000) };
-  const request = (machine.endsWith("/etcd") ? http : https).request(options).end(JSON.stringify(body));
-  return json((await once(request, "response"))[0]);
+  return { host: ip(machine), ca, cert, key };
+}
+
+async function respond(machine, port, method, path, body) {
+  const options = { ...clientOptions(machine), port, path, method, signal: AbortSignal.timeout(10_000) };
+  const request = (machine.endsWith("/etcd") ? http : https).request(options).end(body);
+  const [response] = await once(request, "response");
+  return { status: response.statusCode, body: await text(response) };
+}
+
+/** Sends JSON to a port of `machine`, and returns the JSON of the response. */
+export async function send(machine, port, method, path, body) {
+  return JSON.parse((await respond(machine, port, method, path, JSON.stringify(body))).body);
+}
+
+/** Sends a request that must succeed to a port of `machine`, and returns the text of the response. */
+export async function exchange(machine, port, method, path, body) {
+  const response = await respond(machine, port, method, path, body);
+  assert(response.status === 200, `${method} ${path}: ${response.status} ${response.body}`);
+  return response.body;
+}
+
+export async function eventually(check) {
+  for (const deadline = Date.now() + 60_000; !(await check()); await sleep(200)) assert(Date.now() < deadline, String(check));
+}
+
+/** Waits until a node accepts writes. */
+export async function ready(node) {
+  await eventually(() => fetch(`${admin(node)}/readyz`).then((response) => response.ok, () => false));
+  await eventually(() => call(node, "put", "key").then((response) => response.header, () => false));
 }
 
 /** Calls `put`, `range` or `deleterange` of etcd's JSON API. The other `fields` are also bytes. */

@@ -7,6 +7,7 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { after, test } from "node:test";
 import { MARKUP, browser, checkLayout, enter, fitsWidth, open, press, screenshot, see } from "./browser.mjs";
+import { act } from "./data.mjs";
 import { admin, call, meridian, run, signal, start, token } from "./installation.mjs";
 
 const HEALTHY = "Yes, automatically and without losing a write";
@@ -73,41 +74,41 @@ test("an operator browses hostile keys, sees who deleted them, and undoes that",
 
   await press(page, "Data");
   await enter(page, "Operator token", token);
-  await press(page, "shop/");
+  await act(page, "shop/");
   await see(page, "#key-content", "shop/\\x1b[2J\\x0a\\xe2\\x80\\xaetxt.exe");
   assert.doesNotMatch(await page.innerText("#key-content"), /meridian/);
   for (const name of ["shop/\\xff\\x00", "shop/\\\\x41", `shop/${MARKUP}`]) {
-    await press(page, name);
-    await press(page, "Its history");
-    await see(page, "#key-content tbody", /Revision \d+.*put.*127\.[\d.]+ · ap · etcd/);
+    await act(page, name);
+    await act(page, "Its history");
+    await see(page, "#key-content .changes", /Revision \d+.*put.*127\.[\d.]+ · ap · etcd/);
     await page.getByLabel("Prefix").fill("shop/");
-    await press(page, "Browse");
+    await act(page, "Browse");
   }
   await see(page, "#key-content", "__proto__");
   assert.doesNotMatch(bodies.join(), /secret/);
-  await page.unrouteAll();
-  await press(page, "Show values");
+  await page.unrouteAll({ behavior: "wait" });
+  await act(page, "Show values");
   await see(page, "#key-content pre", `secret ${MARKUP}`);
 
   await call("ap/gateway", "deleterange", "shop/", { range_end: "shop0" });
-  await press(page, "History");
-  await see(page, "#key-content tbody tr", "delete");
-  assert.equal(await page.locator("#key-content pre").count(), 0);
+  await act(page, "History");
+  await see(page, "#key-content .changes > li", "delete");
+  assert.equal(await page.locator("#key-content :is(pre, .difference)").count(), 0);
   await page.getByRole("button", { name: "Revert" }).first().click();
   await see(page, "#key-content", "8 to put, 0 to delete");
   assert.equal(await stored(), undefined);
   assert(await page.evaluate(() => keys.scrollWidth <= keys.clientWidth));
-  await press(page, "Make these changes");
+  await act(page, "Make these changes");
   await see(page, "#keys-outcome.ok", "Changed 8 keys");
   assert.deepEqual(await stored(), before);
-  await press(page, "Undo this");
+  await act(page, "Undo this");
   await see(page, "#key-content", "0 to put, 8 to delete");
   assert.equal(await page.locator("img[src=x]").count(), 0);
 
   await page.getByLabel("Prefix").fill("meridian/");
-  await press(page, "Browse");
+  await act(page, "Browse");
   await see(page, "#keys-outcome.critical", "reserved");
-  await page.getByLabel("Names").selectOption("services");
+  await press(page.locator("#sections"), "Services");
   await see(page, "#keys-outcome.critical", "does not serve service discovery");
 });
 

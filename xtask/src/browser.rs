@@ -1,4 +1,4 @@
-//! `cargo xtask suite browser`: tests the status page in Chromium, with `tests/browser`.
+//! `cargo xtask suite browser`: tests the status page and the data page in Chromium, with `tests/browser`.
 
 use anyhow::{Context, Result};
 
@@ -13,7 +13,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     binary: Binary,
     /// The tests to run. Each is a file NAME.test.mjs in tests/browser.
-    #[arg(default_values = ["data", "page"])]
+    #[arg(default_values = ["text", "editor", "data", "page"])]
     names: Vec<String>,
 }
 

@@ -1,132 +1,207 @@
 // Shows one key, and creates, edits or deletes it after a review of the difference. It uses the functions of keys.js.
 "use strict";
 
-/** Two texts with more pairs of changed lines are shown as one removal and one addition. */
-const DIFF_CELLS_MAX = 1_000_000;
-const CONTEXT_LINES = 3;
+/** Up to this many lines are all in the document, where the browser's own search finds them. */
+const RENDERED_LINES_MAX = 2000;
 
-/** Returns runs of lines, each as ["same" | "del" | "ins", lines]. */
-function compareLines(before, after) {
-  const shorter = Math.min(before.length, after.length);
-  let head = 0;
-  let tail = 0;
-  while (head < shorter && before[head] === after[head]) head++;
-  while (head + tail < shorter && before.at(-1 - tail) === after.at(-1 - tail)) tail++;
-  const [old, now] = [before, after].map((lines) => lines.slice(head, lines.length - tail));
-  const middle = old.length * now.length > DIFF_CELLS_MAX ? [["del", old], ["ins", now]] : alignLines(old, now);
-  return [["same", before.slice(0, head)], ...middle, ["same", before.slice(before.length - tail)]].filter(([, lines]) => lines.length);
-}
+const CHECK_DELAY_MS = 200;
 
-/** Like compareLines, along a longest common subsequence. */
-function alignLines(before, after) {
-  const common = Array.from({ length: before.length + 1 }, () => new Uint16Array(after.length + 1));
-  for (let i = before.length - 1; i >= 0; i--) {
-    for (let j = after.length - 1; j >= 0; j--) {
-      common[i][j] = before[i] === after[j] ? common[i + 1][j + 1] + 1 : Math.max(common[i + 1][j], common[i][j + 1]);
-    }
-  }
-  const runs = [];
-  for (let i = 0, j = 0; i < before.length || j < after.length;) {
-    const isRemoved = i < before.length && common[i + 1][j] === common[i][j];
-    const kind = before[i] === after[j] ? "same" : isRemoved ? "del" : "ins";
-    if (runs.at(-1)?.[0] !== kind) runs.push([kind, []]);
-    runs.at(-1)[1].push(kind === "ins" ? after[j] : before[i]);
-    if (kind !== "ins") i++;
-    if (kind !== "del") j++;
-  }
-  return runs;
-}
+/**
+ * The last edit that was neither saved nor cancelled. It survives a visit to another view.
+ *
+ * `current` is what the node has sent for the key, or nothing for a new one. `opened` is from `openContent`, `text` is
+ * in the editor, and `syntax` is set once it is known.
+ */
+let draft = null;
 
-function difference(before, after) {
-  const runs = compareLines(before?.split("\n") ?? [], after?.split("\n") ?? []);
-  return h("pre.value", runs.map(([kind, lines]) => {
-    const hidden = lines.length - 2 * CONTEXT_LINES;
-    const tag = { same: "span", del: "del.critical", ins: "ins.ok" }[kind];
-    const show = (part) => part.map((line) => h(tag, line));
-    // A value can have 250,000 lines, and the browser is slow with as many elements.
-    if (kind !== "same") return lines.length > 1000 ? h(tag, lines.join("\n")) : show(lines);
-    if (hidden < 2) return show(lines);
-    return [...show(lines.slice(0, CONTEXT_LINES)), h("span.muted", `… ${hidden} equal lines`), ...show(lines.slice(-CONTEXT_LINES))];
-  }));
-}
+const hasUnsavedText = () => draft != null && draft.text !== draft.opened.text;
 
 function keyDetails({ current: [current] }) {
   const { key } = view;
   const withCurrent = (next) => async () => {
     const lines = await askKeys({ values: true });
-    if (lines) lines.current.length ? next(lines.current[0]) : showKeys(view);
+    if (!lines) return;
+    if (lines.current.length > 0) next(lines.current[0]);
+    else showKeys(view);
   };
-  const actions = !current ? link("Create…", () => createKey(key))
-    : [link("Edit…", withCurrent((now) => editKey(now, now.content))), link("Delete…", withCurrent((now) => reviewChange(now, null)))];
-  const text = current?.content?.text ?? current?.value.text;
+  const edit = link("Edit…", withCurrent(editKey), ".primary");
+  edit.disabled = Boolean(current?.read_only);
+  const actions = current ? [edit, link("Delete…", withCurrent((now) => reviewChange(now, null)))] : link("Create…", () => createKey(key));
   return ["Key ",
-    h("p", current ? valueCell({ ...current.value, text: null }) : "It does not exist."), text != null && h("pre.value", text),
-    h("div.row", view.names !== "services" && actions, button("Copy link", "copy", new URL(fragment("key", key), location).href),
-      viewLink("history", key, "Its history"), viewLink("list", parentOf(key), "Up"))];
+    h("div.row", view.names !== SERVICES && actions, viewLink("history", key, "Its history"), viewLink("list", parentOf(key), "Up"),
+      button("Copy link", "copy", new URL(fragment("key", key), location).href)),
+    h("p", current ? h("small.muted", describeValue(current.value)) : "It does not exist."),
+    current?.read_only && h("p.status.notice", `It cannot be edited here: ${current.read_only}.`),
+    current && view.values && valueViewer(current)];
+}
+
+function valueViewer({ value, content }) {
+  const opened = openContent(content ?? { text: value.text, escaped: false });
+  const host = h("div.editor");
+  const { mode } = SYNTAXES.get(opened.escaped ? "text" : guessSyntax(view.key, value.label, opened.text));
+  // CodeMirror measures its element, so the caller must first add that to the document.
+  queueMicrotask(() => mountEditor(host, opened.text, { mode, readOnly: true }));
+  return host;
+}
+
+function mountEditor(host, text, options) {
+  return CodeMirror(host, {
+    value: text,
+    theme: "meridian",
+    screenReaderLabel: "Value",
+    lineNumbers: true,
+    lineWrapping: true,
+    // The editor must not change the indentation of a line by itself.
+    smartIndent: false,
+    electricChars: false,
+    viewportMargin: text.split("\n").length <= RENDERED_LINES_MAX ? Infinity : 10,
+    ...options,
+  });
 }
 
 function createKey(key) {
-  view = { names: $("key-names").value, key, ...VIEWS.get("key") };
-  editKey(null, { text: "", escaped: false });
+  startDraft(key, null, { text: "", escaped: false });
 }
 
-/** `current` is what the node has sent for the key, or nothing for a new one. */
-function editKey(current, content) {
-  if (!content) return showKeysOutcome("critical", "The value is too large to edit here. Use a client.");
-  const name = h("input", { "aria-label": "Key", value: view.key, autocapitalize: "off", spellcheck: false });
-  const text = h("textarea", { "aria-label": "Value", autocapitalize: "off", spellcheck: false }, content.text);
-  const review = () => {
-    if (!current) view.key = name.value;
-    reviewChange(current, { text: text.value.toWellFormed(), escaped: content.escaped });
+function editKey(current) {
+  if (current.read_only) showKeysOutcome("critical", `It cannot be edited here: ${current.read_only}.`);
+  else startDraft(view.key, current, current.content);
+}
+
+function startDraft(key, current, content) {
+  const opened = openContent(content);
+  draft = { names: view.names, key, current, opened, text: opened.text, syntax: opened.escaped ? "text" : null };
+  // The syntax of a stored value must not depend on an edit, or a mistake could turn the check off.
+  if (current) draft.syntax = draftSyntax();
+  showEditor();
+}
+
+const draftSyntax = () => draft.syntax ?? guessSyntax(draft.key, draft.current?.value.label ?? "", draft.text);
+const draftProblem = () => SYNTAXES.get(draftSyntax()).check?.(draft.text);
+const describeProblem = ({ line, message }) => `Invalid ${SYNTAXES.get(draftSyntax()).label}${line ? ` in line ${line}` : ""}: ${message}`;
+
+function discardDraft() {
+  draft = null;
+  followUrl();
+}
+
+/** Offers a draft that another view has replaced. */
+function draftReminder() {
+  if (!hasUnsavedText()) return null;
+  const resume = () => {
+    history.pushState(null, "", fragment("key", draft.key, draft.names));
+    showEditor();
   };
-  showKeysOutcome("ok", "");
-  showContent(current ? h("h3", "Edit ", h("code", view.key)) : h("h3", "New key"),
-    !current && h("div.row", name),
-    content.escaped && h("p.muted", withCode("This value is not plain text. Write a byte as `\\xNN`, and a backslash as `\\\\`.")),
-    text, h("div.row", link("Review…", review, ".primary"), link("Cancel", followUrl)));
-  (current ? text : name).focus();
+  return h("div.row.reminder",
+    h("span.status.warning", "Your changes of ", h("code", draft.key), " are not written yet."),
+    link("Continue", resume), link("Discard", discardDraft));
 }
 
-/** Without `content`, the change deletes the key. */
+function showEditor() {
+  const { names, key, current, opened } = draft;
+  selectView({ names, key, ...VIEWS.get("key") });
+  const name = h("input", { "aria-label": "Key", value: key, autocapitalize: "off", spellcheck: false });
+  const syntax = h("select", { "aria-label": "Syntax" }, [...SYNTAXES].map(([value, { label }]) => h("option", { value }, label)));
+  const host = h("div.editor");
+  const verdict = h("p", { id: "syntax-check", role: "status" });
+  const format = link("Format JSON", () => {
+    if (!check()) editor.setValue(formatJson(draft.text));
+  });
+  const review = link("Review…", () => {
+    view.key = draft.key;
+    reviewChange(draft.current, restoreContent(opened, draft.text));
+  }, ".primary");
+  showKeysOutcome("ok", "");
+  showContent(current ? h("h3", "Edit ", h("code", key)) : h("h3", "New key"),
+    h("div.row", !current && name, syntax, format, h("small.muted", describeEndings(opened))),
+    opened.escaped && h("p.muted", withCode("This value is not plain text. Write a byte as `\\xNN`, and a backslash as `\\\\`.")),
+    host, verdict, h("div.row", review, link("Cancel", discardDraft)));
+
+  // Tab indents, so Escape is how a keyboard leaves the editor.
+  const editor = mountEditor(host, draft.text, { extraKeys: { Tab: "indentMore", "Shift-Tab": "indentLess", Esc: () => review.focus() } });
+  let markedLine = null;
+  let timer = null;
+
+  /** Updates everything that depends on the syntax. Returns the problem, if there is one. */
+  function check() {
+    if (!host.isConnected) return null;
+    syntax.value = draftSyntax();
+    const { label, mode, check: hasCheck } = SYNTAXES.get(syntax.value);
+    if (editor.getOption("mode") !== mode) editor.setOption("mode", mode);
+    format.hidden = syntax.value !== "json";
+    const problem = draftProblem();
+    if (markedLine) editor.removeLineClass(markedLine, "background", "invalid");
+    markedLine = problem?.line ? editor.addLineClass(Math.min(problem.line, editor.lineCount()) - 1, "background", "invalid") : null;
+    verdict.className = hasCheck ? `status colored ${problem ? "critical" : "ok"}` : "";
+    fill(verdict, problem ? describeProblem(problem) : hasCheck ? `Valid ${label}` : null);
+    return problem;
+  }
+
+  editor.on("change", () => {
+    draft.text = editor.getValue();
+    clearTimeout(timer);
+    timer = setTimeout(check, CHECK_DELAY_MS);
+  });
+  name.oninput = () => {
+    draft.key = name.value;
+    check();
+  };
+  syntax.onchange = () => {
+    draft.syntax = syntax.value;
+    check();
+  };
+  check();
+  (current ? editor : name).focus();
+}
+
+/** Without `content`, the change deletes the key. Otherwise `content` is that of the draft. */
 function reviewChange(current, content) {
   const verb = !content ? "Delete" : current ? "Save" : "Create";
-  const confirm = link(verb, async ({ detail }) => {
-    // The second half of a double click must not confirm a difference that has only just appeared.
-    if (detail > 1) return;
-    // Nothing can cancel a write that has been sent, and another view would hide its outcome.
-    $("key-form").inert = $("key-content").inert = true;
-    await writeKey(current, content);
-    $("key-form").inert = $("key-content").inert = false;
-  }, ".primary");
+  const confirm = confirmButton(verb, () => writeKey(current, content));
+  const problem = content && draftProblem();
+  const override = h("input", { type: "checkbox" });
+  confirm.disabled = Boolean(problem);
+  override.onchange = () => (confirm.disabled = !override.checked);
+  const creationNote = protocols.get(view.names)?.creation_note;
   showContent(h("h3", `${verb} `, h("code", view.key)),
     current?.value.label && h("p.muted", content ? `It keeps: ${current.value.label}.`
       : `It has: ${current.value.label}. This page cannot bring back a key that had a lease or a lock.`),
-    !current && protocols.get(view.names)?.creation_note && h("p.muted", protocols.get(view.names).creation_note),
-    difference(current?.content?.text ?? current?.value.text, content?.text),
-    h("div.row", confirm, content && link("Back", () => editKey(current, content)), link("Cancel", followUrl)));
+    !current && creationNote && h("p.muted", creationNote),
+    difference(textOf(current?.content ? current : current?.value), content?.text),
+    problem && h("p.status.colored.critical", { id: "syntax-check" }, describeProblem(problem)),
+    problem && h("p", h("label", override, " Write it despite this error")),
+    h("div.row", confirm, content && link("Back", showEditor), link("Cancel", content ? discardDraft : followUrl)));
 }
 
 async function writeKey(current, content) {
   const { key } = view;
   const result = await askKeys({ command: { write: { version: current?.version ?? null, content } } });
   if (!result) return;
-  if (result.skipped.length) return showRefusal(current, content, result.skipped[0].reason);
+  if (result.skipped.length > 0) return showRefusal(current, content, result.skipped[0].reason);
   const { revisions } = result.last;
-  await openView("key", key);
+  if (content) draft = null;
+  forgetTree();
+  await openView("key", key, { values: Boolean(content) });
   showKeysOutcome("ok", `${content ? "Saved" : "Deleted"}${revisions ? ` in revision ${revisions}` : ""}. `);
   // A deleted key could return without its lease, and then hold a lock for ever.
   const leased = Boolean(content);
-  if (revisions) $("keys-outcome").append(link("Undo this…", () => showKeys({ key, prefix: false, command: { undo: { revisions, leased } } })));
+  if (revisions) $("keys-outcome").append(link("Undo this…", () => planUndo({ key, prefix: false }, { revisions, leased })));
 }
 
-/** After a concurrent change, keeps the operator's text and compares it with the new value. */
+/** After a concurrent change, keeps the draft and compares it with the new value. */
 async function showRefusal(seen, content, reason) {
   const lines = await askKeys({ values: true });
   if (!lines) return;
   const [current] = lines.current;
   if (current?.version === seen?.version) return showKeysOutcome("critical", `Nothing was written: ${reason}.`);
+  // A draft of a new key can still get another name, so it must not adopt the version of this one.
+  if (content && draft.current) draft.current = current ?? null;
   if (current || content) reviewChange(current, content);
   else await showKeys(view);
   const conflict = !seen ? "this key exists already" : `someone has ${current ? "changed" : "deleted"} this key meanwhile`;
   showKeysOutcome("warning", `Nothing was written, because ${conflict}.${current ? " The difference is now from its current value." : ""}`);
 }
+
+addEventListener("beforeunload", (event) => {
+  if (hasUnsavedText()) event.preventDefault();
+});

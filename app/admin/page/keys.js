@@ -1,65 +1,110 @@
-// Browses keys, leases and history, and undoes changes, through POST /keys. It uses the other scripts' functions.
+// The views of the data page: keys, search, leases, history and undo. All of them use POST /keys.
 //
 // Clients choose the keys and values. The node escapes them, and they enter the page only as text nodes.
 "use strict";
 
 const PAGE_ROWS = 200;
 
-/** What is shown, with `command` as in a request. */
+/** A view with values has fewer rows, because each can hold two large values and their comparison. */
+const PAGE_ROWS_WITH_VALUES = 50;
+
+const PREVIEW_CHARACTERS = 2000;
+
+const ETCD = "etcd";
+const SERVICES = "services";
+
+/** What is shown. It has the fields of a request. */
 let view = null;
 
-/** How to present the names of each protocol other than etcd. */
+/** How to present the names of each protocol that the node serves, and those of the catalog. */
 const protocols = new Map();
 
-async function loadProtocols() {
-  for (const [name, presentation] of await get("names.json").catch(() => [])) {
-    if (!protocols.has(name)) $("key-names").add(new Option(presentation.label, name));
-    protocols.set(name, presentation);
+const rootOf = (names) => protocols.get(names)?.root ?? "";
+
+// Requests
+
+/** Sends a request, and returns its lines by kind. `last` is the line that ends it. */
+async function sendKeys(fields, onProgress) {
+  const body = JSON.stringify({ limit: fields.values ? PAGE_ROWS_WITH_VALUES : PAGE_ROWS, exact: fields.command !== "get", ...fields, ...loginFields() });
+  const lines = { key: [], change: [], skipped: [], note: [], current: [], owner: [], lock: [], service: [], query: [], instance: [], answer: [] };
+  for await (const line of jsonLines(await request("keys", { method: "POST", body }))) {
+    if (line.line === "failed") throw new Error(line.why);
+    if (line.line === "progress") onProgress?.(line);
+    else if (line.line in lines) lines[line.line].push(line);
+    else lines.last = line;
   }
+  if (!lines.last) throw new Error("The connection ended early. The history shows whether a change was made.");
+  return lines;
 }
 
-/** Sends a request for `view`. Returns its lines by kind, or nothing if it failed or another view is open by then. */
+/** Sends a request for `view`, and shows its outcome. Returns nothing if it failed or another view is open by then. */
 async function askKeys(extra = {}) {
-  const [asked, user] = [view, $("etcd-user").value];
-  const body = JSON.stringify({ ...view, ...extra, limit: PAGE_ROWS, login: user ? [user, $("etcd-password").value] : null });
-  const lines = { key: [], change: [], skipped: [], note: [], current: [], owner: [], lock: [], service: [], query: [], instance: [], answer: [] };
+  const asked = view;
   showKeysOutcome("notice", "Working…");
   try {
-    for await (const line of jsonLines(await request("keys", { method: "POST", body }))) {
-      if (line.line === "failed") throw new Error(line.why);
-      if (line.line in lines) lines[line.line].push(line);
-      else if (line.line !== "progress") lines.last = line;
-      else if (view === asked) showKeysOutcome("notice", `${line.done} of ${line.total} keys…`);
-    }
-    if (!lines.last) throw new Error("The connection ended early. The history shows whether a change was made.");
+    const lines = await sendKeys({ ...view, ...extra }, ({ done, total }) => {
+      if (view === asked) showKeysOutcome("notice", `${done} of ${total} keys…`);
+    });
     if (view !== asked) return;
     showKeysOutcome("ok", "");
     return lines;
   } catch (error) {
     if (view !== asked) return;
-    showKeysOutcome("critical", error.message.replace(" (--user)", ""));
+    showKeysOutcome("critical", describeFailure(error));
     $("etcd-login").open ||= error.message.includes("(--user)");
   }
 }
+
+const describeFailure = (error) => error.message.replace(" (--user)", "");
+
+// Elements
 
 function showKeysOutcome(level, text) {
   $("keys-outcome").className = text && `status colored ${level}`;
   fill($("keys-outcome"), text);
 }
 
+function showContent(title, ...content) {
+  $("key-content").replaceChildren(h("div", h("div.row", title), h("div.scroll", ...content)));
+}
+
 function link(label, onclick, kind = "") {
   return Object.assign(h(`button${kind}`, { type: "button" }, label), { onclick });
 }
 
-function valueCell(value) {
-  if (!value) return null;
-  return [h("small.muted", [`${value.size} bytes`, value.label].filter(Boolean).join(", ")), value.text != null && h("pre", value.text)];
+/** Returns the button that starts a write. */
+function confirmButton(label, write) {
+  return link(label, async ({ detail }) => {
+    // The second half of a double click must not confirm a difference that has only just appeared.
+    if (detail > 1) return;
+    // Nothing can cancel a write that has been sent, and another view would hide its outcome.
+    const controls = ["sections", "browser", "key-form", "key-content"].map($);
+    controls.forEach((element) => (element.inert = true));
+    try {
+      await write();
+    } finally {
+      controls.forEach((element) => (element.inert = false));
+    }
+  }, ".primary");
 }
 
-const describeAuthor = ({ user, address, region, protocol } = {}) => [user, address, region, protocol].filter(Boolean).join(" · ");
-const listSkipped = (lines) => lines.skipped.length > 0 && table(["Skipped", "Why"], lines.skipped.map(({ key, reason }) => [h("code", key), reason]));
+const describeValue = ({ size, label }) => [`${size} bytes`, label].filter(Boolean).join(", ");
 
-/** The views that have a URL. None of them writes or shows a value, because anyone can send an operator a link. */
+/** Shows the size of a value, and its start or else the first line that contains `wanted`. */
+function valueCell(value, wanted) {
+  let text = textOf(value);
+  if (text != null && wanted) text = text.split("\n").find((line) => line.toLowerCase().includes(wanted.toLowerCase()));
+  const preview = text?.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
+  return [h("small.muted", describeValue(value)), preview != null && h("pre", preview)];
+}
+
+const describeAuthor = ({ user, address, region, protocol }) => [user, address, region, protocol].filter(Boolean).join(" · ");
+const listSkipped = (skipped) => skipped.length > 0 && table(["Skipped", "Why"], skipped.map(({ key, reason }) => [h("code", key), reason]));
+const more = ({ last }) => last.more && h("p.muted", "There are more. Enter a longer prefix to see them.");
+
+// Addresses
+
+/** The views that have a URL. None of them writes or shows a value, because anyone can send a person a link. */
 const VIEWS = new Map([
   ["list", { prefix: true, command: { list: { after: "" } } }],
   ["key", { prefix: false, command: "get" }],
@@ -71,58 +116,86 @@ const VIEWS = new Map([
   ["query", { prefix: true, command: { catalog: "query" } }],
 ]);
 
-const fragment = (kind, key) => `#${$("key-names").value}/${kind}/${encodeURIComponent(key.toWellFormed()).replaceAll("%2F", "/")}`;
-const viewLink = (kind, key, label = h("code", key)) => h("a", { href: fragment(kind, key) }, label);
-const more = ({ last }) => last.more && h("p.muted", "There are more. Enter a longer prefix to see them.");
-
-function openView(kind, key) {
-  history.pushState(null, "", fragment(kind, key));
-  return showKeys({ key, ...VIEWS.get(kind) });
+/** Returns the fields of a view, or nothing for an unknown kind. The URL of a search has its text in place of a key. */
+function viewOf(names, kind, key) {
+  if (kind === "search") return { names, key: rootOf(names), prefix: true, command: { search: { text: key } } };
+  return VIEWS.has(kind) ? { names, key, ...VIEWS.get(kind) } : null;
 }
 
-/** Shows the view in the URL, or closes the dialog if there is none. */
-async function followUrl() {
-  const [, names, kind, encoded] = location.hash.match(/^#(\w+)\/(\w+)\/(.*)$/) ?? [];
-  if (!VIEWS.has(kind)) return $("keys").close();
-  if (!$("keys").open && !(await logIn())) return;
-  if (protocols.size === 0) await loadProtocols();
-  $("key-names").value = names;
-  if ($("key-names").value !== names) return $("keys").close();
-  $("keys").showModal();
+const fragment = (kind, key, names = view.names) => `#${names}/${kind}/${encodeURIComponent(key.toWellFormed()).replaceAll("%2F", "/")}`;
+const viewLink = (kind, key, label = h("code", key)) => h("a", { href: fragment(kind, key) }, label);
+const listKind = (names) => (names === SERVICES ? "catalog" : "list");
+const parentOf = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
+
+function openView(kind, key, extra = {}) {
+  history.pushState(null, "", fragment(kind, key));
+  return showKeys({ ...viewOf(view.names, kind, key), ...extra });
+}
+
+/** Shows the view in the URL, or else the top of the first section. */
+function followUrl() {
+  if ($("data").hidden) return;
+  const [, names, kind, encoded = ""] = location.hash.match(/^#(\w+)\/(\w+)\/(.*)$/) ?? [];
   // Unlike decodeURIComponent, this accepts a stray percent sign.
   const key = new URLSearchParams(`key=${encoded.replace(/[+&]/g, encodeURIComponent)}`).get("key");
-  showKeys({ key, ...VIEWS.get(kind) });
+  const [first] = sections();
+  showKeys(viewOf(names, kind, key) ?? viewOf(first, listKind(first), rootOf(first)));
 }
 
-function showContent(title, ...content) {
-  $("key-content").replaceChildren(h("div", h("div.row", title), h("div.scroll", ...content)));
+// Views
+
+/** Sets `view`, and everything around the content. */
+function selectView(next) {
+  view = { values: false, ...next };
+  const { names, key } = view;
+  document.title = `${key || protocols.get(names)?.label || "Data"} · Meridian`;
+  fill($("sections"), sections().map((section) => h("a",
+    { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
+  $("key-prefix").value = key;
+  $("key-owners").hidden = $("key-new").hidden = names === SERVICES;
+  updateTree();
 }
 
-/** Opens a view. Values are always hidden at first. */
+/** Opens a view. Values are hidden unless `next` asks for them. */
 async function showKeys(next) {
-  view = { names: $("key-names").value, values: false, ...next };
-  $("key-prefix").value = view.key;
-  $("key-owners").hidden = $("key-new").hidden = view.names === "services";
+  selectView(next);
   $("key-content").replaceChildren();
   const lines = await askKeys();
   if (!lines) return;
   const { key, prefix, values, command } = view;
   const kind = command.catalog ?? (typeof command === "string" ? command : Object.keys(command)[0]);
-  const withValues = { list: listing, get: keyDetails, history: changes, undo: undoPlan }[kind];
-  const [title, ...content] = (withValues ?? { owners, summary: catalogSummary, service: serviceInstances, query: queryAnswers }[kind])(lines);
-  showContent([h("h3", title, h("code", key + (prefix && kind !== "query" ? "*" : ""))),
-    withValues && link(values ? "Hide values" : "Show values", () => showKeys({ ...view, values: !values }))],
-  lines.note.map((note) => h("p.muted", note.text)), content);
+  const hasValues = ["list", "get", "history"].includes(kind);
+  const render = {
+    list: listing,
+    search: searchResults,
+    get: keyDetails,
+    history: changes,
+    undo: undoPlan,
+    owners,
+    summary: catalogSummary,
+    service: serviceInstances,
+    query: queryAnswers,
+  }[kind];
+  const [title, ...content] = render(lines);
+  const subject = command.search?.text ?? key + (prefix && kind !== "query" ? "*" : "");
+  const toggle = link(`${values ? "Hide" : "Show"} ${kind === "history" ? "differences" : "values"}`, () => showKeys({ ...view, values: !values }));
+  showContent([h("h3", title, h("code", subject)), hasValues && toggle],
+    draftReminder(), ...content, lines.note.map((note) => h("p.muted", note.text)));
 }
-
-const browse = (key) => openView($("key-names").value === "services" ? "catalog" : "list", key);
-const parentOf = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
 
 function listing({ key: entries, last }) {
   const rows = entries.map(({ key, count, value }) => [viewLink(value ? "key" : "list", key), value ? valueCell(value) : h("small.muted", `${count} below`)]);
   const nextPage = () => showKeys({ ...view, command: { list: { after: entries.at(-1).key } } });
-  return ["Keys ", rows.length ? table(["Name", "Value"], rows) : h("p", "There are none. The history shows deleted ones."),
-    h("div.row", view.key && viewLink("list", parentOf(view.key), "Up"), last.more && link("Next page", nextPage))];
+  return ["Keys ",
+    rows.length ? table(["Name", "Value"], rows) : h("p", "There are none. The history shows deleted ones."),
+    h("div.row", view.key !== rootOf(view.names) && viewLink("list", parentOf(view.key), "Up"), last.more && link("Next page", nextPage))];
+}
+
+function searchResults({ key: entries, last }) {
+  const rows = entries.map(({ key, value }) => [viewLink("key", key), valueCell(value, view.command.search.text)]);
+  return ["Search for ",
+    rows.length ? table(["Name", "Value"], rows) : h("p", "Nothing was found."),
+    last.more && h("p.muted", "There are more. Search for a longer text to see them.")];
 }
 
 function owners(lines) {
@@ -134,71 +207,77 @@ function owners(lines) {
     leases.length ? table(["Lease or session", "Time left", "Keys"], leases) : h("p", "No key here has a lease or a session.")];
 }
 
+/** Lists the changes, the newest first. */
 function changes({ change: all }) {
+  const items = all.reverse().map((change, index) => h("li",
+    h("div.row",
+      h("strong", `Revision ${change.revision}`),
+      h("span", `${change.operation} `, viewLink("key", change.key)),
+      h("small.muted", change.time ? date(Date.parse(change.time) / 1000) : "time unknown"),
+      h("small.muted", describeAuthor(change.author ?? {})),
+      view.names !== SERVICES && h("div.buttons", undoButtons(change, index === 0))),
+    changeDetails(change)));
+  return ["History of ", items.length ? h("ol.changes", items) : h("p", "No changes found.")];
+}
+
+function changeDetails({ before, after }) {
+  if (view.values) return valueDifference(before, after);
+  return h("small.muted", [before, after].map((value) => (value ? describeValue(value) : "absent")).join(" → "));
+}
+
+function undoButtons({ revision, after }, isNewest) {
   const { key, prefix } = view;
-  const undo = (how) => () => showKeys({ key, prefix, command: { undo: how } });
-  const rows = all.reverse().map((change) => [
-    [h("div", `Revision ${change.revision}`), h("small.muted", change.time ? date(Date.parse(change.time) / 1000) : "time unknown")],
-    [h("div", `${change.operation} `, viewLink("key", change.key)), h("small.muted", describeAuthor(change.author ?? {}))],
-    valueCell(change.before), valueCell(change.after),
-    view.names !== "services" && h("div.buttons",
-      link("Revert…", undo({ revisions: `${change.revision}` })), link("Return to before…", undo({ to: `${change.revision - 1}` })))]);
-  return ["History of ", rows.length ? table(["When", "What and who", "Before", "After", ""], rows) : h("p", "No changes found.")];
+  const offer = (label, undo) => link(label, () => planUndo({ key, prefix }, undo));
+  return [
+    offer("Revert…", { revisions: `${revision}` }),
+    prefix && offer("Return to before…", { to: `${revision - 1}` }),
+    !prefix && after && !isNewest && offer("Roll back to this…", { to: `${revision}` }),
+  ];
+}
+
+/** Shows what an undo of a key or a prefix would change. */
+function planUndo(selection, undo) {
+  showKeys({ names: view.names, ...selection, values: true, command: { undo } });
 }
 
 function undoPlan(lines) {
   const { plan, puts, deletes, skipped } = lines.last;
-  const rows = lines.change.map((change) => [[`${change.operation} `, h("code", change.key)], valueCell(change.before), valueCell(change.after)]);
-  const apply = async () => {
-    $("key-content").replaceChildren();
-    const result = await askKeys({ command: { undo: { ...view.command.undo, confirm: plan } } });
-    if (!result) return;
-    const { changed, skipped, revisions } = result.last;
-    const { key, prefix } = view;
-    showKeysOutcome(skipped ? "warning" : "ok", `Changed ${changed} keys, skipped ${skipped}.`);
-    $("key-content").replaceChildren(h("div.scroll", listSkipped(result),
-      changed > 0 && link(revisions ? "Undo this…" : "Undo this and all later changes…", () => showKeys({ key, prefix, command: { undo: revisions ? { revisions } : { to: `${plan.at}` } } }))));
-  };
+  const items = lines.change.map(({ operation, key, before, after }) =>
+    h("li", h("div.row", h("span", `${operation} `, h("code", key))), valueDifference(before, after)));
   return [plan.to ? `Return to revision ${plan.to}: ` : `Revert revision ${view.command.undo.revisions}: `,
-    h("div.row", h("strong", `${puts} to put, ${deletes} to delete, ${skipped} skipped.`), puts + deletes > 0 && link("Make these changes", apply, ".primary")),
-    rows.length > 0 && table(["Change", "Now", "Afterwards"], rows), listSkipped(lines)];
+    h("div.row", h("strong", `${puts} to put, ${deletes} to delete, ${skipped} skipped.`),
+      puts + deletes > 0 && confirmButton("Make these changes", () => applyUndo(plan))),
+    h("ol.changes", items), listSkipped(lines.skipped)];
+}
+
+async function applyUndo(plan) {
+  $("key-content").replaceChildren();
+  const result = await askKeys({ command: { undo: { ...view.command.undo, confirm: plan } } });
+  forgetTree();
+  updateTree();
+  if (!result) return;
+  const { changed, skipped, revisions } = result.last;
+  const { key, prefix } = view;
+  const takeBack = () => planUndo({ key, prefix }, revisions ? { revisions } : { to: `${plan.at}` });
+  showKeysOutcome(skipped ? "warning" : "ok", `Changed ${changed} keys, skipped ${skipped}.`);
+  showContent(viewLink(prefix ? "list" : "key", key, prefix ? "Show the keys" : "Show the key"),
+    listSkipped(result.skipped), changed > 0 && link(revisions ? "Undo this…" : "Undo this and all later changes…", takeBack));
 }
 
 $("key-form").onsubmit = (event) => {
   event.preventDefault();
-  browse($("key-prefix").value);
+  forgetTree();
+  openView(listKind(view.names), $("key-prefix").value);
 };
-$("key-names").onchange = () => browse(protocols.get($("key-names").value)?.root ?? "");
-$("key-history").onclick = () => openView("changes", $("key-names").value === "services" ? "" : $("key-prefix").value);
+$("search-form").onsubmit = (event) => {
+  event.preventDefault();
+  openView("search", $("search-text").value, { values: $("search-values").checked });
+};
+$("key-history").onclick = () => openView("changes", view.names === SERVICES ? "" : $("key-prefix").value);
 $("key-owners").onclick = () => openView("owners", $("key-prefix").value);
 $("key-new").onclick = () => createKey($("key-prefix").value);
-// An open editor keeps its text, and uses the login with its next request.
-$("key-retry").onclick = () => ($("key-content").hasChildNodes() ? showKeysOutcome("ok", "") : showKeys(view));
-$("etcd-login").onkeydown = (event) => {
-  if (event.key !== "Enter" || !event.target.matches("input")) return;
-  event.preventDefault();
-  $("key-retry").click();
-};
 // A link to the current URL causes no event, although a plan or an editor may have replaced its view.
-$("key-content").onclick = ({ target }) => {
+$("data").onclick = ({ target }) => {
   if (target.closest("a")?.hash === location.hash) followUrl();
 };
-$("keys").onkeydown = (event) => {
-  if (event.key === "Escape" && $("key-content").querySelector("textarea, ins")) event.preventDefault();
-};
-$("keys").onclose = () => {
-  $("key-form").inert = $("key-content").inert = false;
-  view = null;
-  $("key-content").replaceChildren();
-  $("etcd-password").value = "";
-  history.replaceState(null, "", location.pathname);
-};
-
-ACTIONS.keys = async () => {
-  if (!(await logIn())) return;
-  $("keys").showModal();
-  browse($("key-prefix").value);
-};
-
 addEventListener("hashchange", followUrl);
-followUrl();

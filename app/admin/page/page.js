@@ -1,59 +1,15 @@
-// Shows /overview.json and runs operator actions. The node computes everything shown (src/overview).
+// Shows /overview.json and runs operator actions. The node computes everything shown (src/overview). It uses base.js.
 //
 // Other nodes supply much of the text, so it enters the page only as text nodes. The content security
 // policy turns any use of innerHTML into an error.
 "use strict";
 
 const REFRESH_MS = 2000;
-const TIMEOUT_MS = 6000;
 const COLORS = ["#4f7cf0", "#d9822b", "#17a398", "#b362d6", "#d6567f", "#859a2b"];
-const TIME = { hourCycle: "h23", hour: "2-digit", minute: "2-digit" };
 
-const $ = (id) => document.getElementById(id);
 let overview = null;
-let session = { operator: false };
 
-// Elements and formats
-
-/** Creates an element from "tag.class.class", attribute objects and children. Skips null and false. */
-function h(selector, ...parts) {
-  const [tag, ...classes] = selector.split(".");
-  const element = document.createElement(tag);
-  element.classList.add(...classes);
-  for (const part of parts.flat(2)) {
-    if (part?.constructor === Object) Object.entries(part).forEach((entry) => element.setAttribute(...entry));
-    else if (part != null && part !== false) element.append(part);
-  }
-  return element;
-}
-
-/** Sets the children of `parent`. Reuses its nodes, so that focus, selection and scrolling survive. */
-function fill(parent, ...children) {
-  const nodes = [...h("div", ...children).childNodes];
-  nodes.forEach((node, index) => {
-    const old = parent.childNodes[index];
-    if (!old) parent.append(node);
-    else if (old.isEqualNode(node)) return;
-    else if (node instanceof Text || old.nodeName !== node.nodeName) old.replaceWith(node);
-    else {
-      old.getAttributeNames().filter((name) => !node.hasAttribute(name)).forEach((name) => old.removeAttribute(name));
-      for (const { name, value } of node.attributes) old.setAttribute(name, value);
-      fill(old, [...node.childNodes]);
-    }
-  });
-  while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
-}
-
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
-const button = (label, action, value) => h("button", { type: "button", "data-action": action, value }, label);
-const command = (text) => h("span.command", h("code", text), button("Copy", "copy", text));
-const field = (label, value) => value != null && h("div", h("dt", label), h("dd", value));
-const table = (head, rows) => h("table",
-  h("thead", h("tr", head.map((name) => h("th", name)))),
-  h("tbody", rows.map((row) => h("tr", row.map((cell) => h("td", cell ?? "–"))))));
-
-const clock = (unix, seconds = true) => new Date(unix * 1000).toLocaleTimeString([], { ...TIME, second: seconds ? "2-digit" : undefined });
-const date = (unix) => new Date(unix * 1000).toLocaleString([], { ...TIME, year: "numeric", month: "short", day: "numeric", second: "2-digit", timeZoneName: "short" });
+// Formats
 
 const UNITS = {
   milliseconds: [[6e4, " min"], [1e3, " s"], [1, " ms"]],
@@ -184,14 +140,6 @@ function drawCharts() {
 
 // Requests
 
-async function request(path, { token = sessionStorage.token, ...options }) {
-  const response = await fetch(path, { headers: token ? { authorization: `Bearer ${token}` } : {}, redirect: "error", ...options });
-  if (response.ok) return response;
-  throw Object.assign(new Error((await response.text()).trim()), { status: response.status });
-}
-
-const get = async (path, token) => (await request(path, { token, signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
-
 function showOutdated(title, reason) {
   $("content").className = "outdated";
   const age = overview ? ` The data below is from ${clock(overview.generated_unix)}.` : "";
@@ -226,7 +174,7 @@ async function poll() {
 // Logging in
 
 async function loadSession() {
-  session = await get("session.json").catch(() => session);
+  await fetchSession();
   const hasCertificate = session.operator && !sessionStorage.token;
   $("account").disabled = hasCertificate;
   fill($("account"), hasCertificate ? session.name ?? "Operator" : session.operator ? "Log out" : "Log in");
@@ -236,7 +184,7 @@ async function loadSession() {
 async function logIn() {
   await loadSession();
   if (session.operator) return true;
-  fill($("local-token"), session.socket && [h("p", "Or print the local token on the node's machine, or in its pod:"), command(`meridian status --print-token --admin unix:${session.socket}`)]);
+  fill($("local-token"), localTokenHint());
   fill($("login-error"));
   $("login").showModal();
   await new Promise((resume) => ($("login").onclose = resume));
@@ -246,11 +194,8 @@ async function logIn() {
 
 $("login-form").onsubmit = async (event) => {
   event.preventDefault();
-  const token = $("token").value.trim();
   try {
-    if (!isSecureContext) throw new Error("A token can be sent only over HTTPS or to localhost.");
-    if (!(await get("session.json", token)).operator) throw new Error("This node does not accept the token.");
-    sessionStorage.token = token;
+    await logInAsOperator($("token").value.trim());
     await loadSession();
     $("login").close();
     refresh();
@@ -303,15 +248,6 @@ $("confirm-form").onsubmit = (event) => {
   run($("start").value);
 };
 
-async function* jsonLines(response) {
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
-    const lines = (rest + chunk.value).split("\n");
-    rest = lines.pop();
-    yield* lines.map((line) => JSON.parse(line));
-  }
-}
-
 /** Starts an action and shows its progress. Resolves to whether it succeeded. */
 async function run(path) {
   isRunning = true;
@@ -339,13 +275,7 @@ async function run(path) {
 
 const switchoverPath = (region) => `move?switchover&to=${encodeURIComponent(region)}`;
 
-function applyTheme() {
-  document.documentElement.dataset.theme = localStorage.theme ?? "auto";
-  fill($("theme"), `Theme: ${document.documentElement.dataset.theme}`);
-  drawCharts();
-}
-
-const ACTIONS = {
+Object.assign(ACTIONS, {
   async check(region) {
     const opened = openOperation(`Check a switchover to ${region}`, "The checks change nothing.",
       overview.home_hub, `meridian move switchover --to ${region} --dry-run`);
@@ -359,24 +289,15 @@ const ACTIONS = {
   },
   async account() {
     if (!session.operator) return logIn();
-    sessionStorage.removeItem("token");
+    forgetLogin();
     await loadSession();
     refresh();
   },
-  theme() {
-    localStorage.theme = { light: "dark", dark: "auto" }[localStorage.theme] ?? "light";
-    applyTheme();
-  },
-  async copy(text, source) {
-    await navigator.clipboard.writeText(text);
-    fill(source, "Copied");
-  },
   close: (_, source) => source.closest("dialog").close(),
-};
+});
 
-document.addEventListener("click", ({ target }) => ACTIONS[target.dataset.action]?.(target.value, target));
 addEventListener("resize", drawCharts);
 matchMedia("(prefers-color-scheme: dark)").onchange = drawCharts;
-applyTheme();
+addEventListener("themechange", drawCharts);
 loadSession();
 poll();

@@ -52,13 +52,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The routes that anyone may read, besides the status page's files.
-const PUBLIC_ROUTES: [&str; 6] = [
+const PUBLIC_ROUTES: [&str; 7] = [
     "/healthz",
     "/readyz",
     "/serving",
     "/available",
     "/metrics",
     "/session.json",
+    "/names.json",
 ];
 
 struct State {

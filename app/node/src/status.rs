@@ -372,8 +372,13 @@ impl Components {
             }
             .boxed()
         };
+        let is_served = |name: &str| {
+            self.frontends
+                .iter()
+                .any(|(title, _)| title.eq_ignore_ascii_case(name))
+        };
         Routes {
-            key_names: key_names().collect(),
+            key_names: key_names().filter(|(name, _)| is_served(name)).collect(),
             stall: Box::new(move || live.stall()),
             not_ready: Box::new(move || ready.not_ready()),
             not_serving: Box::new(move || serving.not_serving()),

@@ -1,4 +1,4 @@
-//! Serves the files of the status page, and adds browser security headers to every response.
+//! Serves the files of the status page and the data page, and adds browser security headers to every response.
 
 use axum::{Router, routing::get};
 use http::{HeaderMap, HeaderValue, Response, header};
@@ -11,21 +11,26 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 macro_rules! files {
     (page: $($page:literal)*; docs: $($doc:literal)*) => {&[
         ("/", include_str!("../../page/index.html")),
+        ("/data.html", include_str!("../../page/data.html")),
         $((concat!("/page/", $page), include_str!(concat!("../../page/", $page))),)*
         $((concat!("/docs/", $doc), include_str!(concat!("../../../../docs/", $doc))),)*
     ]};
 }
 
-/// The paths and contents of the page's files.
+/// The paths and contents of the pages' files.
 pub(crate) const FILES: &[(&str, &str)] = files! {
-    page: "page.css" "page.js" "keys.js" "editor.js" "catalog.js" "icon.svg" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css" "vendor/LICENSE";
+    page: "base.js" "icon.svg" "page.css" "page.js"
+        "catalog.js" "data.css" "data.js" "difference.js" "editor.js" "keys.js" "text.js" "tree.js"
+        "vendor/LICENSE" "vendor/diff.min.js" "vendor/js-yaml.umd.min.js" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css"
+        "vendor/codemirror/codemirror.css" "vendor/codemirror/codemirror.js" "vendor/codemirror/javascript.js"
+        "vendor/codemirror/properties.js" "vendor/codemirror/toml.js" "vendor/codemirror/xml.js" "vendor/codemirror/yaml.js";
     docs: "runbook.md" "failover.md" "failures.md"
 };
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES.iter().fold(Router::new(), |router, &(path, text)| {
         let content_type = match path.rsplit('.').next() {
-            Some("/") => "text/html; charset=utf-8",
+            Some("/" | "html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
             Some("js") => "text/javascript; charset=utf-8",
             Some("svg") => "image/svg+xml",

@@ -60,7 +60,7 @@ pub struct Routes {
     pub actions: Vec<(&'static str, Action)>,
     /// Browsing, history and undo.
     pub keys: KeysAction,
-    /// The protocols whose names it knows.
+    /// The protocols that the node serves, besides etcd's.
     pub key_names: Vec<(&'static str, meridian_history::protocol::Presentation)>,
     /// The runtime in which actions spawn their tasks.
     pub runtime: Handle,
