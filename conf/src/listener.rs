@@ -24,6 +24,8 @@ tables! {
         token_file: Option<PathBuf> = optional(file()),
         /// Common names of the operators' client certificates.
         operators: Vec<String> = or_empty(list(string_if("a common name", |_| true))),
+        /// Lets developers use the data page with their own token or etcd user. They need no client certificate for it.
+        allow_developers: bool = or(false, boolean()),
         /// TLS on the admin port.
         // Client certificates are optional by default, because health probes have none.
         tls: Option<ServerTls> = optional_table(|tls| server_tls_with(tls, ClientAuth::Optional)),

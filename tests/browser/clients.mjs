@@ -24,6 +24,11 @@ export function consul(node) {
   const send = (method, path, body) => exchange(node, 8500, method, `/v1/${path}${path.includes("?") ? "&" : "?"}token=${token}`, body);
   return {
     send,
+    /** Returns the secret of a new token with these rules. */
+    async addToken(name, rules) {
+      await send("PUT", "acl/policy", JSON.stringify({ Name: name, Rules: rules }));
+      return JSON.parse(await send("PUT", "acl/token", JSON.stringify({ Policies: [{ Name: name }] }))).SecretID;
+    },
     put: (key, value) => send("PUT", `kv/${key}`, value),
     get: (key) => send("GET", `kv/${key}?raw`),
   };

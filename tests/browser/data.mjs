@@ -24,6 +24,14 @@ export async function openAsOperator(node, section) {
   return page;
 }
 
+/** Submits a developer's login. Only an etcd user has a `user`. */
+export async function logIn(page, kind, secret, user) {
+  await page.getByLabel("Kind of login").selectOption({ label: kind });
+  if (user) await page.getByLabel("User name").fill(user);
+  await page.locator("#token").fill(secret);
+  await page.keyboard.press("Enter");
+}
+
 /** Presses a button or a link beside the tree. */
 export const act = (page, name) => press(page.locator("#keys"), name);
 
@@ -67,4 +75,38 @@ export async function changedLines(page, part = "") {
 
 export async function assertDisabled(page, name) {
   assert(await page.locator("#keys").getByRole("button", { name }).isDisabled(), `${name} can be pressed`);
+}
+
+/**
+ * Checks what a developer can do who may write `own`, may only read `shared`, and has no right to `foreign`.
+ * Each is a folder with the key `app` in it, whose value is the folder's name. `root` has the folders that lead to them.
+ */
+export async function checkDeveloper(page, client, names, root = []) {
+  const keyOf = (folder) => `${root.join("")}${folder}/app`;
+  await descend(page, ...root, "own/", "app");
+  assert.doesNotMatch(await page.innerText("#tree"), /foreign/);
+  assert(await page.locator("#key-owners").isHidden());
+  assert(await page.locator("#etcd-login").isHidden());
+  await act(page, "Edit");
+  await review(page, "mine");
+  await act(page, "Save");
+  await see(page, "#keys-outcome.ok", "Saved");
+  assert.equal(await client.get(keyOf("own")), "mine");
+  await act(page, "Its history");
+  await act(page, "Roll back to this");
+  await act(page, "Make these changes");
+  await see(page, "#keys-outcome.ok", "Changed 1");
+  assert.equal(await client.get(keyOf("own")), "own");
+
+  assert.deepEqual(await search(page, "app"), [keyOf("own"), keyOf("shared")]);
+  await act(page, keyOf("shared"));
+  await see(page, "#key-content", "no permission to write");
+  await assertDisabled(page, "Edit");
+  await page.goto(new URL(`#${names}/key/${keyOf("foreign")}`, page.url()).href);
+  await see(page, "#keys-outcome.critical", "permission denied");
+  assert.equal(await page.innerText("#key-content"), "");
+
+  await press(page, "Log out");
+  await page.locator("#sign-in").waitFor();
+  assert.equal(await page.evaluate(() => sessionStorage.length), 0);
 }

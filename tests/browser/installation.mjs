@@ -89,7 +89,7 @@ export function signal(prefix, name = "SIGKILL") {
 
 function launch(machine, program, ...args) {
   const log = openSync(`${directory}/${machine.replace("/", "-")}.log`, "a");
-  const env = { ...process.env, MERIDIAN__ADMIN__TOKEN_FILE: `${directory}/tokens` };
+  const env = { ...process.env, MERIDIAN__ADMIN__TOKEN_FILE: `${directory}/tokens`, MERIDIAN__ADMIN__ALLOW_DEVELOPERS: "true" };
   const child = spawn(program, args, { cwd: directory, env, stdio: ["ignore", log, log] });
   child.unref();
   processes.set(machine, child);

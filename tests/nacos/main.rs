@@ -3,6 +3,7 @@
 mod clients;
 mod commands;
 mod configs;
+mod developers;
 mod fixture;
 mod logins;
 mod naming;

@@ -85,6 +85,7 @@ async function logInAsOperator(token) {
   requireSecureContext();
   const granted = await get("session.json", token);
   if (!granted.operator) throw new Error("This node does not accept the token.");
+  forgetLogin();
   sessionStorage.token = token;
   session = granted;
 }

@@ -1,4 +1,4 @@
-// The views of the data page: keys, search, leases, history and undo. All of them use POST /keys.
+// The views of the data page: keys, search, leases, history and undo. All of them use POST /keys, or its twin for developers.
 //
 // Clients choose the keys and values. The node escapes them, and they enter the page only as text nodes.
 "use strict";
@@ -27,7 +27,7 @@ const rootOf = (names) => protocols.get(names)?.root ?? "";
 async function sendKeys(fields, onProgress) {
   const body = JSON.stringify({ limit: fields.values ? PAGE_ROWS_WITH_VALUES : PAGE_ROWS, exact: fields.command !== "get", ...fields, ...loginFields() });
   const lines = { key: [], change: [], skipped: [], note: [], current: [], owner: [], lock: [], service: [], query: [], instance: [], answer: [] };
-  for await (const line of jsonLines(await request("keys", { method: "POST", body }))) {
+  for await (const line of jsonLines(await request(keysPath(), { method: "POST", body }))) {
     if (line.line === "failed") throw new Error(line.why);
     if (line.line === "progress") onProgress?.(line);
     else if (line.line in lines) lines[line.line].push(line);
@@ -152,7 +152,8 @@ function selectView(next) {
   fill($("sections"), sections().map((section) => h("a",
     { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
   $("key-prefix").value = key;
-  $("key-owners").hidden = $("key-new").hidden = names === SERVICES;
+  $("key-new").hidden = names === SERVICES;
+  $("key-owners").hidden = names === SERVICES || developer != null;
   updateTree();
 }
 

@@ -3,6 +3,7 @@
 //! It has its own thread and runtime, so that probes are answered under load and during shutdown.
 //! A connection carries one request. Authorization happens before routing (`needs_operator`), so a
 //! new action is protected without any code of its own. GET routes must not change state.
+//! The one exception is the route for developers, if it is enabled. Its requests carry their own credentials.
 
 mod access;
 mod connections;
@@ -20,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-pub use access::{Access, Operator, read_tokens};
+pub use access::{Access, Operator, Requester, read_tokens};
 use axum::{
     Router,
     body::Body,
@@ -30,6 +31,7 @@ use connections::Streaming;
 use http::{Method, Request, StatusCode, header, request::Parts};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use meridian_history::protocol;
 use meridian_runtime::{
     TaskGroup,
     audit::{Author, Entry, Event},
@@ -46,6 +48,9 @@ use tower_service::Service;
 
 /// Maximum lifetime of a connection, unless it streams the output of an action.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum lifetime of a developer's connection. A developer who stops reading must not keep a turn from the others.
+const DEVELOPER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -277,6 +282,9 @@ async fn serve_connection<S>(
 async fn wait_for_timeout(streaming: &Streaming) {
     loop {
         tokio::time::sleep(CONNECTION_TIMEOUT).await;
+        if streaming.is_prolonged() {
+            tokio::time::sleep(DEVELOPER_TIMEOUT - CONNECTION_TIMEOUT).await;
+        }
         if !streaming.is_set() {
             return;
         }
@@ -311,7 +319,10 @@ async fn respond(
         let action = format!("{} {target}", request.method);
         Entry::new(event, &author, (&action, outcome), None::<&str>).record();
     };
-    if needs_operator(&request, is_local) && operator.is_none() {
+    let is_developer = state.access.allows_developers
+        && request.method == Method::POST
+        && request.uri.path() == protocol::DEVELOPER_PATH;
+    if needs_operator(&request, is_local) && operator.is_none() && !is_developer {
         audit(
             Event::Denied,
             name.as_deref().unwrap_or_default(),
@@ -329,7 +340,8 @@ async fn respond(
     // The node records the requests for keys itself, with their results.
     if let Some(operator) = &operator
         && request.method == Method::POST
-        && request.uri.path() != meridian_history::protocol::PATH
+        && request.uri.path() != protocol::PATH
+        && !is_developer
     {
         audit(
             Event::Operator,
@@ -343,10 +355,16 @@ async fn respond(
     let socket = state.socket.clone().filter(|_| is_local);
     request.extensions.insert(Session {
         operator: operator.is_some(),
+        allows_developers: state.access.allows_developers,
         name,
         socket,
     });
-    request.extensions.insert(operator);
+    let requester = if is_developer {
+        Some(Requester::Developer { address: peer })
+    } else {
+        operator.map(Requester::Operator)
+    };
+    request.extensions.insert(requester);
     // A router is always ready.
     let Ok(response) = state
         .router

@@ -1,21 +1,29 @@
 //! `POST /keys` on the admin port: browsing, editing, history and undo. This file decides who may do what (decision 0031).
 //!
-//! Only operators get here. One who has the local token is the node's own user, and can read the node's certificate and
-//! passwords anyway. Any other gets what etcd grants to the login in the request, or to a client without one.
+//! An operator who has the local token is the node's own user, and can read the node's certificate and passwords anyway.
+//! Any other gets what etcd grants to the login in the request, or to a client without one. `developer` has the rules for
+//! those who are not operators.
 
 mod catalog;
+mod developer;
 mod replica;
 mod services;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::Result;
-use meridian_admin::server::{KeysAction, Operator};
+use developer::Developer;
+use meridian_admin::server::{KeysAction, Operator, Requester};
 use meridian_conf::Conf;
 use meridian_engine::{Admission, Level, Mode, Reader};
 use meridian_frontend::SpaceRequest;
 use meridian_history::{
-    Author, Error, EtcdKeys, EtcdPast, Job, Past, Prefixed, RESERVED, Selection, Space, Stamps,
+    Author, Error, EtcdKeys, EtcdPast, Job, Past, Permissions, Prefixed, RESERVED, Selection,
+    Space, Stamps,
     protocol::{Command, HistoryRequest, Line, Names},
 };
 use meridian_home::cluster::{Cluster, Credentials, RangeRead};
@@ -23,7 +31,7 @@ use meridian_keyspace::Revision;
 use meridian_runtime::{
     TaskGroup,
     audit::{AUTHOR, Entry, Event},
-    unescape,
+    limits, unescape,
 };
 pub(crate) use replica::ReplicaPast;
 use services::Services;
@@ -48,11 +56,19 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const NEEDS_LOGIN: &str =
     "etcd's authentication is on, so this needs an etcd user with the permission (--user)";
 
+/// Who has sent a request, once that is verified.
+enum Caller {
+    Operator(Operator),
+    Developer(Box<Developer>),
+}
+
 struct Keys {
     conf: Arc<Conf>,
     node: Arc<Components>,
     /// Held during an undo, which has several states of its keys in memory.
     undoing: Mutex<()>,
+    /// The same for developers, so that none of them delays an operator.
+    developer_undoing: Mutex<()>,
     /// The node's own login, if it has one.
     own: Cluster,
     /// Whether a call without a token is anonymous. A mirror's client certificate can name a user.
@@ -66,6 +82,7 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
         conf: Arc::new(conf.clone()),
         node: node.clone(),
         undoing: Mutex::new(()),
+        developer_undoing: Mutex::new(()),
         own: match config::home_login(conf)? {
             Some(login) => Cluster::new(engine.home().clone(), Some(login)),
             None => engine.cluster().clone(),
@@ -73,12 +90,12 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
         is_anonymous: config::forwards_clients(conf),
     });
     let tasks = tasks.child_with_threads("keys", 1)?;
-    Ok(Arc::new(move |request, operator| {
+    Ok(Arc::new(move |request, requester| {
         let (output, lines) = mpsc::channel(64);
         let keys = keys.clone();
         let stop = tasks.token();
         tasks.spawn("request", async move {
-            stop.run_until_cancelled(keys.serve(request, operator, output))
+            stop.run_until_cancelled(keys.authenticate_and_serve(request, requester, output))
                 .await;
         });
         lines
@@ -86,17 +103,67 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
 }
 
 impl Keys {
-    async fn serve(&self, request: HistoryRequest, operator: Operator, output: mpsc::Sender<Line>) {
-        let user = match &request.login {
-            Some((user, _)) => format!("{} as {user}", operator.name),
-            None => operator.name.clone(),
+    async fn authenticate_and_serve(
+        &self,
+        request: HistoryRequest,
+        requester: Requester,
+        output: mpsc::Sender<Line>,
+    ) {
+        let address = match requester {
+            Requester::Operator(operator) => {
+                let user = match &request.login {
+                    Some((user, _)) => format!("{} as {user}", operator.name),
+                    None => operator.name.clone(),
+                };
+                let author = self.author(&user, operator.address);
+                let caller = Caller::Operator(operator);
+                return self.serve(request, caller, author, output).await;
+            }
+            Requester::Developer { address } => address,
         };
-        let author = Arc::new(Author::new(
-            &user,
-            operator.address,
-            self.node.engine.region(),
-            "admin",
-        ));
+        let logging_in = async {
+            self.catch_up().await?;
+            Developer::log_in(&self.node, &request).await
+        };
+        let login = tokio::select! {
+            login = logging_in => login,
+            () = output.closed() => return,
+        };
+        match login {
+            Ok(developer) => {
+                let author = self.author(&developer.name(), address);
+                let caller = Caller::Developer(Box::new(developer));
+                // The node's own calls are exempt from quotas, and a developer's must not be.
+                let peer = address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+                let account = self.node.limiter.account(peer);
+                let serving = self.serve(request, caller, author, output);
+                limits::run_for_client(&account, serving).await;
+            }
+            Err(error) => {
+                if matches!(error, Error::Denied(_)) {
+                    let author = self.author("developer", address);
+                    let user = request.login.as_ref().map(|(user, _)| user.as_str());
+                    Entry::new(Event::Denied, &author, ("log in", "PermissionDenied"), user)
+                        .record();
+                }
+                let why = error.to_string();
+                let _ = output.send(Line::Failed { why }).await;
+            }
+        }
+    }
+
+    fn author(&self, user: &str, address: Option<IpAddr>) -> Arc<Author> {
+        let region = self.node.engine.region();
+        Arc::new(Author::new(user, address, region, "admin"))
+    }
+
+    async fn serve(
+        &self,
+        request: HistoryRequest,
+        caller: Caller,
+        author: Arc<Author>,
+        output: mpsc::Sender<Line>,
+    ) {
         let writes = matches!(&request.command, Command::Undo(undo) if undo.confirm.is_some())
             || matches!(request.command, Command::Write(_));
         let verb = match &request.command {
@@ -137,17 +204,17 @@ impl Keys {
         }
         let running = AUTHOR.scope(
             Some(author.clone()),
-            self.run(&request, &operator, &author, output.clone()),
+            self.run(&request, &caller, &author, output.clone()),
         );
         let result = tokio::select! {
             result = Box::pin(running) => result,
             () = output.closed() => return record(Event::Operator, "Interrupted"),
         };
         let result = result.map_err(|error| match error {
-            Error::Call(error) if error.is_auth_required() => {
-                Error::Denied(format!("{error}: {NEEDS_LOGIN}"))
-            }
-
+            Error::Call(error) if error.is_auth_required() => Error::Denied(match &caller {
+                Caller::Operator(_) => format!("{error}: {NEEDS_LOGIN}"),
+                Caller::Developer(_) => error.to_string(),
+            }),
             other => other,
         });
         match &result {
@@ -174,15 +241,13 @@ impl Keys {
             .await;
     }
 
-    async fn run(
+    /// Returns the home with the operator's login. `is_node` says that this is the node's own.
+    async fn operators_cluster(
         &self,
         request: &HistoryRequest,
-        operator: &Operator,
-        author: &Arc<Author>,
-        output: mpsc::Sender<Line>,
-    ) -> Result<Line, Error> {
+        is_node: bool,
+    ) -> Result<Cluster, Error> {
         let engine = &self.node.engine;
-        let is_node = operator.has_local_token && request.login.is_none();
         let cluster = match &request.login {
             Some((user, password)) => Cluster::new(
                 engine.home().clone(),
@@ -205,11 +270,42 @@ impl Keys {
                 }
             })?;
         }
+        Ok(cluster)
+    }
+
+    async fn run(
+        &self,
+        request: &HistoryRequest,
+        caller: &Caller,
+        author: &Arc<Author>,
+        output: mpsc::Sender<Line>,
+    ) -> Result<Line, Error> {
+        let engine = &self.node.engine;
+        let (developer, has_local_token) = match caller {
+            Caller::Operator(operator) => (None, operator.has_local_token),
+            Caller::Developer(developer) => (Some(developer.as_ref()), false),
+        };
+        let is_node = has_local_token && request.login.is_none();
+        let (cluster, limit_max, undoing) = match developer {
+            Some(developer) => {
+                developer.check(request)?;
+                (
+                    developer.cluster.clone(),
+                    developer::LIMIT_MAX,
+                    &self.developer_undoing,
+                )
+            }
+            None => (
+                self.operators_cluster(request, is_node).await?,
+                LIMIT_MAX,
+                &self.undoing,
+            ),
+        };
         let selection = Selection {
             name: unescape(&request.key),
             is_prefix: request.prefix,
         };
-        if request.reserved && !operator.has_local_token {
+        if request.reserved && !has_local_token {
             return Err(Error::Denied("only the node's own user may include Meridian's keys; run the command on its machine".to_owned()));
         } else if request.names == Names::Etcd
             && !request.reserved
@@ -239,7 +335,9 @@ impl Keys {
                 },
             )?,
         };
-        // The sources check no permissions, so etcd must allow a read of each range first.
+        // The sources check no permissions, so etcd must allow a read of each range first. A developer who is an etcd
+        // user gets those keys of a range that etcd has just listed as readable.
+        let checks_ranges = !is_node && !developer.is_some_and(Developer::is_etcd_user);
         let ranges = match request.command {
             Command::Catalog(_) => catalog::ranges(),
             _ => space.ranges(&selection),
@@ -250,7 +348,7 @@ impl Keys {
                     "this node's certificate is restricted to {}; use another node",
                     engine.scope()
                 )));
-            } else if !is_node {
+            } else if checks_ranges {
                 cluster
                     .range(RangeRead {
                         limit: 1,
@@ -261,12 +359,14 @@ impl Keys {
             }
         }
         let _turn = match request.command {
-            Command::Undo(_) => Some(self.undoing.lock().await),
+            Command::Undo(_) => Some(undoing.lock().await),
             _ => None,
         };
         let now = self.catch_up().await?;
         let replica = Arc::new(ReplicaPast(engine.clone()));
-        let key = ranges[0].span().start.max(&[0][..]).to_vec();
+        let readable_key = developer.and_then(Developer::first_readable_key);
+        let key = readable_key.unwrap_or(ranges[0].span().start);
+        let key = key.max(&[0][..]).to_vec();
         let live: [Arc<dyn Past>; 2] = [
             replica.clone(),
             Arc::new(EtcdPast {
@@ -277,20 +377,24 @@ impl Keys {
         ];
         let mut sources = Vec::from(live);
         let mut stamps = vec![replica as Arc<dyn Stamps>];
-        if let Some(archiver) = &self.node.archiver {
+        // An archive is a backup, which no protocol offers to its clients.
+        if let Some(archiver) = &self.node.archiver
+            && developer.is_none()
+        {
             sources.push(archiver.archive());
             stamps.push(archiver.archive());
         }
         let job = Job {
             space: &*space,
             selection,
+            permissions: developer.map(|developer| developer as &dyn Permissions),
             sources,
             stamps,
             cluster,
             now,
             shows_values: request.values,
             is_exact: request.exact,
-            limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
+            limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(limit_max),
             output,
         };
         if let (Command::Catalog(view), Names::Services) = (&request.command, &request.names) {

@@ -39,6 +39,7 @@ pub(super) fn admin_access(spec: &NodeSpec) -> Result<Access, TlsError> {
         tls: tls(admin.tls.as_ref(), Protocol::Http1)?,
         tokens: admin.token_file.as_deref().map(tokens).transpose()?,
         operators: admin.operators.clone(),
+        allows_developers: admin.allow_developers,
         browsers: browsers(&admin.browsers, admin.tls.as_ref()),
         metrics_browsers,
     })

@@ -42,7 +42,7 @@ fn why_read_only(job: &Job<'_>, item: Item) -> Option<String> {
         before: Some(item),
         after: Some(after),
     };
-    job.space.refusal(&edit).map(str::to_owned)
+    job.refusal(&edit).map(str::to_owned)
 }
 
 fn too_large() -> String {
@@ -74,7 +74,7 @@ pub(crate) async fn write(job: &Job<'_>, request: &Write) -> Result<Line, Error>
         before,
         after,
     };
-    if let Some(reason) = job.space.refusal(&edit) {
+    if let Some(reason) = job.refusal(&edit) {
         return skip(job, reason).await;
     }
     let written = job.space.write(&job.cluster, &[edit]).await?;

@@ -10,6 +10,7 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps},
+    permissions::{Operation, Permissions},
     point::{CLOCK_TOLERANCE_MS, Point, format_time},
     protocol::{Content, KeyChange, Line, SHOWN_BYTES_MAX, Value},
     space::{Edit, Error, Item, Selection, Space},
@@ -32,6 +33,8 @@ pub struct Job<'a> {
     pub space: &'a dyn Space,
     /// The names that the request is about. The operator may read their ranges.
     pub selection: Selection,
+    /// What a developer may do. `None` for an operator.
+    pub permissions: Option<&'a dyn Permissions>,
     /// The sources of the past, fastest first. The first is the replica, whose records take no additional memory.
     pub sources: Vec<Arc<dyn Past>>,
     /// The times and authors that the sources lack, fastest first. The first are the replica's.
@@ -154,8 +157,32 @@ impl Job<'_> {
         self.send(Line::Note { text }).await
     }
 
+    /// Whether a name belongs to the request, and may be shown. Every command passes its names through this.
     pub(crate) fn selects(&self, name: &[u8]) -> bool {
-        self.space.selects(&self.selection, name)
+        let operation = if self.selection.is_prefix {
+            Operation::List
+        } else {
+            Operation::Read
+        };
+        self.space.selects(&self.selection, name) && self.allows(operation, name)
+    }
+
+    /// Returns why an edit must not be made. Every command passes its edits through this.
+    pub(crate) fn refusal(&self, edit: &Edit) -> Option<&'static str> {
+        if !self.allows(Operation::Write, &edit.name) {
+            return Some("this login has no permission to write it");
+        }
+        if let Some((permissions, after)) = self.permissions.zip(edit.after.as_ref())
+            && after.value.len() > permissions.value_bytes_max()
+        {
+            return Some("the value is larger than the protocol allows on this node");
+        }
+        self.space.refusal(edit)
+    }
+
+    fn allows(&self, operation: Operation, name: &[u8]) -> bool {
+        self.permissions
+            .is_none_or(|permissions| permissions.allows(operation, name))
     }
 
     /// Asks the sources for their reach, until one has everything from `first` to `last`.
@@ -400,6 +427,11 @@ impl Job<'_> {
     }
 
     pub(crate) fn change(&self, revision: Option<Revision>, stamp: &Stamp, edit: &Edit) -> Line {
+        // No protocol shows its clients the names and addresses of other clients.
+        let author = match self.permissions {
+            Some(_) => None,
+            None => stamp.author.as_ref(),
+        };
         Line::Change(Box::new(KeyChange {
             revision: revision.map(Revision::get),
             time: stamp.time_ms.map(format_time),
@@ -410,7 +442,7 @@ impl Job<'_> {
             }
             .to_owned(),
             key: escape(&edit.name),
-            author: stamp.author.as_ref().map(|author| author.escaped()),
+            author: author.map(|author| author.escaped()),
             before: edit.before.as_ref().map(|item| self.value(item)),
             after: edit.after.as_ref().map(|item| self.value(item)),
         }))

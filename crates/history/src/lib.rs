@@ -1,8 +1,9 @@
 //! Browsing and editing keys, their history, and undo (decision 0031).
 //!
-//! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator. It reads past revisions from a list of [`Past`]
+//! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator or a developer. It reads past revisions from a list of [`Past`]
 //! sources, and shows them under the names of a [`Space`]: etcd's keys, or those of another protocol.
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
+//! For a developer, the job also applies [`Permissions`] to each name.
 
 mod content;
 mod edit;
@@ -11,6 +12,7 @@ mod job;
 mod look;
 mod owners;
 mod past;
+mod permissions;
 mod point;
 pub mod protocol;
 mod search;
@@ -23,6 +25,7 @@ pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded, wri
 pub use job::Job;
 pub use meridian_runtime::audit::Author;
 pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
+pub use permissions::{Operation, Permissions};
 pub use point::Point;
 pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
 pub use versions::{Former, Versions};

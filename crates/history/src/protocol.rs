@@ -5,13 +5,16 @@
 use meridian_runtime::audit::Author;
 use serde::{Deserialize, Serialize};
 
-/// The route.
+/// The route for operators.
 pub const PATH: &str = "/keys";
+
+/// The route for developers, whose only credential is the `login` or the `token` in the request.
+pub const DEVELOPER_PATH: &str = "/developer/keys";
 
 /// Only this much of a value is sent.
 pub const SHOWN_BYTES_MAX: usize = 256 << 10;
 
-/// An operator's request.
+/// The request of an operator or a developer.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryRequest {
@@ -36,6 +39,9 @@ pub struct HistoryRequest {
     pub limit: Option<usize>,
     /// The etcd user to act as, and its password.
     pub login: Option<(String, String)>,
+    /// A developer's secret for the protocol of the names, unless that is etcd. It has no effect for an operator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
 }
 
 /// The kinds of names.
@@ -67,6 +73,8 @@ pub struct Presentation {
     pub has_shared_locks: bool,
     /// What an operator should know before creating one.
     pub creation_note: Option<&'static str>,
+    /// What its clients call the secret with which a developer logs in, if they can.
+    pub login: Option<&'static str>,
 }
 
 /// The operations. A point in the past is a revision, a time or a duration before now.

@@ -68,7 +68,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
                 .chain(&edit.after)
                 .any(|item| item.is_owned);
         match reason
-            .or(job.space.refusal(&edit))
+            .or(job.refusal(&edit))
             .or(is_owned.then_some("has a lease or a lock; see --include-leased"))
         {
             Some(reason) => skipped.push((edit.name, reason.to_owned())),

@@ -31,7 +31,7 @@ pub use rate::RateLimit;
 pub use request::{
     Chunk, MeteredBody, ResponseBody, ResponseKind, add_json_tree, add_request_bytes,
     charge_current, current_origin, meter_upstream, note_upstream_bytes, read_message,
-    reserve_response, run_history_read, serve, wait_for_oversize_slot,
+    reserve_response, run_for_client, run_history_read, serve, wait_for_oversize_slot,
 };
 
 /// One eighth of each total limit is reserved for light clients.

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use meridian_catalog::{CatalogHandle, permissions::TOKENS_EXPOSED};
 use meridian_engine::{FrontendStatus, Reader};
-use meridian_frontend::{Frontend, Shared, SpaceRequest};
+use meridian_frontend::{DeveloperLogin, Frontend, Shared, SpaceRequest};
 use meridian_history::Space;
 use meridian_runtime::accept::Server;
 use tokio::net::TcpListener;
@@ -13,6 +13,7 @@ use crate::{
     acl::AclConfig,
     api,
     config::Settings,
+    developer::TokenLogin,
     records::{Records, kv_layout, record_layout},
     sessions,
     space::ConsulKeys,
@@ -23,6 +24,7 @@ use crate::{
 pub(crate) struct FrontendHandle {
     store: Arc<Store>,
     acl: Arc<AclConfig>,
+    value_bytes_max: usize,
     server: Server,
     http: SocketAddr,
     dns: Option<SocketAddr>,
@@ -39,6 +41,7 @@ pub(crate) fn serve(
     let handle = FrontendHandle {
         store: store.clone(),
         acl: settings.acl.clone(),
+        value_bytes_max: settings.table.kv_max_value_size as usize,
         server: Server::new("consul", shared.tasks),
         http: settings.listen,
         dns,
@@ -112,5 +115,10 @@ impl Frontend for FrontendHandle {
             layout: kv_layout(&self.store, request.datacenter),
             catalog: &self.store.catalog,
         }))
+    }
+
+    fn log_in(&self, secret: &str) -> Option<Box<dyn DeveloperLogin>> {
+        let login = TokenLogin::find(&self.store, &self.acl, secret, self.value_bytes_max)?;
+        Some(Box::new(login))
     }
 }

@@ -7,6 +7,7 @@ mod acl;
 mod api;
 mod config;
 mod decode;
+mod developer;
 pub mod dns;
 mod error;
 mod filter;

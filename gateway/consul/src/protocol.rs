@@ -102,6 +102,7 @@ impl Protocol for Consul {
             label: "Consul keys",
             help: "Use the names of Consul's KV store",
             has_datacenters: true,
+            login: Some("Consul token"),
             ..Presentation::default()
         }
     }

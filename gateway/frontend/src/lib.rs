@@ -17,7 +17,7 @@ use meridian_catalog::{
 };
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
-use meridian_history::{Author, Claim, Space, protocol::Presentation};
+use meridian_history::{Author, Claim, Permissions, Space, protocol::Presentation};
 use meridian_keyspace::{KeyRange, KeyScope};
 use meridian_runtime::{
     TaskGroup,
@@ -175,6 +175,17 @@ pub trait Frontend: Send + Sync + 'static {
     fn space(&self, _request: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
         None
     }
+
+    /// Looks a developer's secret up. Returns `None` unless the protocol requires logins, and has this one.
+    fn log_in(&self, _secret: &str) -> Option<Box<dyn DeveloperLogin>> {
+        None
+    }
+}
+
+/// What a developer may do in the node's region. It is never more than the protocol's own port allows.
+pub trait DeveloperLogin: Permissions {
+    /// Names the login in the audit log. It is not a secret, and can be empty.
+    fn user(&self) -> &str;
 }
 
 /// Who browses, edits or undoes.

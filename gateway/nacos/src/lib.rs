@@ -5,6 +5,7 @@
 
 mod call;
 mod configs;
+mod developer;
 mod error;
 mod grpc;
 mod http;

@@ -13,7 +13,7 @@ use meridian_catalog::{
 use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, Reader, quota::Content};
 use meridian_frontend::{
-    CatalogUse, Frontend, Opened, Protocol, Shared, SpaceRequest,
+    CatalogUse, DeveloperLogin, Frontend, Opened, Protocol, Shared, SpaceRequest,
     command::Command,
     example::{Example, ExamplePort},
     login::default_frontend_login,
@@ -27,6 +27,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     call::{Gateway, NO_LOGINS},
+    developer::PasswordLogin,
     grpc, http, import,
     names::{self, CONFIGS, PREFIX},
     settings::{GRPC_KEY, Settings, TABLE, grpc_address},
@@ -97,6 +98,7 @@ impl Protocol for Nacos {
             creation_note: Some(
                 "The name is NAMESPACE/GROUP/DATAID, such as public/DEFAULT_GROUP/app.yaml.",
             ),
+            login: Some("Nacos password"),
             ..Presentation::default()
         }
     }
@@ -234,5 +236,10 @@ impl Frontend for Running {
 
     fn space(&self, _: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
         Some(Box::new(Configs))
+    }
+
+    fn log_in(&self, secret: &str) -> Option<Box<dyn DeveloperLogin>> {
+        let login = PasswordLogin::find(&self.gateway.catalog.store, secret)?;
+        Some(Box::new(login))
     }
 }

@@ -91,6 +91,7 @@ impl Protocol for ZooKeeper {
             has_datacenters: false,
             has_shared_locks: true,
             creation_note: Some("Every client may read and change the new node."),
+            ..Presentation::default()
         }
     }
 

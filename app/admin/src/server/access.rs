@@ -20,6 +20,8 @@ pub struct Access {
     pub tokens: Option<Reloading<Vec<String>>>,
     /// The common names of the operators' client certificates.
     pub operators: Vec<String>,
+    /// Whether anyone may send a developer's request, whose credential the node checks.
+    pub allows_developers: bool,
     /// The accepted origins and host names.
     pub browsers: BrowserPolicy,
     /// The same for the metrics port, which has no TLS.
@@ -35,6 +37,18 @@ pub struct Operator {
     pub address: Option<IpAddr>,
     /// Whether the token is the local one, which only the node's own user can read.
     pub has_local_token: bool,
+}
+
+/// Who sends a request for keys.
+#[derive(Clone, Debug)]
+pub enum Requester {
+    /// The admin port has authenticated this operator.
+    Operator(Operator),
+    /// Anyone who reaches the port. **The receiver must check the credential in the request.**
+    Developer {
+        /// `None` on the Unix socket.
+        address: Option<IpAddr>,
+    },
 }
 
 impl Access {

@@ -73,16 +73,28 @@ fn evict(open: &mut Vec<OpenConnection>) {
 
 /// Set while a connection streams an action's output. Such a connection is never timed out or evicted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Streaming(Arc<AtomicBool>);
+pub(super) struct Streaming {
+    is_set: Arc<AtomicBool>,
+    is_prolonged: Arc<AtomicBool>,
+}
 
 impl Streaming {
     pub(super) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_set.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_prolonged(&self) -> bool {
+        self.is_prolonged.load(Ordering::Relaxed)
+    }
+
+    /// Gives the connection more time, without setting the flag. It can still be evicted.
+    pub(super) fn prolong(&self) {
+        self.is_prolonged.store(true, Ordering::Relaxed);
     }
 
     /// Sets the flag until the result is dropped.
     pub(super) fn start(self) -> StreamingGuard {
-        self.0.store(true, Ordering::Relaxed);
+        self.is_set.store(true, Ordering::Relaxed);
         StreamingGuard(self)
     }
 }
@@ -91,6 +103,6 @@ pub(super) struct StreamingGuard(Streaming);
 
 impl Drop for StreamingGuard {
     fn drop(&mut self) {
-        self.0.0.store(false, Ordering::Relaxed);
+        self.0.is_set.store(false, Ordering::Relaxed);
     }
 }

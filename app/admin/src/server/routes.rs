@@ -21,7 +21,7 @@ use tokio::{
     sync::{Semaphore, mpsc},
 };
 
-use super::{access::Operator, connections::Streaming, page};
+use super::{access::Requester, connections::Streaming, page};
 use crate::NodeStatus;
 
 /// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
@@ -31,6 +31,9 @@ pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /available 
 
 /// Each request for keys can hold a large prefix in memory.
 const KEY_REQUESTS_MAX: usize = 4;
+
+/// Developers have their own turns, so that a stranger delays no operator. Their requests have fewer rows.
+const DEVELOPER_REQUESTS_MAX: usize = 8;
 
 /// An escaped byte takes five in JSON.
 const KEY_REQUEST_BYTES_MAX: usize = 8 * protocol::SHOWN_BYTES_MAX;
@@ -79,8 +82,9 @@ pub struct Documents {
 pub type Action = Arc<dyn Fn(&str, super::Operator) -> Result<Lines, String> + Send + Sync>;
 
 /// Starts a request for keys. It ends when the returned channel closes.
-pub type KeysAction =
-    Arc<dyn Fn(protocol::HistoryRequest, Operator) -> mpsc::Receiver<protocol::Line> + Send + Sync>;
+pub type KeysAction = Arc<
+    dyn Fn(protocol::HistoryRequest, Requester) -> mpsc::Receiver<protocol::Line> + Send + Sync,
+>;
 
 /// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
 pub type Lines = mpsc::Receiver<String>;
@@ -89,6 +93,7 @@ pub type Lines = mpsc::Receiver<String>;
 #[derive(Clone, Serialize)]
 pub(super) struct Session {
     pub(super) operator: bool,
+    pub(super) allows_developers: bool,
     pub(super) name: Option<String>,
     /// The path of the node's Unix socket, for a client on its machine.
     pub(super) socket: Option<String>,
@@ -138,7 +143,8 @@ impl Routes {
             )
             .route("/mirror.json", get(mirror))
             .route("/move.json", get(site))
-            .route(protocol::PATH, keys())
+            .route(protocol::PATH, keys(KEY_REQUESTS_MAX))
+            .route(protocol::DEVELOPER_PATH, keys(DEVELOPER_REQUESTS_MAX))
             .fallback(async |method| match method {
                 Method::GET | Method::HEAD => (StatusCode::NOT_FOUND, ROUTES),
                 _ => (
@@ -230,15 +236,15 @@ fn action(start: Action) -> MethodRouter<Arc<Routes>> {
     )
 }
 
-/// Even reads are POST requests, so that they always need an operator, and keep passwords out of URLs.
-fn keys() -> MethodRouter<Arc<Routes>> {
-    let permits = Arc::new(Semaphore::new(KEY_REQUESTS_MAX));
+/// Even reads are POST requests, so that they always need a credential, and keep passwords out of URLs.
+fn keys(requests_max: usize) -> MethodRouter<Arc<Routes>> {
+    let permits = Arc::new(Semaphore::new(requests_max));
     post(
         move |node: Node,
               Extension(streaming): Extension<Streaming>,
-              Extension(operator): Extension<Option<Operator>>,
+              Extension(requester): Extension<Option<Requester>>,
               body: Body| async move {
-            let (Some(operator), Ok(permit)) = (operator, permits.try_acquire_owned()) else {
+            let (Some(requester), Ok(permit)) = (requester, permits.try_acquire_owned()) else {
                 return text(
                     StatusCode::TOO_MANY_REQUESTS,
                     "too many requests for keys are in progress; retry later",
@@ -250,8 +256,15 @@ fn keys() -> MethodRouter<Arc<Routes>> {
                     "the request is incomplete or too large",
                 );
             };
+            let guard = match requester {
+                Requester::Operator(_) => Some(streaming.start()),
+                Requester::Developer { .. } => {
+                    streaming.prolong();
+                    None
+                }
+            };
             let lines = match serde_json::from_slice(&body) {
-                Ok(request) => (node.keys)(request, operator),
+                Ok(request) => (node.keys)(request, requester),
                 Err(error) => {
                     return text(
                         StatusCode::BAD_REQUEST,
@@ -260,7 +273,7 @@ fn keys() -> MethodRouter<Arc<Routes>> {
                 }
             };
             let format = |line| serde_json::to_string(&line).expect("a line has no map") + "\n";
-            stream_lines(lines, format, (permit, streaming.start()))
+            stream_lines(lines, format, (permit, guard))
         },
     )
 }

@@ -328,6 +328,8 @@ fn every_request_except_a_read_needs_an_operator() {
         "POST /move?to=ap",
         "PUT /move",
         "POST /future-action",
+        "POST /keys",
+        "POST /developer/keys",
         "DELETE /metrics",
     ] {
         for header in [

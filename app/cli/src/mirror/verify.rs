@@ -299,6 +299,7 @@ mod tests {
                 metrics_listen: None,
                 token_file: None,
                 operators: Vec::new(),
+                allow_developers: false,
                 tls: None,
                 browsers: Default::default(),
             };

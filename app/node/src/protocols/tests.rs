@@ -5,7 +5,7 @@ pub(super) mod toy;
 use std::{fs, time::Duration};
 
 use anyhow::Result;
-use meridian_admin::server::Operator;
+use meridian_admin::server::{Operator, Requester};
 use meridian_conf::{Environment, Login, Setting};
 use meridian_embedded::EmbeddedHome;
 use meridian_engine::Mode;
@@ -147,7 +147,8 @@ async fn use_toy() -> Result<()> {
         address: None,
         has_local_token: true,
     };
-    let mut lines = keys::action(&spec.conf, &node.components, &tasks)?(request, operator);
+    let mut lines =
+        keys::action(&spec.conf, &node.components, &tasks)?(request, Requester::Operator(operator));
     let mut values = Vec::new();
     while let Some(line) = lines.recv().await {
         if let Line::Change(change) = line {

@@ -116,6 +116,20 @@ impl Cluster {
         Ok(inventory)
     }
 
+    /// Returns the permissions of all roles of a user. etcd allows this for a user's own name.
+    pub async fn user_permissions(&self, name: &str) -> Result<Vec<Permission>, CallError> {
+        let roles = Vec::from_iter(self.user_roles(name).await?.unwrap_or_default());
+        if roles.iter().any(|role| role == "root") {
+            return Ok(vec![Permission::all_keys()]);
+        }
+        let mut permissions = Vec::new();
+        for roles in roles.chunks(CONCURRENT_CALLS) {
+            let calls: Vec<_> = roles.iter().map(|role| self.role(role)).collect();
+            permissions.extend(try_join_all(calls).await?.into_iter().flatten().flatten());
+        }
+        Ok(permissions)
+    }
+
     /// Returns `None` if the user was deleted after it was listed.
     async fn user_roles(&self, name: &str) -> Result<Option<BTreeSet<String>>, CallError> {
         let request = AuthUserGetRequest { name: name.into() };

@@ -232,6 +232,12 @@ pub async fn run_history_read(account: Option<Arc<Account>>, read: impl Future<O
     CURRENT.scope(RefCell::new(usage), read).await;
 }
 
+/// Runs `work` as a request of a client that has come through no frontend, so that quotas and fair shares apply to it.
+pub async fn run_for_client(account: &Arc<Account>, work: impl Future<Output = ()>) {
+    let usage = Usage::new(account.empty_charge(Resource::Streams));
+    CURRENT.scope(RefCell::new(usage), work).await;
+}
+
 /// Adds memory that the current request holds until its response is written.
 pub fn add_request_bytes(bytes: usize) -> Result<(), LimitExceeded> {
     with_current_usage(|usage| usage.add_request_bytes(bytes)).unwrap_or(Ok(()))
