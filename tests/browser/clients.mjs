@@ -36,7 +36,8 @@ export function consul(node) {
 
 export function nacos(node) {
   const accessToken = Buffer.from(token).toString("base64url");
-  const send = (method, path, fields) => exchange(node, 8848, method, `/nacos/v1/${path}?${new URLSearchParams({ accessToken, ...fields })}`);
+  const send = (method, path, fields, headers) =>
+    exchange(node, 8848, method, `/nacos/v1/${path}?${new URLSearchParams({ accessToken, ...fields })}`, undefined, headers);
   const nameOf = (key) => {
     const [tenant, group, dataId] = key.split("/");
     return { tenant, group, dataId };

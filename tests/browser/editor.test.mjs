@@ -1,11 +1,12 @@
 // The daily work with the values of each protocol, in Chromium. The tests share one machine, and each has its own keys.
 
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { after, test } from "node:test";
-import { checkLayout, screenshot, see } from "./browser.mjs";
+import { MARKUP, checkLayout, screenshot, see } from "./browser.mjs";
 import { WITH_TOKENS, consul, etcd, nacos, zookeeper } from "./clients.mjs";
 import { act, assertDisabled, changedLines, descend, editorText, openAsOperator, review, search, type } from "./data.mjs";
-import { ready, start } from "./installation.mjs";
+import { eventually, ready, start } from "./installation.mjs";
 
 const NODE = "us/hub-1";
 
@@ -124,4 +125,35 @@ test("a Nacos config that clients encrypt gets no plaintext", async () => {
   await act(page, "Create");
   await see(page, "#keys-outcome.critical", "only clients can encrypt");
   await assert.rejects(nacos(NODE).get(`${key}-2`), /404/);
+});
+
+test("Nacos' namespaces have their titles, even an empty one", async () => {
+  await nacos(NODE).put("7f3a/DEFAULT_GROUP/app", "x");
+  for (const [customNamespaceId, namespaceName] of [["7f3a", "Staging"], ["empty", MARKUP]]) {
+    await nacos(NODE).send("POST", "console/namespaces", { customNamespaceId, namespaceName });
+  }
+  const page = await openAsOperator(NODE, "Nacos configs");
+  await see(page, "#tree li", "7f3a/Staging1");
+  await see(page, "#tree li", `empty/${MARKUP}0`);
+});
+
+test("a Nacos config shows who listens to it", async () => {
+  const client = nacos(NODE);
+  await client.put("polled/DEFAULT_GROUP/app", "x");
+  const md5 = createHash("md5").update("x").digest("hex");
+  const fields = { "Listening-Configs": `app\x02DEFAULT_GROUP\x02${md5}\x02polled\x01` };
+  const page = await openAsOperator(NODE, "Nacos configs");
+  await descend(page, "polled/", "DEFAULT_GROUP/", "app");
+  const poll = client.send("POST", "cs/configs/listener", fields, { "long-pulling-timeout": "25000", "x-real-ip": "10.0.0.7" });
+  const shows = (text) => async () => {
+    await act(page, "Its listeners");
+    await see(page, "#key-content h3", "Listeners of");
+    const content = await page.innerText("#key-content");
+    await act(page, "Show the key");
+    return content.includes(text);
+  };
+  await eventually(shows("10.0.0.7"));
+  await client.put("polled/DEFAULT_GROUP/app", "y");
+  await poll;
+  await eventually(shows("No client listens"));
 });

@@ -38,8 +38,8 @@ export function clientOptions(machine) {
   return { host: ip(machine), ca, cert, key };
 }
 
-async function respond(machine, port, method, path, body) {
-  const options = { ...clientOptions(machine), port, path, method, signal: AbortSignal.timeout(10_000) };
+async function respond(machine, port, method, path, body, headers) {
+  const options = { ...clientOptions(machine), port, path, method, headers, signal: AbortSignal.timeout(30_000) };
   const request = (machine.endsWith("/etcd") ? http : https).request(options).end(body);
   const [response] = await once(request, "response");
   return { status: response.statusCode, body: await text(response) };
@@ -51,8 +51,8 @@ export async function send(machine, port, method, path, body) {
 }
 
 /** Sends a request that must succeed to a port of `machine`, and returns the text of the response. */
-export async function exchange(machine, port, method, path, body) {
-  const response = await respond(machine, port, method, path, body);
+export async function exchange(machine, port, method, path, body, headers) {
+  const response = await respond(machine, port, method, path, body, headers);
   assert(response.status === 200, `${method} ${path}: ${response.status} ${response.body}`);
   return response.body;
 }

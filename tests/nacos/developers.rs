@@ -126,6 +126,7 @@ impl Developer {
         }
         for request in [
             json!({"prefix": true, "command": "owners"}),
+            json!({"key": own, "command": "listeners"}),
             json!({"prefix": true, "reserved": true}),
             json!({"prefix": true, "datacenter": "eu/foreign"}),
         ] {
@@ -213,6 +214,15 @@ async fn token_reaches_only_its_own_keys_and_no_action_of_an_operator() -> Resul
             ],
         )
         .await?;
+    for namespace in ["own", "foreign"] {
+        let form = format!("password={MANAGEMENT}&customNamespaceId={namespace}&namespaceName=T");
+        nacos.send("POST v1/console/namespaces", &form).await?;
+    }
+    same(
+        "the titles",
+        of_nacos.names(json!("titles")).await?,
+        ["own/"],
+    )?;
     manager.config("foreign/a").await?;
     all.consul
         .get(&format!("/v1/kv/foreign/a?token={MANAGEMENT}"))

@@ -28,8 +28,9 @@ function keyDetails({ current: [current] }) {
   edit.disabled = Boolean(current?.read_only);
   const actions = current ? [edit, link("Delete…", withCurrent((now) => reviewChange(now, null)))] : link("Create…", () => createKey(key));
   return ["Key ",
-    h("div.row", view.names !== SERVICES && actions, viewLink("history", key, "Its history"), viewLink("list", parentOf(key), "Up"),
-      button("Copy link", "copy", new URL(fragment("key", key), location).href)),
+    h("div.row", view.names !== SERVICES && actions, viewLink("history", key, "Its history"),
+      protocols.get(view.names)?.has_listeners && !developer && viewLink("listeners", key, "Its listeners"),
+      viewLink("list", parentOf(key), "Up"), button("Copy link", "copy", new URL(fragment("key", key), location).href)),
     h("p", current ? h("small.muted", describeValue(current.value)) : "It does not exist."),
     current?.read_only && h("p.status.notice", `It cannot be edited here: ${current.read_only}.`),
     current && view.values && valueViewer(current)];

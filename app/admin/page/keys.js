@@ -10,6 +10,9 @@ const PAGE_ROWS_WITH_VALUES = 50;
 
 const PREVIEW_CHARACTERS = 2000;
 
+/** The lines that can come before the last one of a response. */
+const LINE_KINDS = ["key", "change", "skipped", "note", "current", "title", "listener", "owner", "lock", "service", "query", "instance", "answer"];
+
 const ETCD = "etcd";
 const SERVICES = "services";
 
@@ -26,7 +29,7 @@ const rootOf = (names) => protocols.get(names)?.root ?? "";
 /** Sends a request, and returns its lines by kind. `last` is the line that ends it. */
 async function sendKeys(fields, onProgress) {
   const body = JSON.stringify({ limit: fields.values ? PAGE_ROWS_WITH_VALUES : PAGE_ROWS, exact: fields.command !== "get", ...fields, ...loginFields() });
-  const lines = { key: [], change: [], skipped: [], note: [], current: [], owner: [], lock: [], service: [], query: [], instance: [], answer: [] };
+  const lines = Object.fromEntries(LINE_KINDS.map((kind) => [kind, []]));
   for await (const line of jsonLines(await request(keysPath(), { method: "POST", body }))) {
     if (line.line === "failed") throw new Error(line.why);
     if (line.line === "progress") onProgress?.(line);
@@ -111,6 +114,7 @@ const VIEWS = new Map([
   ["history", { prefix: false, command: { history: {} } }],
   ["changes", { prefix: true, command: { history: {} } }],
   ["owners", { prefix: true, command: "owners" }],
+  ["listeners", { prefix: false, command: "listeners" }],
   ["catalog", { prefix: true, command: { catalog: "summary" } }],
   ["service", { prefix: false, command: { catalog: "service" } }],
   ["query", { prefix: true, command: { catalog: "query" } }],
@@ -173,6 +177,7 @@ async function showKeys(next) {
     history: changes,
     undo: undoPlan,
     owners,
+    listeners,
     summary: catalogSummary,
     service: serviceInstances,
     query: queryAnswers,
@@ -206,6 +211,15 @@ function owners(lines) {
     [keys.map((key) => h("div", viewLink("key", key))), count > keys.length && h("small.muted", `and ${count - keys.length} more`)]]);
   return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock or election", "Held by", "Requested", protocols.get(view.names)?.has_shared_locks ? "Waiting or sharing it" : "Waiting"], locks),
     leases.length ? table(["Lease or session", "Time left", "Keys"], leases) : h("p", "No key here has a lease or a session.")];
+}
+
+function listeners({ listener, last }) {
+  const rows = listener.map(({ peer, details }) => [details, peer]);
+  return ["Listeners of ",
+    rows.length ? table(["The client calls itself", "It connects from"], rows) : h("p", "No client listens."),
+    last.more && h("p.muted", "There are more."),
+    h("p.muted", "These are the clients of this node. Each other gateway lists its own."),
+    h("div.row", viewLink("key", view.key, "Show the key"))];
 }
 
 /** Lists the changes, the newest first. */

@@ -37,13 +37,27 @@ async function loadFolder(wanted, prefix) {
   const { names, folders, expanded } = wanted;
   let lines = folders.get(prefix);
   if (!lines) {
-    lines = await sendKeys({ names, key: prefix, ...VIEWS.get("list") }).catch((error) => ({ key: [], error }));
+    lines = await listFolder(names, prefix).catch((error) => ({ key: [], error }));
     folders.set(prefix, lines);
     if (wanted === tree) drawTree();
   }
   for (const { key, value } of lines.key) {
     if (!value && expanded.has(key)) await loadFolder(wanted, key);
   }
+}
+
+/** Returns the lines of a folder. At the top, its entries have their titles, and include the empty folders that have one. */
+async function listFolder(names, prefix) {
+  const fields = viewOf(names, "list", prefix);
+  const lines = await sendKeys(fields);
+  if (prefix !== rootOf(names) || !protocols.get(names)?.has_titles) return lines;
+  for (const { key, title } of (await sendKeys({ ...fields, command: "titles" })).title) {
+    const entry = lines.key.find((listed) => listed.key === key);
+    if (entry) entry.title = title;
+    else if (!lines.last.more) lines.key.push({ key, title, count: 0 });
+  }
+  lines.key.sort((a, b) => (a.key < b.key ? -1 : 1));
+  return lines;
 }
 
 function drawTree() {
@@ -61,13 +75,13 @@ function folderItems(prefix) {
   ];
 }
 
-function treeItem(prefix, { key, value, count }) {
+function treeItem(prefix, { key, value, count, title }) {
   const anchor = h("a", { href: fragment(value ? "key" : "list", key, tree.names) }, key.slice(prefix.length));
   if (key === view?.key) anchor.setAttribute("aria-current", "page");
   if (value) return h("li", h("div", anchor));
   const isOpen = tree.expanded.has(key);
   const toggle = h("button", { type: "button", "data-action": "toggle", value: key, "aria-label": "Folder", "aria-expanded": isOpen });
-  return h("li", h("div", toggle, anchor, h("small.muted", count)), isOpen && h("ul", folderItems(key)));
+  return h("li", h("div", toggle, anchor, title && h("span.muted", title), h("small.muted", count)), isOpen && h("ul", folderItems(key)));
 }
 
 ACTIONS.toggle = (prefix) => {

@@ -187,6 +187,8 @@ impl Target {
                 Line::Progress { .. }
                 | Line::Key { .. }
                 | Line::Current { .. }
+                | Line::Title { .. }
+                | Line::Listener { .. }
                 | Line::Owner { .. }
                 | Line::Lock { .. }
                 | Line::Service { .. }

@@ -6,6 +6,7 @@
 
 mod catalog;
 mod developer;
+mod frontends;
 mod replica;
 mod services;
 
@@ -18,9 +19,9 @@ use std::{
 use anyhow::Result;
 use developer::Developer;
 use meridian_admin::server::{KeysAction, Operator, Requester};
-use meridian_conf::Conf;
+use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{Admission, Level, Mode, Reader};
-use meridian_frontend::SpaceRequest;
+use meridian_frontend::{Frontend, SpaceRequest};
 use meridian_history::{
     Author, Error, EtcdKeys, EtcdPast, Job, Past, Permissions, Prefixed, RESERVED, Selection,
     Space, Stamps,
@@ -176,6 +177,8 @@ impl Keys {
             Command::Write(write) if write.content.is_some() => "put",
             Command::Write(_) => "delete",
             Command::Owners => "list owners",
+            Command::Titles => "list titles",
+            Command::Listeners => "list listeners",
             Command::Catalog(_) => "read catalog",
         };
         let values = if request.values { " with values" } else { "" };
@@ -409,7 +412,17 @@ impl Keys {
             }
             return Ok(Line::End { more });
         }
-        meridian_history::run(&job, &request.command).await
+        match (&request.command, &request.names) {
+            (Command::Titles, Names::Protocol(name)) => {
+                let (frontend, _) = self.frontend_of(name)?;
+                frontends::titles(&job, frontend).await
+            }
+            (Command::Listeners, Names::Protocol(name)) => {
+                let (frontend, _) = self.frontend_of(name)?;
+                frontends::listeners(&job, frontend).await
+            }
+            (command, _) => meridian_history::run(&job, command).await,
+        }
     }
 
     fn etcd_keys(&self, shows_reserved: bool) -> EtcdKeys {
@@ -433,6 +446,14 @@ impl Keys {
         name: &str,
         request: &SpaceRequest<'_>,
     ) -> Result<Box<dyn Space + '_>, Error> {
+        let (frontend, table) = self.frontend_of(name)?;
+        Ok(frontend
+            .space(request)
+            .unwrap_or_else(|| Box::new(Prefixed(table.prefix.as_bytes()))))
+    }
+
+    /// Returns the running frontend whose table is called `name`, and that table.
+    fn frontend_of(&self, name: &str) -> Result<(&dyn Frontend, &'static ProtocolTable), Error> {
         let mut known = PROTOCOLS
             .iter()
             .filter_map(|it| Some((it.name(), it.table()?)));
@@ -441,9 +462,7 @@ impl Keys {
             .ok_or_else(|| Error::Other("names: is not a known protocol".to_owned()))?;
         let running = self.node.frontends.iter().find(|(own, _)| *own == title);
         let (_, frontend) = running.ok_or_else(|| not_served(title))?;
-        Ok(frontend
-            .space(request)
-            .unwrap_or_else(|| Box::new(Prefixed(table.prefix.as_bytes()))))
+        Ok((&**frontend, table))
     }
 
     /// Waits until the replica has every acknowledged write, and returns its revision.

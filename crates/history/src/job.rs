@@ -158,7 +158,7 @@ impl Job<'_> {
     }
 
     /// Whether a name belongs to the request, and may be shown. Every command passes its names through this.
-    pub(crate) fn selects(&self, name: &[u8]) -> bool {
+    pub fn selects(&self, name: &[u8]) -> bool {
         let operation = if self.selection.is_prefix {
             Operation::List
         } else {

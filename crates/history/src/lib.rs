@@ -42,6 +42,9 @@ pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol:
         protocol::Command::Get => edit::get(job).await,
         protocol::Command::Write(request) => edit::write(job, request).await,
         protocol::Command::Owners => owners::list(job).await,
+        protocol::Command::Titles | protocol::Command::Listeners => Err(Error::Other(
+            "names: these have neither titles nor listeners".to_owned(),
+        )),
         protocol::Command::Catalog(_) => Err(Error::Other(
             "names: only services have a catalog".to_owned(),
         )),

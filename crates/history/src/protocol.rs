@@ -75,6 +75,10 @@ pub struct Presentation {
     pub creation_note: Option<&'static str>,
     /// What its clients call the secret with which a developer logs in, if they can.
     pub login: Option<&'static str>,
+    /// Whether [`Command::Titles`] can have a result.
+    pub has_titles: bool,
+    /// Whether [`Command::Listeners`] can have a result.
+    pub has_listeners: bool,
 }
 
 /// The operations. A point in the past is a revision, a time or a duration before now.
@@ -107,6 +111,10 @@ pub enum Command {
     Write(Write),
     /// Lists the leases or sessions that own keys under the prefix, and the locks there.
     Owners,
+    /// Lists the folders at the top that have a title, even if they are empty.
+    Titles,
+    /// Lists the clients of this node that wait for a change of one key.
+    Listeners,
     /// Reads the catalog. `names` must be [`Names::Services`], and `key` is the name of a service or a query.
     Catalog(CatalogView),
 }
@@ -250,6 +258,16 @@ pub enum Line {
         content: Option<Content>,
         /// Why it cannot get a new value here.
         read_only: Option<String>,
+    },
+    /// The title of the folder `key`.
+    Title {
+        key: String,
+        title: String,
+    },
+    /// A client that waits for a change. `peer` is the address of its connection, and `details` is what it has sent.
+    Listener {
+        peer: String,
+        details: String,
     },
     /// A lease or a session, with the first of its `count` keys. `ttl` has the remaining and the granted seconds.
     Owner {

@@ -8,7 +8,7 @@ pub mod login;
 pub mod port;
 pub mod remote;
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use anyhow::Result;
 use meridian_catalog::{
@@ -174,6 +174,17 @@ pub trait Frontend: Send + Sync + 'static {
     /// Returns its names and values for an operator, unless they are just the keys under its table's prefix.
     fn space(&self, _request: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
         None
+    }
+
+    /// Returns the folders at the top that have a title, each with its slash, and their titles.
+    fn titles(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
+    /// Returns up to `limit` of this node's clients that wait for a change of a name. Each is the address of its
+    /// connection, and a text about what it has sent.
+    fn listeners(&self, _name: &[u8], _limit: usize) -> Vec<(IpAddr, String)> {
+        Vec::new()
     }
 
     /// Looks a developer's secret up. Returns `None` unless the protocol requires logins, and has this one.

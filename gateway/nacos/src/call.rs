@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 
 use crate::{
     error::{Error, Kind, Result, ensure},
+    listeners::Listeners,
     names::ServiceName,
     settings::Settings,
 };
@@ -48,6 +49,7 @@ const SKIPPED_LISTENER_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// What all connections share.
 pub(crate) struct Gateway {
     pub(crate) catalog: CatalogHandle,
+    pub(crate) listeners: Listeners,
     settings: Settings,
     last_ms: AtomicI64,
     /// When the log last reported a skipped listener.
@@ -58,6 +60,7 @@ impl Gateway {
     pub(crate) fn new(catalog: CatalogHandle, settings: Settings) -> Arc<Self> {
         Arc::new(Self {
             catalog,
+            listeners: Listeners::default(),
             settings,
             last_ms: AtomicI64::new(0),
             last_skip_logged: Mutex::default(),

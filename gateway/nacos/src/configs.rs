@@ -207,6 +207,14 @@ impl Audience {
         }
     }
 
+    fn describe(&self) -> String {
+        if self.tag.is_empty() {
+            self.address.clone()
+        } else {
+            format!("{}, with the tag {}", self.address, self.tag)
+        }
+    }
+
     /// Returns the variant for this client. One that asks for a tag does not get the main one instead.
     fn select<'a>(
         &'a self,
@@ -420,7 +428,12 @@ impl Listener {
                 .map(|view| self.advance(&view))
             {
                 Some(true) => return,
-                Some(false) => waiter.changed().await,
+                Some(false) => {
+                    let listeners = &client.gateway.listeners;
+                    let _entry =
+                        listeners.add(&self.name, client.address(), self.audience.describe());
+                    waiter.changed().await;
+                }
                 None => tokio::time::sleep(RECHECK_INTERVAL).await,
             }
         }

@@ -11,6 +11,7 @@ mod grpc;
 mod http;
 mod import;
 mod instance;
+mod listeners;
 mod listing;
 mod names;
 mod naming;

@@ -1,13 +1,14 @@
 //! What this protocol supplies to a node and to the binary.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
 };
 
 use anyhow::{Context, Result, anyhow};
 use meridian_catalog::{
     catalog::{Catalog, Topic},
+    keys::scan,
     permissions::{Access, Resource, Rule, TOKENS_EXPOSED, Token},
 };
 use meridian_conf::{Conf, ProtocolTable};
@@ -29,7 +30,7 @@ use crate::{
     call::{Gateway, NO_LOGINS},
     developer::PasswordLogin,
     grpc, http, import,
-    names::{self, CONFIGS, PREFIX},
+    names::{self, CONFIGS, ConfigName, NAMESPACES, PREFIX},
     settings::{GRPC_KEY, Settings, TABLE, grpc_address},
     space::Configs,
     versions,
@@ -99,6 +100,8 @@ impl Protocol for Nacos {
                 "The name is NAMESPACE/GROUP/DATAID, such as public/DEFAULT_GROUP/app.yaml.",
             ),
             login: Some("Nacos password"),
+            has_titles: true,
+            has_listeners: true,
             ..Presentation::default()
         }
     }
@@ -236,6 +239,27 @@ impl Frontend for Running {
 
     fn space(&self, _: &SpaceRequest<'_>) -> Option<Box<dyn Space + '_>> {
         Some(Box::new(Configs))
+    }
+
+    fn titles(&self) -> Vec<(String, String)> {
+        let Some(replica) = self.gateway.catalog.store.engine.replica() else {
+            return Vec::new();
+        };
+        let mut titles = Vec::new();
+        scan(&replica, NAMESPACES.as_bytes(), |record| {
+            let id = String::from_utf8_lossy(&record.key()[NAMESPACES.len()..]);
+            let texts = serde_json::from_slice::<[String; 2]>(record.fields().value);
+            let [title, _description] = texts.unwrap_or_default();
+            titles.push((format!("{id}/"), title));
+        });
+        titles
+    }
+
+    fn listeners(&self, name: &[u8], limit: usize) -> Vec<(IpAddr, String)> {
+        match ConfigName::parse(name) {
+            Some((name, _)) => self.gateway.listeners.of(&name, limit),
+            None => Vec::new(),
+        }
     }
 
     fn log_in(&self, secret: &str) -> Option<Box<dyn DeveloperLogin>> {

@@ -129,9 +129,12 @@ impl Developer {
             | Command::Search { .. }
             | Command::History { .. }
             | Command::Undo(_)
+            | Command::Titles
             | Command::Get => &[Operation::Read],
             Command::Write(_) => &[Operation::Read, Operation::Write],
-            Command::Owners | Command::Catalog(_) => return Err(for_operators("command")),
+            Command::Owners | Command::Listeners | Command::Catalog(_) => {
+                return Err(for_operators("command"));
+            }
         };
         // The permissions are those in this node's region, and say nothing about Meridian's own keys.
         if request.datacenter.is_some() {
