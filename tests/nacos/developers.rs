@@ -336,3 +336,55 @@ async fn quota_applies_to_a_developer() -> Result<()> {
     same("the writes", first["changed"].as_u64(), Some(1))?;
     developer.expect_refusal(create("small/G/b"), "quota").await
 }
+
+#[tokio::test]
+async fn token_sees_and_changes_only_its_own_instances() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (all, nacos) = start(&home, ACLS).await?;
+    let admin = all.gateway.admin;
+    let manager = nacos.log_in(MANAGEMENT).await?;
+    let rules = r#"service_prefix "ns--own--" { policy = "write" }
+        service_prefix "ns--shared--" { policy = "read" }"#;
+    let login = add_token(all.consul, "developer", rules).await?;
+    let developer = Developer::with_token(admin, "services", &login.password);
+    let unrestricted = Developer::with_token(admin, "services", MANAGEMENT);
+    for (namespace, refusal) in [
+        ("own", None),
+        ("shared", Some("may not write")),
+        ("hidden", Some("no such instance")),
+    ] {
+        let name = format!("{namespace}/a");
+        manager.register(&name, 1).await?;
+        let key = format!("ns--{namespace}--a");
+        let list = json!({"key": key, "command": {"catalog": "service"}});
+        let lines = unrestricted.send(list.clone()).await?;
+        let is_visible = developer.send(list).await?.len() == lines.len();
+        same(namespace, is_visible, namespace != "hidden")?;
+        let command = json!({"instance": {"id": lines[0]["id"], "offline": true}});
+        let request = json!({"key": key, "command": command});
+        match refusal {
+            Some(reason) => developer.expect_refusal(request, reason).await?,
+            None => same(
+                "the changes",
+                developer.last_line(request).await?["changed"].as_u64(),
+                Some(1),
+            )?,
+        }
+        same(
+            namespace,
+            manager.ports(&name).await?.is_empty(),
+            refusal.is_none(),
+        )?;
+    }
+    let summary = developer
+        .send(json!({"prefix": true, "command": {"catalog": "summary"}}))
+        .await?;
+    let names: Vec<_> = summary
+        .iter()
+        .filter_map(|line| line["name"].as_str())
+        .collect();
+    same("the services", names, ["ns--own--a", "ns--shared--a"])?;
+    ensure!(developer.names(json!({"history": {}})).await?.is_empty());
+    let query = json!({"prefix": true, "command": {"catalog": "query"}});
+    developer.expect_refusal(query, "only operators").await
+}

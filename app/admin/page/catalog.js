@@ -1,4 +1,4 @@
-// Shows the services and prepared queries. It uses the functions of keys.js.
+// Shows the services and prepared queries, and changes instances. It uses the functions of keys.js.
 "use strict";
 
 const HEALTH_LEVELS = { passing: "ok", warning: "warning", critical: "critical" };
@@ -17,10 +17,36 @@ function catalogSummary(lines) {
 }
 
 function serviceInstances(lines) {
-  const rows = lines.instance.map(({ region, node, id, address, status, failing }) =>
-    [[h(`div.status.${HEALTH_LEVELS[status]}`, status), h("small.muted", failing.join(", "))], region, node, id, address]);
-  return ["Service ", rows.length ? table(["Health", "Region", "Node", "ID", "Address"], rows) : h("p", "It has no instance."),
+  const rows = lines.instance.map((instance) => {
+    const { region, node, id, address, status, failing, tags, metadata, offline } = instance;
+    return [
+      [h(`div.status.${HEALTH_LEVELS[status]}`, offline ? "offline" : status), !offline && h("small.muted", failing.join(", "))],
+      region,
+      [h("div", node), h("small.muted", id)],
+      address,
+      h("div.buttons", tags.map((tag) => h("span.badge", tag))),
+      metadata.map(([name, value]) => h("div", h("code", `${name}=${value}`))),
+      instance.changeable ? instanceControls(instance) : instance.weight,
+    ];
+  });
+  return ["Service ",
+    rows.length ? table(["Health", "Region", "Node and ID", "Address", "Tags", "Metadata", "Weight"], rows) : h("p", "It has no instance."),
     lines.last.more && h("p.muted", "These are the least healthy instances. There are more.")];
+}
+
+function instanceControls({ id, address, weight, offline }) {
+  const field = h("input.weight", { type: "number", min: 0, step: "any", value: weight, "aria-label": "Weight" });
+  const change = async (values, outcome) => {
+    if (!(await askKeys({ command: { instance: { id, ...values } } }))) return;
+    await showKeys(view);
+    showKeysOutcome("ok", `${address} ${outcome}.`);
+  };
+  const setWeight = () => {
+    if (Number.isNaN(field.valueAsNumber)) return showKeysOutcome("critical", "The weight must be a number.");
+    return change({ weight: field.valueAsNumber }, `has the weight ${field.valueAsNumber}`);
+  };
+  const toggle = () => change({ offline: !offline }, offline ? "is online" : "is offline");
+  return h("div.buttons", field, confirmButton("Set", setWeight, ""), confirmButton(offline ? "Bring online" : "Take offline", toggle, ""));
 }
 
 function queryAnswers({ answer }) {

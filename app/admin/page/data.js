@@ -12,7 +12,7 @@ function sections() {
   const all = [...protocols.keys()];
   if (!developer) return all;
   if (developer.names === ETCD) return [ETCD];
-  return [developer.names, ...all.filter((names) => names !== ETCD && names !== developer.names && protocols.get(names).login)];
+  return [developer.names, ...all.filter((names) => names !== ETCD && names !== developer.names && protocols.get(names).login), SERVICES];
 }
 
 const keysPath = () => (developer ? "developer/keys" : "keys");

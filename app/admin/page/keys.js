@@ -76,7 +76,7 @@ function link(label, onclick, kind = "") {
 }
 
 /** Returns the button that starts a write. */
-function confirmButton(label, write) {
+function confirmButton(label, write, kind = ".primary") {
   return link(label, async ({ detail }) => {
     // The second half of a double click must not confirm a difference that has only just appeared.
     if (detail > 1) return;
@@ -88,7 +88,7 @@ function confirmButton(label, write) {
     } finally {
       controls.forEach((element) => (element.inert = false));
     }
-  }, ".primary");
+  }, kind);
 }
 
 const describeValue = ({ size, label }) => [`${size} bytes`, label].filter(Boolean).join(", ");
@@ -157,6 +157,7 @@ function selectView(next) {
     { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
   $("key-prefix").value = key;
   $("key-new").hidden = names === SERVICES;
+  $("key-history").hidden = names === SERVICES && developer != null;
   $("key-owners").hidden = names === SERVICES || developer != null;
   updateTree();
 }

@@ -7,6 +7,7 @@
 mod catalog;
 mod developer;
 mod frontends;
+mod instances;
 mod replica;
 mod services;
 
@@ -18,7 +19,9 @@ use std::{
 
 use anyhow::Result;
 use developer::Developer;
+use instances::Permission;
 use meridian_admin::server::{KeysAction, Operator, Requester};
+use meridian_catalog::store::Store;
 use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{Admission, Level, Mode, Reader};
 use meridian_frontend::{Frontend, SpaceRequest};
@@ -166,7 +169,7 @@ impl Keys {
         output: mpsc::Sender<Line>,
     ) {
         let writes = matches!(&request.command, Command::Undo(undo) if undo.confirm.is_some())
-            || matches!(request.command, Command::Write(_));
+            || matches!(request.command, Command::Write(_) | Command::Instance(_));
         let verb = match &request.command {
             Command::List { .. } => "list",
             Command::Search { .. } => "search",
@@ -180,6 +183,7 @@ impl Keys {
             Command::Titles => "list titles",
             Command::Listeners => "list listeners",
             Command::Catalog(_) => "read catalog",
+            Command::Instance(_) => "change instance",
         };
         let values = if request.values { " with values" } else { "" };
         let names = match &request.names {
@@ -342,7 +346,7 @@ impl Keys {
         // user gets those keys of a range that etcd has just listed as readable.
         let checks_ranges = !is_node && !developer.is_some_and(Developer::is_etcd_user);
         let ranges = match request.command {
-            Command::Catalog(_) => catalog::ranges(),
+            Command::Catalog(_) | Command::Instance(_) => catalog::ranges(),
             _ => space.ranges(&selection),
         };
         for range in &ranges {
@@ -400,19 +404,25 @@ impl Keys {
             limit: request.limit.unwrap_or(LIMIT_DEFAULT).min(limit_max),
             output,
         };
-        if let (Command::Catalog(view), Names::Services) = (&request.command, &request.names) {
-            let catalog = self.node.catalog.as_ref();
-            let store = &catalog
-                .ok_or_else(|| not_served("service discovery"))?
-                .store;
-            let name = String::from_utf8_lossy(&job.selection.name);
-            let (lines, more) = catalog::read(store, *view, &name, job.limit);
-            for line in lines {
-                job.send(line).await?;
-            }
-            return Ok(Line::End { more });
-        }
         match (&request.command, &request.names) {
+            (Command::Catalog(view), Names::Services) => {
+                let name = String::from_utf8_lossy(&job.selection.name);
+                let (lines, more) =
+                    catalog::read(self.store()?, developer, *view, &name, job.limit);
+                for line in lines {
+                    job.send(line).await?;
+                }
+                Ok(Line::End { more })
+            }
+            (Command::Instance(change), Names::Services) => {
+                let permission = match developer {
+                    Some(developer) => Permission::OfDeveloper(developer),
+                    None if is_node => Permission::NotNeeded,
+                    None => Permission::OfEtcd(&job.cluster),
+                };
+                let service = String::from_utf8_lossy(&job.selection.name);
+                instances::change(self.store()?, &service, change, permission).await
+            }
             (Command::Titles, Names::Protocol(name)) => {
                 let (frontend, _) = self.frontend_of(name)?;
                 frontends::titles(&job, frontend).await
@@ -422,6 +432,13 @@ impl Keys {
                 frontends::listeners(&job, frontend).await
             }
             (command, _) => meridian_history::run(&job, command).await,
+        }
+    }
+
+    fn store(&self) -> Result<&Store, Error> {
+        match &self.node.catalog {
+            Some(catalog) => Ok(&*catalog.store),
+            None => Err(not_served("service discovery")),
         }
     }
 

@@ -45,7 +45,7 @@ pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol:
         protocol::Command::Titles | protocol::Command::Listeners => Err(Error::Other(
             "names: these have neither titles nor listeners".to_owned(),
         )),
-        protocol::Command::Catalog(_) => Err(Error::Other(
+        protocol::Command::Catalog(_) | protocol::Command::Instance(_) => Err(Error::Other(
             "names: only services have a catalog".to_owned(),
         )),
     }

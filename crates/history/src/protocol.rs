@@ -117,6 +117,20 @@ pub enum Command {
     Listeners,
     /// Reads the catalog. `names` must be [`Names::Services`], and `key` is the name of a service or a query.
     Catalog(CatalogView),
+    /// Changes an instance in the node's region. `names` must be [`Names::Services`], and `key` is the name of its service.
+    Instance(InstanceChange),
+}
+
+/// Values that replace those with which an instance has registered itself. An absent value stays as it is.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InstanceChange {
+    /// From [`Instance::id`].
+    pub id: String,
+    /// Its share of the traffic.
+    pub weight: Option<f64>,
+    /// Whether it gets no traffic.
+    pub offline: Option<bool>,
 }
 
 /// What to read from the catalog.
@@ -163,6 +177,14 @@ pub struct Instance {
     pub status: String,
     /// The names of the first checks that do not pass.
     pub failing: Vec<String>,
+    /// The first tags.
+    pub tags: Vec<String>,
+    /// The first names and values of its metadata.
+    pub metadata: Vec<(String, String)>,
+    pub weight: f64,
+    pub offline: bool,
+    /// Whether the caller can send an [`InstanceChange`] for it to this node.
+    pub changeable: bool,
 }
 
 /// How many instances of a service in one region have each status.

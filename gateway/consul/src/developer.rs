@@ -1,4 +1,4 @@
-//! What a token may do on the data page. The rules are those of `/v1/kv`.
+//! What a token may do on the data page. The rules are those of `/v1/kv` and `/v1/health`.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use meridian_history::{Operation, Permissions};
 
 use crate::{
     acl::{Access, AclConfig, Authorizer, Resource},
+    catalog::Instance,
     kv::KvLayout,
     records::{Records, kv_layout},
     store::Store,
@@ -85,5 +86,9 @@ impl Permissions for TokenLogin {
 impl DeveloperLogin for TokenLogin {
     fn user(&self) -> &str {
         Rights::user(&self.authorizer)
+    }
+
+    fn may_see(&self, instance: &Instance) -> bool {
+        self.authorizer.may_read(&instance.service)
     }
 }

@@ -13,6 +13,7 @@ use std::{net::IpAddr, sync::Arc};
 use anyhow::Result;
 use meridian_catalog::{
     CatalogHandle, CatalogSetup,
+    catalog::Instance,
     permissions::{Access, Rule},
 };
 use meridian_conf::{Conf, Login, ProtocolTable};
@@ -197,6 +198,16 @@ pub trait Frontend: Send + Sync + 'static {
 pub trait DeveloperLogin: Permissions {
     /// Names the login in the audit log. It is not a secret, and can be empty.
     fn user(&self) -> &str;
+
+    /// Whether the login may see an instance of a service. This must not take the catalog's lock.
+    fn may_see(&self, _instance: &Instance) -> bool {
+        false
+    }
+
+    /// Whether the login may take an instance offline, and set its weight.
+    fn may_change(&self, _instance: &Instance) -> bool {
+        false
+    }
 }
 
 /// Who browses, edits or undoes.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_catalog::{
+    catalog::Instance,
     permissions::{Access, Resource, Rights, Token},
     store::Store,
 };
@@ -34,6 +35,17 @@ impl PasswordLogin {
             Token::NotNeeded | Token::Unknown => None,
         }
     }
+
+    /// Nacos' clients see neither other regions, nor the nodes and checks of another protocol's instances.
+    fn allows_instance(&self, instance: &Instance, access: Access) -> bool {
+        let service = &instance.service;
+        let name = &service.record.service;
+        service.region == self.region
+            && service.record.announcement.is_some()
+            && self
+                .rights
+                .allows(&self.region, Resource::Service, name, access)
+    }
 }
 
 impl Permissions for PasswordLogin {
@@ -59,5 +71,13 @@ impl Permissions for PasswordLogin {
 impl DeveloperLogin for PasswordLogin {
     fn user(&self) -> &str {
         self.rights.user()
+    }
+
+    fn may_see(&self, instance: &Instance) -> bool {
+        self.allows_instance(instance, Access::Read)
+    }
+
+    fn may_change(&self, instance: &Instance) -> bool {
+        self.allows_instance(instance, Access::Write)
     }
 }

@@ -1,4 +1,4 @@
-//! Shows an operator the services of all regions, and what prepared queries return.
+//! Shows the services of all regions, and what prepared queries return. A developer sees some services, and no query.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,13 @@ use meridian_history::protocol::{self, CatalogView, Health, Line};
 use meridian_keyspace::KeyRange;
 use meridian_runtime::escape;
 
+use super::{developer::Developer, instances::is_changeable};
+
 /// The limit for the instances in one answer, and for the checks of one instance.
 const DETAILS_MAX: usize = 10;
+
+/// The limit for the tags of one instance, and for the entries of its metadata.
+const LABELS_MAX: usize = 256;
 
 /// The etcd keys that the operator must be allowed to read.
 pub(super) fn ranges() -> Vec<KeyRange> {
@@ -25,6 +30,7 @@ pub(super) fn ranges() -> Vec<KeyRange> {
 /// Returns up to `limit` lines of each kind, and whether there are more.
 pub(super) fn read(
     store: &Store,
+    developer: Option<&Developer>,
     view: CatalogView,
     name: &str,
     limit: usize,
@@ -39,12 +45,14 @@ pub(super) fn read(
     match view {
         CatalogView::Summary => {
             let prefix = name.to_lowercase();
-            kinds.push(services(store, &regions, &prefix, limit + 1));
-            kinds.push(
-                store
-                    .catalog
-                    .read(|index| queries(index, &regions, &prefix, limit + 1)),
-            );
+            kinds.push(services(store, developer, &regions, &prefix, limit + 1));
+            if developer.is_none() {
+                kinds.push(
+                    store
+                        .catalog
+                        .read(|index| queries(index, &regions, &prefix, limit + 1)),
+                );
+            }
         }
         CatalogView::Service => {
             let of = |region: &String| {
@@ -54,11 +62,12 @@ pub(super) fn read(
                     .to_vec()
             };
             let mut all: Vec<_> = regions.iter().flat_map(of).collect();
+            all.retain(|instance| is_visible(developer, instance));
             all.sort_by_key(|instance| std::cmp::Reverse(instance.status));
             kinds.push(
                 all.iter()
                     .take(limit + 1)
-                    .map(|one| Line::Instance(describe(one)))
+                    .map(|instance| Line::Instance(describe(store, developer, instance)))
                     .collect(),
             );
         }
@@ -77,7 +86,17 @@ pub(super) fn read(
     (lines.collect(), more)
 }
 
-fn services(store: &Store, regions: &[String], prefix: &str, limit: usize) -> Vec<Line> {
+fn is_visible(developer: Option<&Developer>, instance: &Instance) -> bool {
+    developer.is_none_or(|developer| developer.may_see(instance))
+}
+
+fn services(
+    store: &Store,
+    developer: Option<&Developer>,
+    regions: &[String],
+    prefix: &str,
+    limit: usize,
+) -> Vec<Line> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
     for region in regions {
         let found: Vec<_> = store.catalog.read(|index| {
@@ -86,12 +105,20 @@ fn services(store: &Store, regions: &[String], prefix: &str, limit: usize) -> Ve
                 name.as_str().starts_with(prefix) && !entry.instances.is_empty()
             });
             selected
-                .take(limit)
                 .map(|(name, entry)| (name.clone(), entry.instances.clone()))
                 .collect()
         });
-        for (name, instances) in found {
-            let count = |status| instances.iter().filter(|one| one.status == status).count();
+        let visible = found.into_iter().filter_map(|(name, instances)| {
+            let statuses: Vec<Status> = instances
+                .iter()
+                .filter(|instance| is_visible(developer, instance))
+                .map(|instance| instance.status)
+                .collect();
+            (!statuses.is_empty()).then_some((name, statuses))
+        });
+        for (name, statuses) in visible.take(limit) {
+            let count =
+                |wanted: Status| statuses.iter().filter(|status| **status == wanted).count();
             let health = Health {
                 passing: count(Status::Passing),
                 warning: count(Status::Warning),
@@ -149,18 +176,25 @@ fn answer(store: &Store, region: &str, name: &str) -> Line {
         instances: instances
             .iter()
             .take(DETAILS_MAX)
-            .map(|one| describe(one))
+            .map(|instance| describe(store, None, instance))
             .collect(),
         error,
     }
 }
 
-fn describe(instance: &Instance) -> protocol::Instance {
+fn describe(
+    store: &Store,
+    developer: Option<&Developer>,
+    instance: &Instance,
+) -> protocol::Instance {
     let service = &instance.service.record;
     let failing = instance
         .checks
         .iter()
         .filter(|check| check.record.status != Status::Passing);
+    let announcement = service.announcement.as_deref();
+    let tags = instance.service.tags().iter().take(LABELS_MAX);
+    let metadata = service.meta.iter().take(LABELS_MAX);
     protocol::Instance {
         region: text(&instance.service.region),
         node: text(&instance.node.record.node),
@@ -171,6 +205,17 @@ fn describe(instance: &Instance) -> protocol::Instance {
             .take(DETAILS_MAX)
             .map(|check| text(&check.record.name))
             .collect(),
+        tags: tags.map(|tag| text(tag)).collect(),
+        metadata: metadata
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
+        weight: match announcement {
+            Some(announcement) => announcement.weight,
+            None => instance.service.weights().passing as f64,
+        },
+        offline: announcement.is_some_and(|announcement| announcement.is_disabled),
+        changeable: is_changeable(store, instance)
+            && developer.is_none_or(|developer| developer.may_change(instance)),
     }
 }
 

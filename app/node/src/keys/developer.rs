@@ -2,10 +2,11 @@
 //!
 //! Anyone who reaches the admin port gets here. Whatever this file does not allow is refused.
 
+use meridian_catalog::catalog::Instance;
 use meridian_frontend::DeveloperLogin;
 use meridian_history::{
     Error, Operation, Permissions,
-    protocol::{Command, HistoryRequest, Names},
+    protocol::{CatalogView, Command, HistoryRequest, Names},
 };
 use meridian_home::cluster::{Access, Cluster, Credentials};
 use meridian_keyspace::KeyRange;
@@ -33,6 +34,8 @@ pub(super) struct Developer {
 enum Credential {
     User(EtcdUser),
     Token(Box<dyn DeveloperLogin>),
+    /// A token for the catalog, as each protocol that accepts it sees it. It has no right to any key.
+    Services(Vec<Box<dyn DeveloperLogin>>),
 }
 
 /// The ranges that etcd has just reported for a user. etcd itself checks each write again.
@@ -60,6 +63,20 @@ impl Developer {
                 Ok(Self {
                     cluster: node.engine.cluster().clone(),
                     credential: Credential::Token(login),
+                })
+            }
+            (Names::Services, None, Some(secret)) if !secret.is_empty() => {
+                let logins: Vec<_> = node
+                    .frontends
+                    .iter()
+                    .filter_map(|(_, frontend)| frontend.log_in(secret))
+                    .collect();
+                if logins.is_empty() {
+                    return Err(denied(REJECTED_TOKEN));
+                }
+                Ok(Self {
+                    cluster: node.engine.cluster().clone(),
+                    credential: Credential::Services(logins),
                 })
             }
             _ => Err(denied(
@@ -105,6 +122,7 @@ impl Developer {
         let user = match &self.credential {
             Credential::User(user) => user.name.as_str(),
             Credential::Token(login) => login.user(),
+            Credential::Services(logins) => logins.first().map_or("", |login| login.user()),
         };
         format!("developer {user}").trim_end().to_owned()
     }
@@ -118,7 +136,26 @@ impl Developer {
     pub(super) fn first_readable_key(&self) -> Option<&[u8]> {
         match &self.credential {
             Credential::User(user) => Some(user.readable.first()?.span().start),
-            Credential::Token(_) => None,
+            Credential::Token(_) | Credential::Services(_) => None,
+        }
+    }
+
+    pub(super) fn may_see(&self, instance: &Instance) -> bool {
+        self.catalog_logins()
+            .iter()
+            .any(|login| login.may_see(instance))
+    }
+
+    pub(super) fn may_change(&self, instance: &Instance) -> bool {
+        self.catalog_logins()
+            .iter()
+            .any(|login| login.may_change(instance))
+    }
+
+    fn catalog_logins(&self) -> &[Box<dyn DeveloperLogin>] {
+        match &self.credential {
+            Credential::Services(logins) => logins,
+            Credential::User(_) | Credential::Token(_) => &[],
         }
     }
 
@@ -132,7 +169,10 @@ impl Developer {
             | Command::Titles
             | Command::Get => &[Operation::Read],
             Command::Write(_) => &[Operation::Read, Operation::Write],
-            Command::Owners | Command::Listeners | Command::Catalog(_) => {
+            // These check each instance instead.
+            Command::Catalog(CatalogView::Summary | CatalogView::Service)
+            | Command::Instance(_) => &[],
+            Command::Owners | Command::Listeners | Command::Catalog(CatalogView::Query) => {
                 return Err(for_operators("command"));
             }
         };
@@ -172,12 +212,13 @@ impl Permissions for Developer {
                 ranges.iter().any(|range| range.contains(name))
             }
             Credential::Token(login) => login.allows(operation, name),
+            Credential::Services(_) => false,
         }
     }
 
     fn value_bytes_max(&self) -> usize {
         match &self.credential {
-            Credential::User(_) => usize::MAX,
+            Credential::User(_) | Credential::Services(_) => usize::MAX,
             Credential::Token(login) => login.value_bytes_max(),
         }
     }
