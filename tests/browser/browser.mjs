@@ -25,7 +25,7 @@ export async function open(node, options) {
   page.on("pageerror", (error) => errors.push(error.stack));
   page.on("dialog", (dialog) => errors.push(`a script has run: ${dialog.message()}`));
   page.on("console", (message) => message.text().includes("Content Security Policy") && errors.push(message.text()));
-  page.on("request", (request) => request.isNavigationRequest() || request.url().startsWith(`${admin(node)}/`) || errors.push(request.url()));
+  page.on("request", (request) => request.isNavigationRequest() || request.url().replace(/^blob:/, "").startsWith(`${admin(node)}/`) || errors.push(request.url()));
   for (const deadline = Date.now() + 60_000; !(await fetch(admin(node)).catch(() => false));) {
     assert(Date.now() < deadline, `${node} has not started`);
     await page.waitForTimeout(200);

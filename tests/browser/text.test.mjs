@@ -1,11 +1,15 @@
-// How the data page converts, checks and formats text. These tests need neither a browser nor a node.
+// How the data page converts, checks and formats text, and its file formats. These tests need neither a browser nor a node.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { runInThisContext } from "node:vm";
+import * as consul from "../../gateway/consul/page/files.mjs";
+import * as nacos from "../../gateway/nacos/page/files.mjs";
 
-for (const file of ["vendor/diff.min.js", "vendor/js-yaml.umd.min.js", "text.js"]) {
+// The libraries add themselves to the global object under its name in a browser.
+globalThis.self = globalThis;
+for (const file of ["vendor/diff.min.js", "vendor/fflate.js", "vendor/js-yaml.umd.min.js", "text.js"]) {
   runInThisContext(readFileSync(new URL(`../../app/admin/page/${file}`, import.meta.url), "utf8"));
 }
 
@@ -65,4 +69,37 @@ test("the syntax follows the type, then the extension, then the text", () => {
   ]) {
     assert.equal(guessSyntax(key, label, text), expected, key);
   }
+});
+
+const bytesOf = (text) => Uint8Array.from(Buffer.from(text, "latin1"));
+
+test("any bytes survive as a content", () => {
+  for (const text of ["", "a\r\n\\x41\t", "\xff\x00\\\n\\x", "\xef\xbb\xbf\xc3\xa9\r", "\xe2\x80\xae\\\\"]) {
+    const content = bytesToContent(bytesOf(text));
+    assert.deepEqual(contentToBytes(content), bytesOf(text));
+    assert.doesNotMatch(content.text, /[\0\u202e]/);
+  }
+});
+
+test("a file of consul kv export is read and written again without a change", () => {
+  const text = '[\n\t{\n\t\t"key": "a/\\"1\\"",\n\t\t"flags": 18446744073709551615,\n\t\t"value": "/wA="\n\t}\n]\n';
+  const { entries } = consul.read(bytesOf(text));
+  assert.deepEqual(entries, [{ name: 'a/"1"', attribute: "18446744073709551615", bytes: bytesOf("\xff\x00") }]);
+  assert.deepEqual(consul.write(entries).bytes, bytesOf(text));
+  for (const invalid of ["{}", '[{"key": "a"}]', '[{"key": "a", "flags": -1, "value": ""}]']) {
+    assert.throws(() => consul.read(bytesOf(invalid)), /consul kv export/);
+  }
+});
+
+test("a ZIP file of Nacos is read into a namespace, and written in the same layout", () => {
+  const metadata = "metadata:\n- appName: ''\n  dataId: 1.10\n  desc: null\n  group: SHOP\n  type: yaml\n";
+  const files = { "SHOP/": bytesOf(""), "SHOP/1.10": bytesOf("a: 1"), "SHOP/untyped": bytesOf("x"), "a/b/c": bytesOf("x"), ".metadata.yml": bytesOf(metadata) };
+  const { entries, skipped } = nacos.read(fflate.zipSync(files), "dev/ignored");
+  assert.deepEqual(entries.map(({ name, attribute }) => [name, attribute]), [["dev/SHOP/1.10", "yaml"], ["dev/SHOP/untyped", null]]);
+  assert.deepEqual(skipped.map(({ name }) => name), ["a/b/c"]);
+
+  const written = fflate.unzipSync(nacos.write([entries[0], { ...entries[0], name: "dev/SHOP/1.10@beta" }], "dev/").bytes);
+  assert.deepEqual(Object.keys(written), ["SHOP/1.10", ".metadata.yml"]);
+  assert.deepEqual(jsyaml.load(Buffer.from(written[".metadata.yml"]).toString()), { metadata: [{ dataId: "1.10", group: "SHOP", type: "yaml" }] });
+  assert.throws(() => nacos.write(entries, ""), /one namespace/);
 });

@@ -111,6 +111,12 @@ impl Developer {
                 .is_empty()
         );
 
+        same(
+            "an export",
+            self.names(json!("export")).await?,
+            [own, shared],
+        )?;
+
         let write = |version: &Value| json!({"write": {"version": version, "content": {"text": "new", "escaped": false}}});
         for command in [
             json!("get"),

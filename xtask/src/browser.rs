@@ -13,7 +13,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     binary: Binary,
     /// The tests to run. Each is a file NAME.test.mjs in tests/browser.
-    #[arg(default_values = ["text", "editor", "tokens", "users", "instances", "data", "page"])]
+    #[arg(default_values = ["text", "editor", "tokens", "users", "instances", "files", "data", "page"])]
     names: Vec<String>,
 }
 

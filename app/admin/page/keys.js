@@ -11,7 +11,7 @@ const PAGE_ROWS_WITH_VALUES = 50;
 const PREVIEW_CHARACTERS = 2000;
 
 /** The lines that can come before the last one of a response. */
-const LINE_KINDS = ["key", "change", "skipped", "note", "current", "title", "listener", "owner", "lock", "service", "query", "instance", "answer"];
+const LINE_KINDS = ["key", "change", "skipped", "note", "current", "entry", "title", "listener", "owner", "lock", "service", "query", "instance", "answer"];
 
 const ETCD = "etcd";
 const SERVICES = "services";
@@ -157,6 +157,7 @@ function selectView(next) {
     { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
   $("key-prefix").value = key;
   $("key-new").hidden = names === SERVICES;
+  $("key-export").hidden = $("key-import").hidden = !protocols.get(names)?.file_format;
   $("key-history").hidden = names === SERVICES && developer != null;
   $("key-owners").hidden = names === SERVICES || developer != null;
   updateTree();

@@ -31,6 +31,33 @@ function simplify(content) {
   return isPlain ? { text: (hasMark ? BYTE_ORDER_MARK : "") + text, escaped: false } : content;
 }
 
+function contentToBytes({ text, escaped }) {
+  const encoder = new TextEncoder();
+  if (!escaped) return encoder.encode(text);
+  // The parts at odd positions are what follows the backslash of an escape sequence.
+  const parts = text.split(ESCAPE_SEQUENCE).map((part, index) =>
+    (index % 2 === 0 || part === "\\" ? [...encoder.encode(part)] : [parseInt(part.slice(1), 16)]));
+  return Uint8Array.from(parts.flat());
+}
+
+/** Escapes a name as the node does, so that it hides nothing from a reader. */
+function escapeName(name) {
+  return name.replace(/[\\\p{Cc}\p{Cf}\u2028\u2029]/gu, (character) =>
+    (character === "\\" ? "\\\\" : Array.from(new TextEncoder().encode(character), escapeByte).join("")));
+}
+
+const escapeByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
+
+function bytesToContent(bytes) {
+  let lines;
+  try {
+    lines = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes).split("\n").map(escapeName);
+  } catch {
+    lines = [Array.from(bytes, (byte) => (byte < 0x80 ? escapeName(String.fromCharCode(byte)) : escapeByte(byte))).join("")];
+  }
+  return simplify({ text: lines.join("\n"), escaped: true });
+}
+
 /** Separates what the editor shows of a content from what `restoreContent` adds again. */
 function openContent(content) {
   const { text, escaped } = simplify(content);

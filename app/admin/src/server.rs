@@ -295,8 +295,9 @@ async fn wait_for_timeout(streaming: &Streaming) {
 fn needs_operator(request: &Parts, is_local: bool) -> bool {
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
     let path = request.uri.path();
-    let is_public =
-        PUBLIC_ROUTES.contains(&path) || page::FILES.iter().any(|(file, _)| *file == path);
+    let is_public = PUBLIC_ROUTES.contains(&path)
+        || path.starts_with(page::FORMATS_PATH)
+        || page::FILES.iter().any(|(file, _)| *file == path);
     !(is_read && (is_local || is_public))
 }
 

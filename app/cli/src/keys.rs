@@ -187,6 +187,7 @@ impl Target {
                 Line::Progress { .. }
                 | Line::Key { .. }
                 | Line::Current { .. }
+                | Line::Entry { .. }
                 | Line::Title { .. }
                 | Line::Listener { .. }
                 | Line::Owner { .. }

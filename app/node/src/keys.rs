@@ -173,6 +173,7 @@ impl Keys {
         let verb = match &request.command {
             Command::List { .. } => "list",
             Command::Search { .. } => "search",
+            Command::Export => "export",
             Command::History { .. } => "history",
             Command::Undo(_) if writes => "undo",
             Command::Undo(_) => "plan undo",

@@ -63,9 +63,14 @@ pub(crate) async fn write(job: &Job<'_>, request: &Write) -> Result<Line, Error>
     if before.as_ref().map(version) != request.version {
         return skip(job, CHANGED_MEANWHILE).await;
     }
-    let after = value
+    let mut after = value
         .map(|value| job.space.with_value(&name, before.as_ref(), value.into()))
         .transpose()?;
+    if let Some(attribute) = &request.attribute
+        && let Some(item) = after.take()
+    {
+        after = Some(job.space.with_file_attribute(item, attribute)?);
+    }
     if before.is_none() && after.is_none() {
         return skip(job, "does not exist").await;
     }
@@ -119,6 +124,6 @@ async fn skip(job: &Job<'_>, reason: &str) -> Result<Line, Error> {
 }
 
 /// It is text, because JavaScript rounds large numbers.
-fn version(item: &Item) -> String {
+pub(crate) fn version(item: &Item) -> String {
     item.version.to_string()
 }

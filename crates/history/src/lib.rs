@@ -35,6 +35,7 @@ pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol:
     match command {
         protocol::Command::List { after } => look::list(job, after).await,
         protocol::Command::Search { text } => search::run(job, text).await,
+        protocol::Command::Export => search::export(job).await,
         protocol::Command::History { since, until } => {
             look::history(job, since.as_deref(), until.as_deref()).await
         }

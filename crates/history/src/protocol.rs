@@ -79,6 +79,18 @@ pub struct Presentation {
     pub has_titles: bool,
     /// Whether [`Command::Listeners`] can have a result.
     pub has_listeners: bool,
+    /// The files in which its own tools export and import values.
+    pub file_format: Option<FileFormat>,
+}
+
+/// A file format that the data page writes and reads.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct FileFormat {
+    /// The end of a file's name, without the dot.
+    pub extension: &'static str,
+    /// The JavaScript module that implements it. `app/admin/page/transfer.js` describes its functions.
+    #[serde(skip)]
+    pub module: &'static str,
 }
 
 /// The operations. A point in the past is a revision, a time or a duration before now.
@@ -96,6 +108,8 @@ pub enum Command {
         /// The text, in any case.
         text: String,
     },
+    /// Lists the keys at any depth under the prefix, with all that a file and a later write need.
+    Export,
     /// Lists changes.
     History {
         /// The first point.
@@ -153,6 +167,8 @@ pub struct Write {
     pub version: Option<String>,
     /// The new value. `None` deletes the key.
     pub content: Option<Content>,
+    /// The new attribute, in the form of [`Line::Entry`]. `None` keeps the current one.
+    pub attribute: Option<String>,
 }
 
 /// A whole value as text that a person can edit.
@@ -280,6 +296,14 @@ pub enum Line {
         content: Option<Content>,
         /// Why it cannot get a new value here.
         read_only: Option<String>,
+    },
+    /// An exported key. It has `content` if values were requested and it is small enough. `attribute` is what a
+    /// [`FileFormat`] stores beside a value.
+    Entry {
+        key: String,
+        version: String,
+        content: Option<Content>,
+        attribute: String,
     },
     /// The title of the folder `key`.
     Title {

@@ -1,12 +1,11 @@
-//! Finds keys by a part of their names or values.
-
-use std::collections::BTreeMap;
+//! Finds keys by a part of their names or values, and exports keys.
 
 use meridian_runtime::escape;
 
 use crate::{
-    job::Job,
-    protocol::Line,
+    edit::version,
+    job::{Items, Job},
+    protocol::{Content, Line, SHOWN_BYTES_MAX},
     space::{Error, Item},
 };
 
@@ -18,19 +17,10 @@ pub(crate) async fn run(job: &Job<'_>, text: &str) -> Result<Line, Error> {
             .to_lowercase()
             .contains(text.as_str())
     };
-    let mut found = BTreeMap::<Vec<u8>, Item>::new();
-    let mut more = false;
-    let mut add = |name: Vec<u8>, item: Item| {
-        // A match reveals a part of the value, so only a request for values searches them.
-        if has_text(&name) || (job.shows_values && has_text(&item.value)) {
-            found.insert(name, item);
-        }
-        if found.len() > job.limit {
-            found.pop_last();
-            more = true;
-        }
-    };
-    job.scan(&mut add).await?;
+    // A match reveals a part of the value, so only a request for values searches them.
+    let is_wanted =
+        |name: &[u8], item: &Item| has_text(name) || (job.shows_values && has_text(&item.value));
+    let (found, more) = first_items(job, &is_wanted).await?;
     for (name, item) in found {
         let line = Line::Key {
             key: escape(&name),
@@ -40,4 +30,41 @@ pub(crate) async fn run(job: &Job<'_>, text: &str) -> Result<Line, Error> {
         job.send(line).await?;
     }
     Ok(Line::End { more })
+}
+
+/// Sends the first keys, ordered by name.
+pub(crate) async fn export(job: &Job<'_>) -> Result<Line, Error> {
+    let is_wanted = |_: &[u8], _: &Item| true;
+    let (found, more) = first_items(job, &is_wanted).await?;
+    for (name, item) in found {
+        let has_content = job.shows_values && item.value.len() <= SHOWN_BYTES_MAX;
+        let line = Line::Entry {
+            key: escape(&name),
+            version: version(&item),
+            content: has_content.then(|| Content::of(&item.value)),
+            attribute: job.space.file_attribute(&item),
+        };
+        job.send(line).await?;
+    }
+    Ok(Line::End { more })
+}
+
+/// Returns the wanted items up to the job's limit, and whether there are more.
+async fn first_items(
+    job: &Job<'_>,
+    is_wanted: &(dyn Fn(&[u8], &Item) -> bool + Sync),
+) -> Result<(Items, bool), Error> {
+    let mut found = Items::new();
+    let mut more = false;
+    let mut add = |name: Vec<u8>, item: Item| {
+        if is_wanted(&name, &item) {
+            found.insert(name, item);
+        }
+        if found.len() > job.limit {
+            found.pop_last();
+            more = true;
+        }
+    };
+    job.scan(&mut add).await?;
+    Ok((found, more))
 }

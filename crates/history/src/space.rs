@@ -208,6 +208,18 @@ pub trait Space: Send + Sync {
         })
     }
 
+    /// Returns what the protocol's exported files store beside a value, such as its type.
+    fn file_attribute(&self, _item: &Item) -> String {
+        String::new()
+    }
+
+    /// Returns `item` with another [`Space::file_attribute`].
+    fn with_file_attribute(&self, _item: Item, _attribute: &str) -> Result<Item, Error> {
+        Err(Error::Other(
+            "attribute: these names have none. Leave it out".to_owned(),
+        ))
+    }
+
     /// Returns why an operator must never make this edit.
     fn refusal(&self, _edit: &Edit) -> Option<&'static str> {
         None

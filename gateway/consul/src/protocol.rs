@@ -18,7 +18,10 @@ use meridian_frontend::{
     port::{self, BoundPort},
     scope_problem,
 };
-use meridian_history::{Claim, protocol::Presentation};
+use meridian_history::{
+    Claim,
+    protocol::{FileFormat, Presentation},
+};
 use meridian_keyspace::{KeyRange, KeyScope};
 use meridian_runtime::{telemetry::Metric, tls};
 
@@ -103,6 +106,10 @@ impl Protocol for Consul {
             help: "Use the names of Consul's KV store",
             has_datacenters: true,
             login: Some("Consul token"),
+            file_format: Some(FileFormat {
+                extension: "json",
+                module: include_str!("../page/files.mjs"),
+            }),
             ..Presentation::default()
         }
     }

@@ -103,6 +103,29 @@ impl Space for ConsulKeys<'_> {
         })
     }
 
+    fn file_attribute(&self, item: &Item) -> String {
+        Entry::decode(&item.stored).flags.to_string()
+    }
+
+    fn with_file_attribute(&self, item: Item, attribute: &str) -> Result<Item, Error> {
+        let Ok(flags) = attribute.parse::<u64>() else {
+            return Err(Error::Other(format!(
+                "flags: is invalid. Use a whole number from 0 to {}",
+                u64::MAX
+            )));
+        };
+        let entry = Entry {
+            flags,
+            ..Entry::decode(&item.stored)
+        };
+        let stored = Bytes::from(entry.encode());
+        Ok(Item {
+            attributes: flags.to_be_bytes().to_vec().into(),
+            stored,
+            ..item
+        })
+    }
+
     /// An entry keeps the lock that it has now.
     async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
         let target = |edit: &Edit| {

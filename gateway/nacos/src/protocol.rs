@@ -21,7 +21,10 @@ use meridian_frontend::{
     port::{self, BoundPort},
     scope_problem,
 };
-use meridian_history::{Claim, Space, protocol::Presentation};
+use meridian_history::{
+    Claim, Space,
+    protocol::{FileFormat, Presentation},
+};
 use meridian_keyspace::{Change, KeyRange, KeyScope, SharedKeyspace};
 use meridian_runtime::{accept::Server, tls};
 use tokio::net::TcpListener;
@@ -102,6 +105,10 @@ impl Protocol for Nacos {
             login: Some("Nacos password"),
             has_titles: true,
             has_listeners: true,
+            file_format: Some(FileFormat {
+                extension: "zip",
+                module: include_str!("../page/files.mjs"),
+            }),
             ..Presentation::default()
         }
     }

@@ -84,6 +84,21 @@ impl Space for Configs {
         })
     }
 
+    fn file_attribute(&self, item: &Item) -> String {
+        known_type(&attributes_of(item).kind).to_owned()
+    }
+
+    fn with_file_attribute(&self, item: Item, attribute: &str) -> Result<Item, Error> {
+        let attributes = Attributes {
+            kind: known_type(attribute).to_owned(),
+            ..attributes_of(&item)
+        };
+        Ok(Item {
+            attributes: to_json(&attributes).into(),
+            ..item
+        })
+    }
+
     async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
         let target = |edit: &Edit| {
             let content = edit.after.as_ref().map(|after| {

@@ -2,11 +2,17 @@
 
 use axum::{Router, routing::get};
 use http::{HeaderMap, HeaderValue, Response, header};
+use meridian_history::protocol::Presentation;
 
 /// Forbids inline code, resources from other origins, framing, and assigning strings to `innerHTML` and the like.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
+
+/// The folder of the modules for the protocols' file formats. Each has the name of its protocol.
+pub(super) const FORMATS_PATH: &str = "/page/formats/";
+
+const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 macro_rules! files {
     (page: $($page:literal)*; docs: $($doc:literal)*) => {&[
@@ -20,19 +26,28 @@ macro_rules! files {
 /// The paths and contents of the pages' files.
 pub(crate) const FILES: &[(&str, &str)] = files! {
     page: "base.js" "icon.svg" "page.css" "page.js"
-        "catalog.js" "data.css" "data.js" "difference.js" "editor.js" "keys.js" "text.js" "tree.js"
-        "vendor/LICENSE" "vendor/diff.min.js" "vendor/js-yaml.umd.min.js" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css"
+        "catalog.js" "data.css" "data.js" "difference.js" "editor.js" "keys.js" "text.js" "transfer.js" "tree.js"
+        "vendor/LICENSE" "vendor/diff.min.js" "vendor/fflate.js" "vendor/js-yaml.umd.min.js" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css"
         "vendor/codemirror/codemirror.css" "vendor/codemirror/codemirror.js" "vendor/codemirror/javascript.js"
         "vendor/codemirror/properties.js" "vendor/codemirror/toml.js" "vendor/codemirror/xml.js" "vendor/codemirror/yaml.js";
     docs: "runbook.md" "failover.md" "failures.md"
 };
 
-pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    FILES.iter().fold(Router::new(), |router, &(path, text)| {
+pub(super) fn router<S: Clone + Send + Sync + 'static>(
+    protocols: &[(&'static str, Presentation)],
+) -> Router<S> {
+    let mut formats: Router<S> = Router::new();
+    for (name, presentation) in protocols {
+        if let Some(format) = presentation.file_format {
+            let response = ([(header::CONTENT_TYPE, JAVASCRIPT)], format.module);
+            formats = formats.route(&format!("{FORMATS_PATH}{name}.js"), get(response));
+        }
+    }
+    FILES.iter().fold(formats, |router, &(path, text)| {
         let content_type = match path.rsplit('.').next() {
             Some("/" | "html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
-            Some("js") => "text/javascript; charset=utf-8",
+            Some("js") => JAVASCRIPT,
             Some("svg") => "image/svg+xml",
             _ => "text/plain; charset=utf-8",
         };

@@ -122,7 +122,7 @@ impl Routes {
                 get(async |node: Node| node.probe(&node.not_available, "available")),
             )
             .route("/metrics", get(metrics));
-        let mut router = page::router()
+        let mut router = page::router(&self.key_names)
             .merge(public.clone())
             .route("/names.json", get(async |node: Node| json(&node.key_names)))
             .route(

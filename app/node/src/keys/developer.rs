@@ -164,6 +164,7 @@ impl Developer {
         let operations: &[Operation] = match &request.command {
             Command::List { .. }
             | Command::Search { .. }
+            | Command::Export
             | Command::History { .. }
             | Command::Undo(_)
             | Command::Titles
