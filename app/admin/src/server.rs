@@ -10,6 +10,7 @@ mod connections;
 pub mod local;
 pub(crate) mod page;
 mod routes;
+mod turns;
 
 use std::{
     convert::Infallible,

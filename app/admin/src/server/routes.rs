@@ -21,19 +21,13 @@ use tokio::{
     sync::{Semaphore, mpsc},
 };
 
-use super::{access::Requester, connections::Streaming, page};
+use super::{access::Requester, connections::Streaming, page, turns::Turns};
 use crate::NodeStatus;
 
 /// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(4500);
 
 pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /available /metrics /overview.json /status.json /status-all.json /mirror.json /move.json\n";
-
-/// Each request for keys can hold a large prefix in memory.
-const KEY_REQUESTS_MAX: usize = 4;
-
-/// Developers have their own turns, so that a stranger delays no operator. Their requests have fewer rows.
-const DEVELOPER_REQUESTS_MAX: usize = 8;
 
 /// An escaped byte takes five in JSON.
 const KEY_REQUEST_BYTES_MAX: usize = 8 * protocol::SHOWN_BYTES_MAX;
@@ -143,8 +137,8 @@ impl Routes {
             )
             .route("/mirror.json", get(mirror))
             .route("/move.json", get(site))
-            .route(protocol::PATH, keys(KEY_REQUESTS_MAX))
-            .route(protocol::DEVELOPER_PATH, keys(DEVELOPER_REQUESTS_MAX))
+            .route(protocol::PATH, keys())
+            .route(protocol::DEVELOPER_PATH, keys())
             .fallback(async |method| match method {
                 Method::GET | Method::HEAD => (StatusCode::NOT_FOUND, ROUTES),
                 _ => (
@@ -237,14 +231,17 @@ fn action(start: Action) -> MethodRouter<Arc<Routes>> {
 }
 
 /// Even reads are POST requests, so that they always need a credential, and keep passwords out of URLs.
-fn keys(requests_max: usize) -> MethodRouter<Arc<Routes>> {
-    let permits = Arc::new(Semaphore::new(requests_max));
+fn keys() -> MethodRouter<Arc<Routes>> {
+    let turns = Arc::new(Turns::new());
     post(
         move |node: Node,
               Extension(streaming): Extension<Streaming>,
               Extension(requester): Extension<Option<Requester>>,
               body: Body| async move {
-            let (Some(requester), Ok(permit)) = (requester, permits.try_acquire_owned()) else {
+            let Some(requester) = requester else {
+                return text(StatusCode::FORBIDDEN, "this needs a credential");
+            };
+            let Some(turn) = turns.take(&requester).await else {
                 return text(
                     StatusCode::TOO_MANY_REQUESTS,
                     "too many requests for keys are in progress; retry later",
@@ -273,7 +270,7 @@ fn keys(requests_max: usize) -> MethodRouter<Arc<Routes>> {
                 }
             };
             let format = |line| serde_json::to_string(&line).expect("a line has no map") + "\n";
-            stream_lines(lines, format, (permit, guard))
+            stream_lines(lines, format, (turn, guard))
         },
     )
 }
