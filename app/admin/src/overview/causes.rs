@@ -114,13 +114,17 @@ impl Cause {
                 .count();
             let running = all.saturating_sub(hubs().filter(|hub| hub.region == *region).count());
             let is_stopped = !has_working_hub(observation, region);
+            let is_home = installation.home == Some(region);
             if all > 1 && is_stopped && running * 2 <= all {
-                cause.add_consequence(Consequence::MajorityLost {
-                    site: region.clone(),
-                    running,
-                    all,
-                    is_home: installation.home == Some(region),
-                });
+                // A home that renews its lease has a majority, and only the observer cannot reach it.
+                if !(is_home && installation.home_renews_lease()) {
+                    cause.add_consequence(Consequence::MajorityLost {
+                        site: region.clone(),
+                        running,
+                        all,
+                        is_home,
+                    });
+                }
                 cause.restated_by.insert(Origin::Site(region.clone()));
             } else if all > 1 {
                 cause.add_consequence(Consequence::MachinesLeft {

@@ -221,6 +221,12 @@ impl<'a> Installation<'a> {
         self.sites.is_empty() && self.standbys.is_empty()
     }
 
+    /// Whether a standby sees the home renew its lease at the arbiter. The home then serves, even if it does not respond.
+    pub(super) fn home_renews_lease(&self) -> bool {
+        let mut sites = self.standbys.iter().filter_map(|standby| standby.site);
+        sites.any(|site| site.failover.home_renews)
+    }
+
     /// Whether writes are synchronous and wait while no standby is in sync.
     pub(super) fn needs_standby(&self) -> bool {
         self.failover.waits_for_standby && self.failover.durability == Durability::Standby

@@ -81,11 +81,7 @@ pub(super) fn classify<'a>(installation: &'a Installation<'_>) -> Outage<'a> {
     {
         return Outage::WithoutLease;
     }
-    let mut sites = installation
-        .standbys
-        .iter()
-        .filter_map(|standby| standby.site);
-    let renews_lease = sites.any(|site| site.failover.home_renews);
+    let renews_lease = installation.home_renews_lease();
     if renews_lease || running.is_some() {
         let hub = running.map(|(hub, _)| hub.name.as_str());
         return Outage::OutOfReach { renews_lease, hub };

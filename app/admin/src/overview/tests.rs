@@ -1060,6 +1060,26 @@ fn stopped_rollout_names_the_machine_on_which_the_settings_have_failed() {
     assert_eq!(items(&hubs), ["eu/hub: settings: the port is in use"]);
 }
 
+#[test]
+fn home_that_renews_its_lease_is_not_said_to_have_lost_its_machines() {
+    for renews in [false, true] {
+        let mut hubs = Hubs::installed();
+        hubs.lose_home();
+        hubs.site(EU).failover.home_renews = renews;
+        hubs.wait();
+        let mut machines = seats();
+        machines.push(ListedMachine {
+            name: "us/second".into(),
+            in_arbiter: false,
+            ..machines[US].clone()
+        });
+        let mut observation = hubs.observe(Vec::new());
+        observation.set_machines(machines);
+        let text = serde_json::to_string(&assess(&observation).attention).unwrap();
+        assert_eq!(text.contains("so it cannot serve"), !renews, "{text}");
+    }
+}
+
 /// Returns the three hubs as the machines of the arbiter.
 fn seats() -> Vec<ListedMachine> {
     let seat = |region: &str| ListedMachine {
