@@ -254,3 +254,32 @@ async fn installation_gets_logins_with_one_setting_and_one_command() -> Result<(
         json!([{"name": "shop", "read": [], "write": ["dev"]}]),
     )
 }
+
+#[test]
+fn installation_accepts_two_frontends_only_with_the_same_etcd_login() -> Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let root = temporary.path().display();
+    let etcd_dir = Release::newest()?.etcd.parent().context("no directory")?;
+    let path = etcd_dir.display().to_string();
+    let run = |command: String| {
+        let command = format!("{command} --dir {root}/us");
+        run_cli(
+            &command.split_whitespace().collect::<Vec<_>>(),
+            &[("PATH", &path)],
+        )
+    };
+    let (code, output) = run("init --region us --name us --address 127.0.0.1".to_owned())?;
+    ensure!(code == Some(0), "{output}");
+    for (password, is_accepted) in [("other", false), ("same", true)] {
+        fs::write(format!("{root}/consul"), "same")?;
+        fs::write(format!("{root}/nacos"), password)?;
+        let (code, output) = run(format!(
+            "config set gateway.acl.default_policy=deny \
+             gateway.consul.user=app gateway.consul.password_file={root}/consul \
+             gateway.nacos.user=app gateway.nacos.password_file={root}/nacos"
+        ))?;
+        ensure!((code == Some(0)) == is_accepted, "{password}: {output}");
+        ensure!(is_accepted || output.contains("differs"), "{output}");
+    }
+    Ok(())
+}

@@ -278,8 +278,17 @@ impl Directory {
         dir: &str,
     ) -> Result<Resolved> {
         let mut conf = Table::new();
-        let mut files = BTreeMap::new();
+        let mut files = BTreeMap::<String, Vec<u8>>::new();
         let mut add_file = |name: &str, contents: Vec<u8>| {
+            // The frontends must have the same login, which includes the path of its password.
+            let same_password = files.iter().find(|(other, other_contents)| {
+                is_frontend_password(name)
+                    && is_frontend_password(other)
+                    && **other_contents == contents
+            });
+            if let Some((other, _)) = same_password {
+                return path_value(self.path(dir).join(other));
+            }
             files.insert(name.to_owned(), contents);
             path_value(self.path(dir).join(name))
         };
@@ -427,6 +436,10 @@ fn needs_archive_key(values: &Values) -> bool {
     values.contains_key("archive.url")
         && !values.contains_key("archive.key_file")
         && values.get("archive.allow_unencrypted") != Some(&true.into())
+}
+
+fn is_frontend_password(key: &str) -> bool {
+    key.starts_with("gateway.") && key.ends_with(".password_file")
 }
 
 fn path_value(path: PathBuf) -> Value {
