@@ -8,9 +8,10 @@ use anyhow::{Result, ensure};
 use aws_lc_rs::digest::{SHA256, digest};
 use meridian_catalog::permissions::{NamespaceLogin, Rule};
 use meridian_engine::Level;
+use meridian_runtime::Backoff;
 
 use crate::{
-    acl::{self, Access, AclRecord, Kind, Resource, Rules},
+    acl::{self, Access, AclConfig, AclRecord, Kind, Resource, Rules},
     api::acl::write::{name_key, remove},
     draft::Draft,
     error::Background,
@@ -21,7 +22,9 @@ use crate::{
     topics,
 };
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The first attempt usually fails because the replica is loading, and other gateways stay open until one succeeds.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// An operator at the admin port. ACLs do not apply to operators.
 struct Operator;
@@ -50,6 +53,9 @@ pub async fn create(
         ..AclRecord::default()
     };
     let key = keys::acl(&[Kind::Token.as_str(), token.id.as_str()]);
+    let config = store
+        .catalog
+        .read(|index| Records::of(index).acl_config.clone());
     let plan = |draft: &mut Draft| {
         if draft.exists(&key) {
             return Ok(None);
@@ -58,6 +64,8 @@ pub async fn create(
         draft.put_json(name_key(Kind::Token, &token.name), &token.id);
         // Otherwise the first client of a Consul port could bootstrap, and read all passwords.
         draft.put_json(keys::acl(&["bootstrap"]), &true);
+        // An operator who has a password expects all gateways to check it, even if this one has only just started.
+        tighten_settings(draft, &config);
         Ok(Some(token.name.clone()))
     };
     store.write(&Operator, plan).await
@@ -113,9 +121,9 @@ pub async fn record_settings(store: Arc<Store>) {
     let config = store
         .catalog
         .read(|index| Records::of(index).acl_config.clone());
-    let key = keys::acl(&["settings"]);
     let waiter = store.catalog.waiter([topics::permissions()]);
     let mut has_warned = false;
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     loop {
         let (wanted, recorded, is_bootstrapped) = store.catalog.read(|index| {
             let acls = &Records::of(index).acls;
@@ -132,10 +140,7 @@ pub async fn record_settings(store: Arc<Store>) {
             continue;
         }
         let plan = |draft: &mut Draft| {
-            if let Some(own) = config.settings {
-                let settings = own.tighten(draft.get_json(&key));
-                draft.put_json(key.clone(), &settings);
-            }
+            tighten_settings(draft, &config);
             if closes_bootstrap {
                 draft.put_json(keys::acl(&["bootstrap"]), &true);
             }
@@ -148,7 +153,16 @@ pub async fn record_settings(store: Arc<Store>) {
             has_warned = true;
             tracing::warn!(%error, "cannot store the ACL settings; other gateways may not enforce them");
         }
-        let _ = tokio::time::timeout(RETRY_INTERVAL, waiter.changed()).await;
+        let _ = tokio::time::timeout(backoff.next(), waiter.changed()).await;
+    }
+}
+
+/// Makes the stored settings at least as strict as this gateway's, if it has any.
+fn tighten_settings(draft: &mut Draft, config: &AclConfig) {
+    if let Some(own) = config.settings {
+        let key = keys::acl(&["settings"]);
+        let settings = own.tighten(draft.get_json(&key));
+        draft.put_json(key, &settings);
     }
 }
 
