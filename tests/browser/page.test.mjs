@@ -197,8 +197,10 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   await see(page, "h1", "Yes, automatically");
   signal("arbiter", "SIGSTOP");
   await see(page, "h1", "No: a failover needs the arbiter");
-  const [help] = await Promise.all([page.context().waitForEvent("page"), page.getByLabel("Help: Recover").first().click()]);
-  await see(help, "body", "# Recover");
+  const link = page.getByLabel("Help: ").first();
+  const code = (await link.getAttribute("aria-label")).replace("Help: ", "");
+  const [help] = await Promise.all([page.context().waitForEvent("page"), link.click()]);
+  await see(help, "body", `### ${code}`);
   await help.close();
   signal("eu");
   await see(page, "h1", "The home is unavailable");
