@@ -286,15 +286,23 @@ impl TaskGroup {
     pub async fn stop(self, timeout: Duration) -> StopReport {
         let group = &self.group;
         group.token.cancel();
-        group.wait_until_empty(timeout).await;
-        group.closed.store(true, Ordering::SeqCst);
+        let drained = async {
+            // The group stays open while its tasks end, because they may start others to clean up.
+            group.wait_until_empty().await;
+            group.close();
+            // Code outside the group may have started a task just before the group was closed.
+            group.wait_until_empty().await;
+        };
+        if tokio::time::timeout(timeout, drained).await.is_err() {
+            group.close();
+        }
         let mut aborted = Vec::new();
         for task in group.tasks() {
             task.abort.iter().for_each(AbortHandle::abort);
             aborted.push(task.path);
         }
         aborted.sort();
-        group.wait_until_empty(ABORT_TIMEOUT).await;
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, group.wait_until_empty()).await;
         let stuck = group.tasks().into_iter().map(|task| task.path).collect();
         StopReport { aborted, stuck }
     }
@@ -309,16 +317,11 @@ impl TaskGroup {
 
     fn start(&self, name: &str, kind: TaskKind, task: BoxedTask) {
         let path = format!("{}/{name}", self.group.path);
-        if self
-            .group
-            .ancestors()
-            .any(|group| group.closed.load(Ordering::SeqCst))
-        {
+        let Some(guard) = TaskGuard::register(&self.group, &path) else {
             return tracing::debug!(task = path, "task not started: its group has stopped");
-        }
+        };
         // Debug level, because a span costs time on every poll and lengthens every log line.
         let span = tracing::debug_span!("task", path);
-        let guard = TaskGuard::register(&self.group, path);
         let id = guard.id;
         let body = async move {
             // Declared first, so that the task's future is dropped before the guard unregisters the task.
@@ -368,9 +371,16 @@ impl Group {
             .collect()
     }
 
-    async fn wait_until_empty(&self, timeout: Duration) {
+    async fn wait_until_empty(&self) {
         let mut count = self.task_count.subscribe();
-        let _ = tokio::time::timeout(timeout, count.wait_for(|count| *count == 0)).await;
+        let _ = count.wait_for(|count| *count == 0).await;
+    }
+
+    /// Refuses new tasks in this group and its descendants. [`TaskGuard::register`] holds the same lock, so every task
+    /// is either counted when this returns, or refused.
+    fn close(&self) {
+        let _tasks = self.tree.tasks.lock();
+        self.closed.store(true, Ordering::SeqCst);
     }
 }
 
@@ -381,24 +391,32 @@ struct TaskGuard {
 }
 
 impl TaskGuard {
-    fn register(group: &Arc<Group>, path: String) -> Self {
-        let id = group.tree.next_id.fetch_add(1, Ordering::Relaxed);
+    /// Returns `None` if `group` or one of its ancestors is closed.
+    fn register(group: &Arc<Group>, path: &str) -> Option<Self> {
         let task = Task {
-            path,
+            path: path.to_owned(),
             group: Arc::clone(group),
             abort: None,
         };
-        group.tree.tasks.lock().insert(id, task);
+        let mut tasks = group.tree.tasks.lock();
+        if group
+            .ancestors()
+            .any(|group| group.closed.load(Ordering::SeqCst))
+        {
+            return None;
+        }
+        let id = group.tree.next_id.fetch_add(1, Ordering::Relaxed);
+        tasks.insert(id, task);
         for group in group.ancestors() {
             group.task_count.send_if_modified(|count| {
                 *count += 1;
                 false
             });
         }
-        Self {
+        Some(Self {
             id,
             group: Arc::clone(group),
-        }
+        })
     }
 
     fn fail(&self, kind: FailureKind) {
@@ -510,6 +528,29 @@ mod tests {
             .child("etcd")
             .spawn("later", std::future::pending());
         assert_eq!(root.task_count(), 0);
+    }
+
+    /// The race lasts microseconds and has no await in it, so only many rounds on real threads can meet it.
+    #[tokio::test]
+    async fn a_task_that_starts_during_a_stop_is_awaited_or_never_runs() {
+        for round in 0..500 {
+            let root = TaskGroup::root("node");
+            let engine = root.child("engine");
+            let (is_ready, ready) = tokio::sync::oneshot::channel();
+            let outsider = std::thread::spawn(move || {
+                let token = engine.token();
+                is_ready.send(()).unwrap();
+                while !token.is_cancelled() {
+                    std::thread::yield_now();
+                }
+                engine.spawn("late", async {});
+            });
+            ready.await.unwrap();
+            let report = root.clone().stop(Duration::from_secs(60)).await;
+            outsider.join().unwrap();
+            assert_eq!(report, StopReport::default(), "round {round}");
+            assert_eq!(root.task_count(), 0, "round {round}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
