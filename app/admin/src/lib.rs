@@ -15,5 +15,5 @@ mod status;
 pub mod verification;
 
 pub use finding::{Check, Finding, Level, ReportItem};
-pub use observation::{ListedMachine, MachineRole, Observation, ObservedNode};
+pub use observation::{Absence, ListedMachine, MachineRole, Observation, ObservedNode};
 pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, Rollout, describe_mirror};

@@ -17,9 +17,6 @@ const NODES_MAX: usize = 2048;
 /// How long a node that has disappeared is still listed.
 const MISSING_SECONDS_MAX: u64 = 600;
 
-/// The reason of a node that was not in the result of the last query.
-pub(crate) const NOT_CONNECTED: &str = "not connected";
-
 /// `/status-all.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Observation {
@@ -84,7 +81,7 @@ pub struct ObservedNode {
     /// The `host:port` at which a hub responded.
     pub address: Option<String>,
     /// Why it did not respond to the last query. `status` is then empty or outdated.
-    pub missing: Option<String>,
+    pub missing: Option<Absence>,
     /// By how much its clock is certainly ahead of the observer's, or behind if negative.
     pub clock_skew_ms: i64,
     /// Its status.
@@ -93,12 +90,22 @@ pub struct ObservedNode {
     listed_unix: u64,
 }
 
+/// Why the last query has brought no status of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Absence {
+    /// No hub has a link to the node.
+    NotConnected,
+    /// The node has a link, but sent no valid status in time, for this reason.
+    NoStatus(String),
+}
+
 impl Observation {
     /// Starts a new collection. Every node counts as missing until it is added again.
     pub fn restart(&mut self, now_unix: u64) {
         self.now_unix = now_unix;
         self.nodes.retain_mut(|node| {
-            node.missing = Some(NOT_CONNECTED.to_owned());
+            node.missing = Some(Absence::NotConnected);
             now_unix.abs_diff(node.listed_unix) < MISSING_SECONDS_MAX
         });
     }
@@ -139,7 +146,9 @@ impl Observation {
                         time.saturating_sub(time.min(*during.end()).max(*during.start()));
                     (entry.status, entry.missing, entry.has_hub_right) = (status, None, is_hub);
                 }
-                Err(reason) => entry.missing = Some(printable_truncated(&reason)),
+                Err(reason) => {
+                    entry.missing = Some(Absence::NoStatus(printable_truncated(&reason)))
+                }
             }
         }
     }

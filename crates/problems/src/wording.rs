@@ -770,7 +770,7 @@ impl Remedy {
                 "A gateway with a reusable token is removed by itself after it has stopped."
             }
             Self::CheckLoad => {
-                "It is connected, but slow. Check its load, and the network path to it."
+                "Its link is still open, so it is slow or has only just stopped. If this lasts, check its load and the network path to it."
             }
             Self::StartOrRemove(_) => {
                 "Start what has stopped, or repair the network path to it. Only if it is lost for good:"

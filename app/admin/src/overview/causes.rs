@@ -15,8 +15,7 @@ use super::{
     recovery::{has_quorum, is_arbiter_lost},
 };
 use crate::{
-    Check, Finding, Level, ListedMachine, MachineRole, Observation, ObservedNode, Rollout,
-    observation::NOT_CONNECTED,
+    Absence, Check, Finding, Level, ListedMachine, MachineRole, Observation, ObservedNode, Rollout,
 };
 
 /// A failure, and the parts of the installation that it stops.
@@ -500,22 +499,22 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
     let observation = installation.observation;
     let first = lost.iter().min_by_key(|one| one.is_transient)?;
     let nodes: Vec<_> = lost.iter().map(|one| one.name.clone()).collect();
-    let reason = match &nodes[..] {
-        [name] => observation.node(name).and_then(|node| node.missing.clone()),
-        _ => None,
+    // Only a machine that still has a link has a reason.
+    let reason_of = |name: &str| match &observation.node(name)?.missing {
+        Some(Absence::NoStatus(reason)) => Some(reason.clone()),
+        Some(Absence::NotConnected) | None => None,
     };
     let problem = Problem::MachinesDown {
         machines: nodes.clone(),
-        reason: reason.filter(|reason| reason != NOT_CONNECTED),
+        reason: match &nodes[..] {
+            [name] => reason_of(name),
+            _ => None,
+        },
     };
     let severity = if first.role == MachineRole::Gateway {
         Level::Warning
     } else {
         Level::Critical
-    };
-    let has_link = |machine: &ListedMachine| {
-        let node = observation.node(&machine.name);
-        node.is_some_and(|node| node.missing.as_deref() != Some(NOT_CONNECTED))
     };
     let is_restart = rollout(observation)
         .is_some_and(|it| nodes.iter().all(|name| it.restarting.contains(name)));
@@ -527,7 +526,7 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
         Check::Health
             .found(Level::Notice, problem)
             .advise(Remedy::AwaitRemoval, None)
-    } else if has_link(first) {
+    } else if reason_of(&first.name).is_some() {
         Check::Health
             .found(severity, problem)
             .advise(Remedy::CheckLoad, None)
