@@ -209,6 +209,9 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   await checkLayout(page, "outage");
   signal("arbiter", "SIGCONT");
   await see(page, "#moves", /2\s*failover\s*eu → (ap|us)/);
+  // One of the arbiter's three members was in eu.
+  await see(page, "h1", "No: the arbiter lacks a member");
+  ["eu/hub-1", "eu/hub-2", "eu/gateway"].forEach(run);
   await see(page, "h1", HEALTHY);
   signal("ap/gateway");
   await see(page, "h1", "this node does not respond");

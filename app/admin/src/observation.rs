@@ -178,6 +178,37 @@ impl Observation {
         })
     }
 
+    /// Returns the machines that should send a status, and do not.
+    pub(crate) fn silent_machines(&self) -> Vec<ListedMachine> {
+        let missing = self
+            .nodes
+            .iter()
+            .filter(|node| node.missing.is_some())
+            .map(|node| {
+                let listed = self.machines.iter().find(|one| one.name == node.name);
+                listed.cloned().unwrap_or_else(|| ListedMachine {
+                    name: node.name.clone(),
+                    region: node.region.clone(),
+                    role: if node.site().is_some() {
+                        MachineRole::Site
+                    } else {
+                        MachineRole::Gateway
+                    },
+                    ..ListedMachine::default()
+                })
+            });
+        let unobserved = self
+            .unobserved()
+            .filter(|(one, runs)| one.has_started && *runs == Some(false));
+        let mut all: Vec<_> = missing
+            .chain(unobserved.map(|(one, _)| one.clone()))
+            .collect();
+        // Gateways are queried through the home's hub, so nothing is known about them without it.
+        all.retain(|one| one.role != MachineRole::Gateway || self.incomplete.is_none());
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+
     /// Whether the witness `name` has reported to a hub that its member of the arbiter does not vote.
     pub(crate) fn is_unready_witness(&self, name: &str) -> bool {
         let mut reported = self.trusted().flat_map(|hub| &hub.status.unready_witnesses);

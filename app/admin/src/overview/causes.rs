@@ -36,7 +36,8 @@ pub(super) fn group(
     mut findings: Vec<Finding>,
 ) -> Vec<Finding> {
     let observation = installation.observation;
-    let (gateways, essential): (Vec<_>, Vec<_>) = silent_machines(observation)
+    let (gateways, essential): (Vec<_>, Vec<_>) = observation
+        .silent_machines()
         .into_iter()
         .partition(|one| one.role == MachineRole::Gateway);
     let mut known = [essential, gateways]
@@ -151,6 +152,11 @@ impl Cause {
             // A newly elected hub learns only from the arbiter which standby is in sync.
             if is_arbiter_lost(installation) {
                 cause.explains.insert(Origin::Standbys);
+            } else if installation.failover.automatic && lost.iter().any(|one| one.in_arbiter) {
+                cause.add_consequence(Consequence::Problem {
+                    place: None,
+                    problem: Problem::ArbiterLacksMember,
+                });
             }
         }
         let mut home_hubs = installation
@@ -459,40 +465,6 @@ fn member_urls<'a>(observation: &'a Observation, region: &'a str) -> impl Iterat
                 .chain(site.health.members().map(|(url, _)| url))
                 .chain(own)
         })
-}
-
-/// Returns the machines that should send a status, and do not.
-fn silent_machines(observation: &Observation) -> Vec<ListedMachine> {
-    let missing = observation
-        .nodes
-        .iter()
-        .filter(|node| node.missing.is_some())
-        .map(|node| {
-            let listed = observation
-                .machines
-                .iter()
-                .find(|one| one.name == node.name);
-            listed.cloned().unwrap_or_else(|| ListedMachine {
-                name: node.name.clone(),
-                region: node.region.clone(),
-                role: if node.site().is_some() {
-                    MachineRole::Site
-                } else {
-                    MachineRole::Gateway
-                },
-                ..ListedMachine::default()
-            })
-        });
-    let unobserved = observation
-        .unobserved()
-        .filter(|(one, runs)| one.has_started && *runs == Some(false));
-    let mut all: Vec<_> = missing
-        .chain(unobserved.map(|(one, _)| one.clone()))
-        .collect();
-    // Gateways are queried through the home's hub, so nothing is known about them without it.
-    all.retain(|one| one.role != MachineRole::Gateway || observation.incomplete.is_none());
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    all
 }
 
 fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Option<Finding> {

@@ -11,7 +11,7 @@ use meridian_revlog::topology::Phase;
 use meridian_site::{FailoverStatus, MoveKind, SiteStatus, Stage, Takeover};
 use meridian_standby::status::{MirrorStatus, State};
 
-use crate::{ListedMachine, MachineRole, Observation, ObservedNode};
+use crate::{ListedMachine, Observation, ObservedNode};
 
 /// A standby counts as behind if a failover to it could lose more than this many seconds of writes.
 const LOSS_WARNING_SECONDS: f64 = 10.0;
@@ -267,12 +267,9 @@ impl<'a> Installation<'a> {
             .observation
             .responding()
             .filter_map(ObservedNode::elected_site);
-        // The sites need a few seconds to notice that a witness has ended.
-        let mut unobserved = self.observation.unobserved();
-        let lacks_witness = unobserved.any(|(one, runs)| {
-            one.role == MachineRole::Witness && one.in_arbiter && runs == Some(false)
-        });
-        (lacks_witness && self.failover.automatic)
+        // The sites need up to one and a half leases to notice that a member has ended.
+        let silent = self.observation.silent_machines();
+        (silent.iter().any(|machine| machine.in_arbiter) && self.failover.automatic)
             || sites.any(|site| site.failover.arbiter_lacks_member)
             || self.too_slow_seat().is_some()
     }

@@ -1022,6 +1022,33 @@ fn failed_member_of_the_arbiter_is_named_although_its_machine_responds() {
 }
 
 #[test]
+fn arbiter_lacks_the_member_of_a_silent_hub_before_the_sites_notice() {
+    for in_arbiter in [false, true] {
+        let mut hubs = Hubs::installed();
+        hubs.0[AP] = None;
+        let mut observation = hubs.observe(Vec::new());
+        observation.set_machines(vec![ListedMachine {
+            name: "ap/hub".into(),
+            region: "ap".into(),
+            role: MachineRole::Site,
+            has_started: true,
+            in_arbiter,
+            ..ListedMachine::default()
+        }]);
+        let overview = assess(&observation);
+        assert_eq!(overview.verdict.answer == No, in_arbiter);
+        let [item] = &overview.attention[..] else {
+            panic!("one item is expected: {:?}", overview.attention);
+        };
+        let mut consequences = item.consequences.iter();
+        assert_eq!(
+            consequences.any(|text| text.starts_with("the arbiter has fewer than three")),
+            in_arbiter
+        );
+    }
+}
+
+#[test]
 fn no_second_recovery_is_advised_during_a_restore() {
     let mut hubs = Hubs::installed();
     hubs.lose_arbiter();
