@@ -81,6 +81,7 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
         let run = async {
             script(&world).await?;
             world.settle().await?;
+            world.until_mirrored().await?;
             invariants::check_end(&world)
         };
         let result = tokio::select! {

@@ -174,6 +174,9 @@ pub struct StandbyPosition {
     /// Whether the keys nearly fill the memory of one of the site's machines.
     #[prost(bool, tag = "8")]
     pub lacks_memory: bool,
+    /// Whether the mirror has found that the cluster is not a copy of the home. The site then refuses every failover.
+    #[prost(bool, tag = "9")]
+    pub has_mismatch: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -132,6 +132,7 @@ struct PositionReport {
     is_stopping: bool,
     is_slow: bool,
     lacks_memory: bool,
+    has_mismatch: bool,
     /// The standby may still release revisions of another history, beyond this position.
     has_other_history: bool,
     received: Instant,
@@ -298,6 +299,7 @@ impl Standbys {
             is_stopping: position.is_stopping,
             is_slow: position.is_slow,
             lacks_memory: position.lacks_memory,
+            has_mismatch: position.has_mismatch,
             has_other_history: ![0, self.history()].contains(&position.history),
             received: Instant::now(),
             comparison: Comparison::Pending,
@@ -427,6 +429,11 @@ impl Standbys {
     /// The connected standbys that have a machine whose memory the keys nearly fill.
     pub(crate) fn short_of_memory(&self) -> BTreeSet<String> {
         self.regions(|report| report.lacks_memory && self.is_fresh(report))
+    }
+
+    /// The standbys whose mirror has found that they are not a copy of this cluster.
+    pub(crate) fn mismatched(&self) -> BTreeSet<String> {
+        self.regions(|report| report.has_mismatch)
     }
 
     /// The standbys that are about to stop, or have stopped in order.

@@ -4,6 +4,9 @@
 //! cache. A hub therefore serves only after it has compared the cluster with its standbys' positions. After each
 //! new connection to etcd, it also compares the cluster with its own log. A home that fails the comparison stops
 //! renewing its lease, so that the standby in sync takes over.
+//!
+//! A home that has continued without the lost revisions does not stop when their standby returns. Its clients have
+//! seen later writes by then, and a failover would lose those.
 
 use std::{
     sync::{Arc, Weak},
@@ -80,6 +83,8 @@ async fn check_home(cx: &Context, epoch: Epoch) {
     let checked = History::CheckedAt(cx.parts.authority.connections());
     let is_checked = cx.parts.kept_history.lock().take() == Some((epoch, checked));
     let mut doubt = (is_enforced && !is_new && !is_checked).then(Instant::now);
+    // The cluster's revision when the doubt ended although some standby had not confirmed its history.
+    let mut continued_at = None;
 
     loop {
         let connections = cx.parts.authority.connections();
@@ -98,6 +103,17 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 continue;
             }
         }
+        let has_continued = continued_at.is_some_and(|revision| standbys.released() > revision);
+        // Without an arbiter, no record says that an earlier hub has continued. A mirror that has seen the other
+        // history shows it.
+        let has_seen_other_history =
+            |region: &str| !failover.has_arbiter && standbys.mismatched().contains(region);
+        let blocks = |region: &str| {
+            is_enforced
+                && !has_continued
+                && !has_seen_other_history(region)
+                && cx.arbiter.may_have_confirmed(region)
+        };
         let mut findings = Findings::default();
         let mut consistent = Vec::new();
         let mut is_pending = false;
@@ -110,7 +126,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                         standbys.settle(&region, tail, is_consistent);
                     }
                 }
-                Comparison::Ahead if is_enforced && cx.arbiter.may_have_confirmed(&region) => {
+                Comparison::Ahead if blocks(&region) => {
                     findings.blocking = Some(region.clone());
                     findings.ahead.push(region);
                 }
@@ -128,7 +144,11 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                     findings.ahead.push(region);
                 }
                 Ok(None) if has_compared_enough(cx, since, &consistent, findings.ahead.len()) => {
-                    doubt = None
+                    if consistent.len() == cx.parts.config.others().count() {
+                        doubt = None;
+                    } else if let Ok(revision) = record::revision(&cx.local.cluster).await {
+                        (doubt, continued_at) = (None, Some(revision));
+                    }
                 }
                 Ok(None) | Err(_) => {}
             }
@@ -256,6 +276,7 @@ impl Log for ChecksumLog {
 pub(crate) fn position(cx: &Context) -> StandbyPosition {
     let mirrored = cx.mirror_position();
     let cannot_take_over = cx.observed.lock().cannot_take_over;
+    let has_mismatch = cx.mismatch().is_some();
     let stored = &mut *cx.stored.lock();
 
     let is_mirrored = mirrored.revision > Revision::ZERO && has_tail(stored, mirrored.revision);
@@ -278,6 +299,7 @@ pub(crate) fn position(cx: &Context) -> StandbyPosition {
         // because grants create no revision, and in synchronous mode they would wait for this standby forever.
         is_usable: is_mirrored && !cx.health.lock().cannot_commit(),
         cannot_take_over,
+        has_mismatch,
         ..StandbyPosition::default()
     }
 }

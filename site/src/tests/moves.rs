@@ -5,6 +5,7 @@ use std::{cell::Cell, sync::Arc};
 use meridian_engine::{Level, Reader};
 use meridian_home::{EtcdError, Method, ReadIndex, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_problems::Problem;
 use meridian_revlog::{
     Epoch,
     topology::{KEY, Phase},
@@ -724,6 +725,64 @@ fn mirror_does_not_continue_after_an_unreleased_revision_that_the_home_has_lost(
             Ok(())
         },
     );
+}
+
+#[test]
+fn home_that_has_continued_without_lost_revisions_does_not_stop_again() {
+    for sites in [2, 3] {
+        let setup = Setup {
+            sites,
+            mode: Mode::Continue,
+            ..SMALL
+        };
+        scenario(setup, async |world| {
+            // Only eu stores the revisions that the home loses.
+            let mut others = Vec::new();
+            for site in AP..sites {
+                others.push(Fault::Isolate.inject(world, site).await);
+            }
+            let disk = world.etcd[US].disk.lock().clone();
+            let index = disk.index();
+            world.excuses.lock().disk_rolled_back = true;
+            world.excuses.lock().lost_by_disk = Some(History::of(world, US).last().next());
+            world.client(world.gateway(US)).put("lost").await.unwrap();
+            let isolated = Fault::Isolate.inject(world, EU).await;
+            let down = (world.hub(US).crash(), world.etcd[US].crash());
+            disk.roll_back(index);
+            drop((down, others));
+            let serves = || world.resumes(|node| node.region == US);
+            serves().await?;
+
+            drop(isolated);
+            let lost = Problem::RevisionsLost {
+                standby: REGIONS[EU].to_owned(),
+            };
+            let reports_loss = || {
+                let driver = world.hub(US).driver();
+                driver.is_some_and(|driver| driver.status().problems.contains(&lost))
+            };
+            world.until("us reports the loss", reports_loss).await?;
+            world
+                .until_site(EU, "stops its mirror", |status| {
+                    status
+                        .mirror
+                        .is_some_and(|mirror| mirror.state == State::Diverged)
+                })
+                .await?;
+            serves().await?;
+
+            let is_saved = || {
+                let driver = world.hub(EU).driver();
+                driver.is_some_and(|driver| driver.cx.state.mismatch().is_some())
+            };
+            world.until("eu saves the mismatch", is_saved).await?;
+            drop([US, EU].map(|site| world.hub(site).crash()));
+            world.until("us reports it again", reports_loss).await?;
+            serves().await?;
+            *world.rebuilds.lock() = true;
+            Ok(())
+        });
+    }
 }
 
 #[test]

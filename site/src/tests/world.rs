@@ -226,6 +226,20 @@ impl World {
         self.resumes(|_| true).await
     }
 
+    /// Waits until every mirror has the home's current revision. Only its next write shows a mirror that a delayed
+    /// request has changed its standby.
+    pub(super) async fn until_mirrored(&self) -> Checked {
+        let home = self.home().ok_or("no site is the home")?;
+        let last = invariants::History::of(self, home).last();
+        let has_caught_up = |site| {
+            let driver = self.hub(site).driver();
+            driver.is_some_and(|driver| driver.cx.position() >= last)
+        };
+        let is_mirrored =
+            || (0..self.setup.sites).all(|site| Some(site) == self.home() || has_caught_up(site));
+        self.until("all mirrors catch up", is_mirrored).await
+    }
+
     /// Waits until a new write and a new read have succeeded at each selected node.
     pub(super) async fn resumes(&self, selects: impl Fn(&Node) -> bool) -> Checked {
         let since = Instant::now();
