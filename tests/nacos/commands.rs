@@ -229,6 +229,28 @@ async fn logins_need_an_operator_and_with_etcds_authentication_the_nodes_own_use
     Ok(())
 }
 
+#[tokio::test]
+async fn status_says_that_the_etcd_user_of_an_open_port_needs_the_role_root() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let root = users::enable(&home).await?;
+    users::add_reader(&root, "nacos", &["meridian/v1/nacos/"]).await?;
+    let nacos = Nacos::free()?;
+    let mut plan = GatewayPlan::new(home.endpoints());
+    plan.home_lines = users::login_config(home.dir(), "root", users::PASSWORD)?;
+    let login = plan.home_lines.replace("user = \"root\"", "user = 'nacos'");
+    plan.tables = format!("{}allow_open = true\n{login}", nacos.settings());
+    let gateway = Gateway::start(&plan).await?;
+    let expect_advice = async |is_expected| {
+        let status = plain_http::admin_json(gateway.admin, "/status.json").await?;
+        let has_advice = status["problems"].to_string().contains("the role root");
+        same(&status["problems"].to_string(), has_advice, is_expected)
+    };
+    poll("the status has the advice", || expect_advice(true)).await?;
+    users::grant_role(&root, "nacos", "root").await?;
+    poll("the port serves", || expect_status(nacos, "", 404)).await?;
+    expect_advice(false).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn installation_gets_logins_with_one_setting_and_one_command() -> Result<()> {
     let installation = Installation::start(&Plan::new(&[Group::site("us", 1)])).await?;

@@ -93,7 +93,7 @@ impl Frontend for FrontendHandle {
              Check that this gateway reaches the home, and that gateway.consul.user may write there",
         );
         let without_login = self.store.engine.lacks_login().then_some(
-            "Consul clients get errors, because etcd has authentication enabled and this gateway has no user for them. \
+            "Consul clients get errors, because etcd has authentication enabled and this gateway has no user with the role root for them. \
              Set gateway.consul.tokens, after which an installation uses its own user. Or set gateway.consul.user and password_file",
         );
         FrontendStatus {

@@ -309,9 +309,10 @@ impl Engine {
         self.mode() == Mode::Authorizing
     }
 
-    /// Whether the home requires a login that the frontends do not have. They then serve no client.
+    /// Whether the home requires a login, and the frontends have none with enough permissions. They then serve no client.
     pub fn lacks_login(&self) -> bool {
-        self.requires_auth() && self.cluster().user().is_none()
+        self.requires_auth()
+            && (self.cluster().user().is_none() || self.mode.login_lacks_permission.load(SeqCst))
     }
 
     /// Stops anonymous reads at once, because a client has enabled authentication.

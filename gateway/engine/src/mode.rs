@@ -35,6 +35,8 @@ pub(crate) struct ModeState {
     pub(crate) auth_generation: AtomicU64,
     /// Whether the home has accepted this node's login since the mode last changed.
     pub(crate) login_accepted: AtomicBool,
+    /// Whether the last probe with that login has failed because the user lacks a permission.
+    pub(crate) login_lacks_permission: AtomicBool,
 }
 
 impl ModeState {
@@ -75,6 +77,7 @@ impl ModeState {
             };
             tracing::info!(from = %mode.name(), to = %new.name(), "gateway mode changed");
             self.login_accepted.store(false, SeqCst);
+            self.login_lacks_permission.store(false, SeqCst);
             self.current.store(new as u8, SeqCst);
             *mode = new;
             true

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::TryFutureExt;
-use meridian_home::{Home, ReadIndex};
+use meridian_home::{EtcdError, Home, ReadIndex};
 use meridian_revlog::Log;
 use meridian_runtime::{TaskGroup, next_tick, tick};
 use metrics::counter;
@@ -184,7 +184,10 @@ async fn probe_as_node(engine: &Engine) {
             .err()
             .is_none_or(|error| error.is_auth_required());
         if is_conclusive {
-            engine.mode.login_accepted.store(result.is_ok(), SeqCst);
+            let mode = &engine.mode;
+            let is_denied = matches!(result, Err(error) if error.is(EtcdError::PERMISSION_DENIED));
+            mode.login_lacks_permission.store(is_denied, SeqCst);
+            mode.login_accepted.store(result.is_ok(), SeqCst);
         }
     };
     let next = || {

@@ -42,8 +42,8 @@ use crate::{
 /// With port 0, the port for gRPC can be in use.
 const BIND_ATTEMPTS: usize = 32;
 
-const NO_ETCD_USER: &str = "Nacos clients get errors, because etcd has authentication enabled and this gateway has no user for \
-    them. Set gateway.nacos.user and password_file. An installation has its own user once no protocol is open without a login";
+const NO_ETCD_USER: &str = "Nacos clients get errors, because etcd has authentication enabled and this gateway has no user with \
+    the role root for them. Set gateway.nacos.user and password_file. An installation has its own user once no protocol is open without a login";
 
 const ISOLATED: &str = "this gateway reaches neither the home nor most gateways of its region, so it asks its Nacos clients to try \
     another. If the others work, repair its network or stop it";

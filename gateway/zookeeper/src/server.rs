@@ -60,7 +60,7 @@ impl meridian_frontend::Frontend for FrontendHandle {
         drop(journal);
         let problem = if writer.engine.lacks_login() {
             Some(
-                "ZooKeeper clients cannot connect, because etcd has authentication enabled and this gateway has no user for them. \
+                "ZooKeeper clients cannot connect, because etcd has authentication enabled and this gateway has no user with the role root for them. \
                  Set gateway.zookeeper.user and password_file. An installation has its own user once no protocol is open without a login"
                     .to_owned(),
             )
