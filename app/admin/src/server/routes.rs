@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Router,
-    body::Body,
+    body::{Body, HttpBody},
     extract::State,
     response::{IntoResponse, Response},
     routing::{MethodRouter, get, post},
@@ -31,6 +31,9 @@ pub(super) const ROUTES: &str = "routes: / /healthz /readyz /serving /available 
 
 /// An escaped byte takes five in JSON.
 const KEY_REQUEST_BYTES_MAX: usize = 8 * protocol::SHOWN_BYTES_MAX;
+
+/// A request up to this size is received without a turn. Only the write of a large value exceeds it.
+const SMALL_REQUEST_BYTES_MAX: u64 = 64 << 10;
 
 const JSON: &str = "application/json";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -233,6 +236,8 @@ fn action(start: Action) -> MethodRouter<Arc<Routes>> {
 /// Even reads are POST requests, so that they always need a credential, and keep passwords out of URLs.
 fn keys() -> MethodRouter<Arc<Routes>> {
     let turns = Arc::new(Turns::new());
+    // Receiving has its own turns, so that a stranger who sends slowly delays no request that is complete.
+    let uploads = Arc::new(Turns::new());
     post(
         move |node: Node,
               Extension(streaming): Extension<Streaming>,
@@ -241,17 +246,22 @@ fn keys() -> MethodRouter<Arc<Routes>> {
             let Some(requester) = requester else {
                 return text(StatusCode::FORBIDDEN, "this needs a credential");
             };
-            let Some(turn) = turns.take(&requester).await else {
-                return text(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    "too many requests for keys are in progress; retry later",
-                );
+            let length = body.size_hint().exact();
+            let _upload = if length.is_some_and(|bytes| bytes <= SMALL_REQUEST_BYTES_MAX) {
+                None
+            } else if let Some(upload) = uploads.take(&requester).await {
+                Some(upload)
+            } else {
+                return too_many_requests();
             };
             let Ok(body) = axum::body::to_bytes(body, KEY_REQUEST_BYTES_MAX).await else {
                 return text(
                     StatusCode::PAYLOAD_TOO_LARGE,
                     "the request is incomplete or too large",
                 );
+            };
+            let Some(turn) = turns.take(&requester).await else {
+                return too_many_requests();
             };
             let guard = match requester {
                 Requester::Operator(_) => Some(streaming.start()),
@@ -272,6 +282,13 @@ fn keys() -> MethodRouter<Arc<Routes>> {
             let format = |line| serde_json::to_string(&line).expect("a line has no map") + "\n";
             stream_lines(lines, format, (turn, guard))
         },
+    )
+}
+
+fn too_many_requests() -> Response {
+    text(
+        StatusCode::TOO_MANY_REQUESTS,
+        "too many requests for keys are in progress; retry later",
     )
 }
 

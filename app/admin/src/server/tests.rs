@@ -24,6 +24,16 @@ fn start_with(
 fn start_with_metrics_port(
     ready: Arc<AtomicBool>,
     status: NodeStatus,
+    actions: Vec<(&'static str, Action)>,
+    stall: Option<Stall>,
+) -> (AdminServer, SocketAddr) {
+    start_with_access(Access::default(), ready, status, actions, stall)
+}
+
+fn start_with_access(
+    access: Access,
+    ready: Arc<AtomicBool>,
+    status: NodeStatus,
     mut actions: Vec<(&'static str, Action)>,
     stall: Option<Stall>,
 ) -> (AdminServer, SocketAddr) {
@@ -55,7 +65,7 @@ fn start_with_metrics_port(
         admin: Listener::Tcp(admin),
         metrics: Some(metrics),
     };
-    (serve(ports, Access::default(), routes).unwrap(), address)
+    (serve(ports, access, routes).unwrap(), address)
 }
 
 fn start(ready: Arc<AtomicBool>) -> AdminServer {
@@ -353,6 +363,37 @@ fn every_request_except_a_read_needs_an_operator() {
         400,
         "no such option: all\n",
     );
+    admin.stop();
+}
+
+#[test]
+fn strangers_who_send_slowly_delay_no_developer() {
+    let access = Access {
+        allows_developers: true,
+        ..Access::default()
+    };
+    let status = NodeStatus::default();
+    let (admin, _) = start_with_access(access, Arc::default(), status, Vec::new(), None);
+    let head =
+        |length: usize| format!("POST /developer/keys HTTP/1.1\r\ncontent-length: {length}\r\n");
+    let strangers = [1, 1, 1, 100_000, 100_000, 100_000].map(|length| {
+        let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+        let request = head(length) + "expect: 100-continue\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        // The server sends this when it starts to read the body.
+        let mut interim = *b"HTTP/1.1 100 Continue\r\n\r\n";
+        stream.read_exact(&mut interim).unwrap();
+        (stream, length)
+    });
+    let response = send(&admin, &(head(2) + "\r\n{}"));
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    // The developer has not waited for their connections to time out.
+    for (mut stream, length) in strangers {
+        stream.write_all(&vec![b' '; length]).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    }
     admin.stop();
 }
 
