@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::Result;
-use developer::Developer;
+use developer::{Developer, UndoLocks};
 use instances::Permission;
 use meridian_admin::server::{KeysAction, Operator, Requester};
 use meridian_catalog::store::Store;
@@ -70,9 +70,9 @@ struct Keys {
     conf: Arc<Conf>,
     node: Arc<Components>,
     /// Held during an undo, which has several states of its keys in memory.
-    undoing: Mutex<()>,
-    /// The same for developers, so that none of them delays an operator.
-    developer_undoing: Mutex<()>,
+    undoing: Arc<Mutex<()>>,
+    /// The same for each developer, so that none of them delays an operator or another one.
+    developer_undoing: UndoLocks,
     /// The node's own login, if it has one.
     own: Cluster,
     /// Whether a call without a token is anonymous. A mirror's client certificate can name a user.
@@ -85,8 +85,8 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
     let keys = Arc::new(Keys {
         conf: Arc::new(conf.clone()),
         node: node.clone(),
-        undoing: Mutex::new(()),
-        developer_undoing: Mutex::new(()),
+        undoing: Arc::default(),
+        developer_undoing: UndoLocks::default(),
         own: match config::home_login(conf)? {
             Some(login) => Cluster::new(engine.home().clone(), Some(login)),
             None => engine.cluster().clone(),
@@ -300,13 +300,13 @@ impl Keys {
                 (
                     developer.cluster.clone(),
                     developer::LIMIT_MAX,
-                    &self.developer_undoing,
+                    self.developer_undoing.of(developer.name()),
                 )
             }
             None => (
                 self.operators_cluster(request, is_node).await?,
                 LIMIT_MAX,
-                &self.undoing,
+                self.undoing.clone(),
             ),
         };
         let selection = Selection {

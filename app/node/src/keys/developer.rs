@@ -2,6 +2,11 @@
 //!
 //! Anyone who reaches the admin port gets here. Whatever this file does not allow is refused.
 
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
 use meridian_catalog::catalog::Instance;
 use meridian_frontend::DeveloperLogin;
 use meridian_history::{
@@ -11,13 +16,14 @@ use meridian_history::{
 use meridian_home::cluster::{Access, Cluster, Credentials};
 use meridian_keyspace::KeyRange;
 use meridian_runtime::unescape;
+use tokio::sync::Mutex;
 
 use crate::status::Components;
 
 /// How many keys or changes a developer gets with one request.
 pub(super) const LIMIT_MAX: usize = 1000;
 
-/// A rejected user appears in the node's log.
+/// A rejected user appears in the audit log.
 const USER_BYTES_MAX: usize = 256;
 
 const REJECTED_USER: &str =
@@ -225,6 +231,22 @@ impl Permissions for Developer {
     }
 }
 
+/// One lock for each developer who has a request. The admin port's limit on requests bounds their number.
+#[derive(Default)]
+pub(super) struct UndoLocks(parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>);
+
+impl UndoLocks {
+    /// Returns the lock of the developer with this name.
+    pub(super) fn of(&self, name: String) -> Arc<Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let entry = locks.entry(name).or_default();
+        let lock = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lock);
+        lock
+    }
+}
+
 fn denied(text: &str) -> Error {
     Error::Denied(text.to_owned())
 }
@@ -233,4 +255,21 @@ fn for_operators(field: &str) -> Error {
     Error::Denied(format!(
         "{field}: permission denied, because only operators may ask for this"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UndoLocks;
+
+    #[test]
+    fn undo_delays_only_the_undos_of_the_same_developer() {
+        let locks = UndoLocks::default();
+        let try_undo = |name: &str| locks.of(name.to_owned()).try_lock_owned();
+        let running = try_undo("ann").unwrap();
+        assert!(try_undo("ann").is_err());
+        assert!(try_undo("bob").is_ok());
+        drop(running);
+        assert!(try_undo("ann").is_ok());
+        assert_eq!(locks.0.lock().len(), 1);
+    }
 }
