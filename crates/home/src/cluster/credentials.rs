@@ -219,8 +219,9 @@ impl Credentials {
         }
         state.rejected.take_if(|old| old.password != password);
         let rejection = state.rejected.get_or_insert_with(|| {
-            // The hubs change the password of a built-in user by themselves.
-            if !self.is_builtin() {
+            // The hubs change the password of a built-in user by themselves. A password without a file is a
+            // caller's, who gets the error, and may be a stranger.
+            if !self.is_builtin() && matches!(*self.source, Source::File(_)) {
                 tracing::warn!(
                     user = self.user,
                     "etcd rejected the node's password; correct its password_file"
