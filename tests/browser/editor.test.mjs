@@ -96,6 +96,17 @@ test("JSON is formatted without a change of its numbers, and broken JSON is writ
   assert.equal(await etcd(NODE).get("json/limits"), "id: 1");
 });
 
+test("an invisible character does not turn the check of the syntax off", async () => {
+  await etcd(NODE).put("joined/app.yaml", 'message: "a\u200db"\n');
+  const page = await openAsOperator(NODE, "etcd keys");
+  await descend(page, "joined/", "app.yaml");
+  await act(page, "Edit");
+  await see(page, "#syntax-check.ok", "Valid YAML");
+  await review(page, `${await editorText(page)}a: b: c\n`);
+  await see(page, "#syntax-check.critical", "Invalid YAML in line 2");
+  await assertDisabled(page, "Save");
+});
+
 test("an edit survives a look at another key", async () => {
   await etcd(NODE).put("drafts/first", "one");
   await etcd(NODE).put("drafts/second", "two");

@@ -37,6 +37,7 @@ test("a value with other hidden bytes stays escaped", () => {
 test("the checks accept valid text, and name the line of a mistake", () => {
   for (const [check, text, line] of [
     [checkYaml, "a: &base {x: 1}\nb:\n  <<: *base\n---\nc: ${PORT:80}\n", undefined],
+    [checkYaml, "a: !!binary aGk=\nb: !!set {x, y}\nc: !!omap [x: 1]\nd: !!pairs [x: 1, x: 2]\n", undefined],
     [checkYaml, "a: 1\nb: c: d\n", 2],
     [checkYaml, "a: 1\nb: 2\na: 3\n", 3],
     [checkYaml, "a:\n\tb: 1\n", 2],
@@ -98,7 +99,10 @@ test("a ZIP file of Nacos is read into a namespace, and written in the same layo
   assert.deepEqual(entries.map(({ name, attribute }) => [name, attribute]), [["dev/SHOP/1.10", "yaml"], ["dev/SHOP/untyped", null]]);
   assert.deepEqual(skipped.map(({ name }) => name), ["a/b/c"]);
 
-  const written = fflate.unzipSync(nacos.write([entries[0], { ...entries[0], name: "dev/SHOP/1.10@beta" }], "dev/").bytes);
+  const unfit = ["dev/SHOP/1.10@beta", "dev/../.profile", "dev/./x", "dev/SHOP/.."].map((name) => ({ ...entries[0], name }));
+  const exported = nacos.write([entries[0], ...unfit], "dev/");
+  assert.equal(exported.skipped.length, unfit.length);
+  const written = fflate.unzipSync(exported.bytes);
   assert.deepEqual(Object.keys(written), ["SHOP/1.10", ".metadata.yml"]);
   assert.deepEqual(jsyaml.load(Buffer.from(written[".metadata.yml"]).toString()), { metadata: [{ dataId: "1.10", group: "SHOP", type: "yaml" }] });
   assert.throws(() => nacos.write(entries, ""), /one namespace/);

@@ -39,7 +39,7 @@ function keyDetails({ current: [current] }) {
 function valueViewer({ value, content }) {
   const opened = openContent(content ?? { text: value.text, escaped: false });
   const host = h("div.editor");
-  const { mode } = SYNTAXES.get(opened.escaped ? "text" : guessSyntax(view.key, value.label, opened.text));
+  const { mode } = SYNTAXES.get(guessContentSyntax(view.key, value.label, opened));
   // CodeMirror measures its element, so the caller must first add that to the document.
   queueMicrotask(() => mountEditor(host, opened.text, { mode, readOnly: true }));
   return host;
@@ -71,14 +71,15 @@ function editKey(current) {
 
 function startDraft(key, current, content) {
   const opened = openContent(content);
-  draft = { names: view.names, key, current, opened, text: opened.text, syntax: opened.escaped ? "text" : null };
+  draft = { names: view.names, key, current, opened, text: opened.text, syntax: null };
   // The syntax of a stored value must not depend on an edit, or a mistake could turn the check off.
   if (current) draft.syntax = draftSyntax();
   showEditor();
 }
 
-const draftSyntax = () => draft.syntax ?? guessSyntax(draft.key, draft.current?.value.label ?? "", draft.text);
-const draftProblem = () => SYNTAXES.get(draftSyntax()).check?.(draft.text);
+const draftContent = () => ({ text: draft.text, escaped: draft.opened.escaped });
+const draftSyntax = () => draft.syntax ?? guessContentSyntax(draft.key, draft.current?.value.label ?? "", draftContent());
+const draftProblem = () => checkContent(draftSyntax(), draftContent());
 const describeProblem = ({ line, message }) => `Invalid ${SYNTAXES.get(draftSyntax()).label}${line ? ` in line ${line}` : ""}: ${message}`;
 
 function discardDraft() {
@@ -129,7 +130,8 @@ function showEditor() {
     syntax.value = draftSyntax();
     const { label, mode, check: hasCheck } = SYNTAXES.get(syntax.value);
     if (editor.getOption("mode") !== mode) editor.setOption("mode", mode);
-    format.hidden = syntax.value !== "json";
+    // The formatter would mistake an escaped backslash before a quote for the end of a string.
+    format.hidden = syntax.value !== "json" || opened.escaped;
     const problem = draftProblem();
     if (markedLine) editor.removeLineClass(markedLine, "background", "invalid");
     markedLine = problem?.line ? editor.addLineClass(Math.min(problem.line, editor.lineCount()) - 1, "background", "invalid") : null;

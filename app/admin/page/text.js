@@ -40,6 +40,16 @@ function contentToBytes({ text, escaped }) {
   return Uint8Array.from(parts.flat());
 }
 
+/** Returns the text that a content stands for, or null if its bytes are not UTF-8. */
+function decodeContent(content) {
+  if (!content.escaped) return content.text;
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(contentToBytes(content));
+  } catch {
+    return null;
+  }
+}
+
 /** Escapes a name as the node does, so that it hides nothing from a reader. */
 function escapeName(name) {
   return name.replace(/[\\\p{Cc}\p{Cf}\u2028\u2029]/gu, (character) =>
@@ -131,9 +141,24 @@ function guessSyntax(key, label, text) {
   return /^(---|[\w.-]+:( |$))/.test(lines[0]) ? "yaml" : "text";
 }
 
+/** Like `guessSyntax`, for a content. One invisible character escapes a whole text, which still has its syntax. */
+function guessContentSyntax(key, label, content) {
+  const text = decodeContent(content);
+  return text === null ? "text" : guessSyntax(key, label, text);
+}
+
+/** Returns the first mistake in a content, if the syntax has a check. */
+function checkContent(syntax, content) {
+  const { check } = SYNTAXES.get(syntax);
+  if (!check) return undefined;
+  const text = decodeContent(content);
+  return text === null ? { line: null, message: "its bytes are not UTF-8" } : check(text);
+}
+
 function checkYaml(text) {
   try {
-    jsyaml.loadAll(text, { schema: jsyaml.CORE_SCHEMA.withTags(jsyaml.mergeTag, jsyaml.realMapTag) });
+    const { mergeTag, realMapTag, binaryTag, setTag, omapTag, pairsTag } = jsyaml;
+    jsyaml.loadAll(text, { schema: jsyaml.CORE_SCHEMA.withTags(mergeTag, realMapTag, binaryTag, setTag, omapTag, pairsTag) });
   } catch (error) {
     return { line: error.mark ? error.mark.line + 1 : null, message: error.reason ?? error.message };
   }

@@ -101,8 +101,8 @@ function changesSomething({ before, content, attribute }) {
 
 /** Returns the row for a value with a syntax error. */
 function importProblem({ key, content, attribute }) {
-  const { text, escaped } = openContent(content);
-  const problem = !escaped && SYNTAXES.get(guessSyntax(key, attribute ?? "", text)).check?.(text);
+  const opened = openContent(content);
+  const problem = checkContent(guessContentSyntax(key, attribute ?? "", opened), opened);
   return problem && [h("code", key), h("div.status.critical", problem.line && `line ${problem.line}: `, problem.message)];
 }
 

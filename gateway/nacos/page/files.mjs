@@ -26,6 +26,8 @@ export function write(entries, prefix) {
       skipped.push({ name, reason: "the file has no place for a beta or a tag" });
     } else if (dataId.startsWith("cipher-")) {
       skipped.push({ name, reason: "the file has no place for the key of an encrypted config" });
+    } else if ([group, dataId].some((part) => /^\.+$/.test(part))) {
+      skipped.push({ name, reason: "its path would lead out of its folder when the file is unpacked" });
     } else {
       files[`${group}/${dataId}`] = bytes;
       metadata.push({ dataId, group, type: attribute });
