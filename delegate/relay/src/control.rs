@@ -30,6 +30,8 @@ pub(crate) struct ControlStream<'a> {
     topology: watch::Receiver<Option<Topology>>,
     /// The last topology record from the peer.
     peer_topology: Bytes,
+    /// The last result of [`ControlStream::topology_unless_known`] that was not empty.
+    offered_topology: Bytes,
     /// Whether to echo the peer's topology records. The accepting end does this to confirm that it has them.
     echoes: bool,
     ticks: Interval,
@@ -63,6 +65,7 @@ impl<'a> ControlStream<'a> {
             recv,
             topology: local.host.topologies(),
             peer_topology: Bytes::new(),
+            offered_topology: Bytes::new(),
             echoes: false,
             ticks: link_ticker(HEARTBEAT_INTERVAL),
             sent: 0,
@@ -102,6 +105,23 @@ impl<'a> ControlStream<'a> {
             epoch: epoch.get(),
         };
         self.send(ControlBody::Welcome(welcome)).await
+    }
+
+    /// Returns this node's `own` record for a hello or its reply, or nothing once both ends have sent that same record.
+    ///
+    /// The home's hub repeats its hello to each standby. The record would be nearly all of that traffic, and each
+    /// copy would have its signatures verified.
+    pub(crate) fn topology_unless_known(&mut self, own: Bytes) -> Bytes {
+        if own == self.offered_topology && own == self.peer_topology {
+            return Bytes::new();
+        }
+        self.offered_topology = own.clone();
+        own
+    }
+
+    /// Whether the peer has sent an authentic record on this stream.
+    pub(crate) fn has_peer_topology(&self) -> bool {
+        !self.peer_topology.is_empty()
     }
 
     /// Verifies and stores a record from the peer. Returns its epoch if it is authentic.

@@ -76,7 +76,7 @@ pub struct Hello {
     /// The sender's current delegate. `None` after a restart.
     #[prost(message, optional, tag = "8")]
     pub current_delegate: Option<NodeName>,
-    /// The sender's newest topology record, or empty.
+    /// The sender's newest topology record. Empty if it has none, or both ends have already sent it on this stream.
     #[prost(bytes = "bytes", tag = "9")]
     pub topology: Bytes,
     /// Whether the sender can send calls to another hub.
@@ -230,6 +230,7 @@ pub struct Complaint {
 /// Reports that the hub does not lead. Sent instead of a [`Welcome`] or at any time after it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MoveNotice {
+    /// See [`Hello::topology`].
     #[prost(bytes = "bytes", tag = "1")]
     pub topology: Bytes,
     /// Whether the hub forwards calls to the leading hub.

@@ -303,18 +303,24 @@ impl HubServer {
     }
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
-        control.send(self.move_notice()).await?;
+        self.decline_hello(&mut control).await?;
         // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
         // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             control.receive_topology(&hello.topology);
-            control.send(self.move_notice()).await?;
+            self.decline_hello(&mut control).await?;
             if self.authority(serves) {
                 break;
             }
         }
         control.link.close("this hub does not lead");
         Ok(())
+    }
+
+    async fn decline_hello(&self, control: &mut ControlStream<'_>) -> Result<(), StreamError> {
+        let mut notice = self.move_notice();
+        notice.topology = control.topology_unless_known(notice.topology);
+        control.send(ControlBody::Moved(notice)).await
     }
 
     async fn run_session(
@@ -358,11 +364,11 @@ impl HubServer {
                 () = self.stopping.cancelled() => break,
                 () = self.wait_for(|authority| !serves(authority)), if leads => {
                     (leads, forwards) = (false, self.authority(is_forwarding));
-                    control.send(self.move_notice()).await?;
+                    control.send(ControlBody::Moved(self.move_notice())).await?;
                 }
                 () = self.wait_for(is_forwarding), if !leads && !forwards => {
                     forwards = true;
-                    control.send(self.move_notice()).await?;
+                    control.send(ControlBody::Moved(self.move_notice())).await?;
                 }
                 // The node starts a new session in the new epoch.
                 () = self.wait_for(serves), if !leads => {
@@ -383,7 +389,7 @@ impl HubServer {
         // After this notice, the node sends no new calls to this hub. It keeps the link until open calls finish.
         control
             .send
-            .finish_with(&Control::from(self.move_notice()))
+            .finish_with(&Control::from(ControlBody::Moved(self.move_notice())))
             .await?;
         // Dropping the receiving half now could end the node's session before it reads the notice.
         let _ = control.recv(LINGER_TIMEOUT).await;
@@ -415,14 +421,14 @@ impl HubServer {
         }
     }
 
-    fn move_notice(&self) -> ControlBody {
+    fn move_notice(&self) -> MoveNotice {
         // Read the state before the record. Otherwise an older record could be sent as confirmed.
         let state = self.state.borrow().clone();
-        ControlBody::Moved(MoveNotice {
+        MoveNotice {
             is_confirmed: state.has_read_record,
             topology: self.local.topology_bytes(),
             forwards: is_forwarding(&state.authority),
-        })
+        }
     }
 
     /// Fetches the status of all nodes. A caller reuses the result of any fetch that started after its call.

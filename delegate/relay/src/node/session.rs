@@ -290,7 +290,7 @@ async fn exchange_hello(
         cluster_id: local.relay().cluster_id().0,
         term: node.term().get(),
         current_delegate: node.delegate(),
-        topology: local.topology_bytes(),
+        topology: control.topology_unless_known(local.topology_bytes()),
         has_hub: *node.has_hub.borrow(),
         is_stopping: local.host.is_stopping(),
     };
@@ -301,7 +301,8 @@ async fn exchange_hello(
         ControlBody::Moved(moved) => (moved.topology.clone(), moved.is_confirmed, Err(moved)),
         _ => return Err(StreamError::Ended.into()),
     };
-    if control.receive_topology(&topology).is_some() && is_confirmed {
+    let is_unchanged = topology.is_empty() && control.has_peer_topology();
+    if (is_unchanged || control.receive_topology(&topology).is_some()) && is_confirmed {
         let region = control.link.peer().region.clone();
         node.confirmed_regions
             .send_if_modified(|regions| regions.insert(region));
