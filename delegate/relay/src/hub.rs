@@ -2,6 +2,7 @@
 //!
 //! It decides nothing about who may serve. It reads the [`HubState`] that its site publishes.
 
+mod inherited;
 mod pump;
 mod registry;
 mod server;
@@ -17,13 +18,19 @@ use meridian_keyspace::Revision;
 use meridian_link::{Endpoint, LinkConfig, NodeName, OpenError, route::Service, task};
 use meridian_revlog::{Epoch, Log, Position, topology::Topology};
 use meridian_runtime::TaskGroup;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
-use self::{pump::Pump, server::HubServer, spool::Spool};
+use self::{
+    inherited::InheritedLog,
+    pump::{Pump, PumpControl},
+    server::HubServer,
+    spool::Spool,
+};
 pub use self::{registry::Reach, sibling::Sibling};
 use crate::{
     host::Host,
     local::LocalNode,
+    node::Node,
     reader::RelayLog,
     relay::ClusterId,
     serve::{LogAccess, LogServer},
@@ -67,11 +74,11 @@ pub struct Hub {
     local: Arc<LocalNode>,
     server: Arc<HubServer>,
     log: Arc<RelayLog>,
-    replaced: Arc<Notify>,
+    pump: Arc<PumpControl>,
 }
 
 impl Hub {
-    /// Opens the hub's port and starts to read the log. Nodes are accepted after [`Hub::serve`].
+    /// Opens the hub's port. The hub reads the log while it is the home. Nodes are accepted after [`Hub::serve`].
     pub fn start(
         config: HubConfig,
         host: &Arc<Host>,
@@ -95,19 +102,19 @@ impl Hub {
         let spool = Spool::start(cluster.clone(), SPOOL_DIR.into(), &local.server, &workers);
         let server = Arc::new(HubServer::new(
             local.clone(),
-            state,
+            state.clone(),
             spool,
             config.link.failure_grace,
             config.certificate_users,
         ));
-        let replaced = Arc::new(Notify::new());
-        let pump = Pump::new(cluster, log.clone(), &local.server);
-        task::spawn_permanent(tasks, "pump", pump.run(replaced.clone()));
+        let control = Arc::<PumpControl>::default();
+        let pump = Pump::new(cluster, log.clone(), &local.server, control.clone());
+        task::spawn_permanent(tasks, "pump", pump.run(state));
         Ok(Self {
             log: Arc::new(RelayLog::new(local.relay().clone(), Arc::new(log))),
             local,
             server,
-            replaced,
+            pump: control,
         })
     }
 
@@ -133,9 +140,20 @@ impl Hub {
             .set_hub_identity(ClusterId(record.cluster_id), record.epoch());
     }
 
+    /// Lets the log start with what `uplink` has received, for nodes that lag. Call it before the hub becomes the home of
+    /// `epoch`, because the uplink then empties its log.
+    pub fn inherit_log(&self, uplink: &Node, epoch: Epoch) {
+        *self.pump.inherited.lock() = InheritedLog::copy(uplink.log_server(), epoch);
+    }
+
+    /// Frees what [`Hub::inherit_log`] has kept, in case the hub has not become the home after all.
+    pub fn drop_inherited_log(&self) {
+        *self.pump.inherited.lock() = None;
+    }
+
     /// Resets the log because the cluster was replaced or restored from a backup.
     pub fn reset_log(&self) {
-        self.replaced.notify_one();
+        self.pump.replaced.notify_one();
     }
 
     /// The last revision of the log, released or not.

@@ -49,6 +49,7 @@ impl LocalNode {
         host.add_relay(server.relay.clone(), server.replica.clone());
         let tracker = Arc::<LinkTracker>::default();
         task::spawn_permanent(tasks, "link statistics", tracker.clone().sample());
+        task::spawn_permanent(tasks, "cache", server.relay.clone().expire_cache());
         Arc::new(Self {
             me: endpoint.identity().name,
             instance: fastrand::u64(..),

@@ -134,6 +134,10 @@ impl Node {
         self.state.neighbours.take_channels()
     }
 
+    pub(crate) fn log_server(&self) -> &LogServer {
+        &self.state.local.server
+    }
+
     /// The process that this node runs in.
     pub fn host(&self) -> &Arc<Host> {
         &self.state.local.host

@@ -5,14 +5,14 @@
 //!
 //! In synchronous mode the relay of a site is *gated*: it also contains revisions that clients may not see yet.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
     Batch, Cursor, Encoder, EncoderConfig, Epoch, EpochStart, GroupId, LogError, Position,
     PushError, PushOutcome, RAW_BYTES_MAX, SeekError, Window,
 };
-use meridian_runtime::Watermark;
+use meridian_runtime::{Watermark, tick};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -235,6 +235,35 @@ impl Relay {
         self.reset_with(|state| {
             state.cluster_id = cluster_id;
             state.window.reset_to(position);
+        });
+    }
+
+    /// Like [`Relay::reset_to`] with `end`, but refills the window with as many of `batches` as belong to the log up to
+    /// `end`. The window then continues after those, unless more than `lag_max` revisions remain until `end`.
+    pub(crate) fn reset_to_batches(
+        &self,
+        cluster_id: ClusterId,
+        batches: Vec<Batch>,
+        end: Position,
+        lag_max: i64,
+    ) {
+        self.reset_with(|state| {
+            state.cluster_id = cluster_id;
+            let window = &mut state.window;
+            let revision = batches
+                .first()
+                .map_or(end.revision, |batch| batch.first().previous());
+            window.reset_to(Position { revision, ..end });
+            for batch in batches {
+                // The window rejects a batch with revisions that a failover has lost.
+                if batch.last() > end.revision || window.push(batch).is_err() {
+                    break;
+                }
+            }
+            let lag = end.revision.get() - window.position().unwrap_or(end).revision.get();
+            if !(0..=lag_max).contains(&lag) {
+                window.reset_to(end);
+            }
         });
     }
 
@@ -523,6 +552,20 @@ impl Relay {
         (state.generation == generation).then(|| state.cache.get(first))?
     }
 
+    /// Frees the cached commits that were released over [`CACHE_TIME`] ago. Never returns.
+    ///
+    /// Readers take commits from the cache at once. After a burst and its compaction, nothing else refers to them.
+    pub(crate) async fn expire_cache(self: Arc<Self>) {
+        let mut earlier = Revision::ZERO;
+        loop {
+            tick(CACHE_TIME).await;
+            let released = self.released_at().unwrap_or_default().revision;
+            // A reset may have moved the log back meanwhile.
+            self.state.lock().cache.evict_through(earlier.min(released));
+            earlier = released;
+        }
+    }
+
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -574,6 +617,9 @@ impl State {
 /// Enough for 16,000 revisions of 1 KiB, or one second of a busy log. The replica shares most of this memory.
 const CACHE_BYTES: usize = 16 << 20;
 
+/// A reader that lags by more than this time decodes the batches.
+const CACHE_TIME: Duration = Duration::from_secs(1);
+
 /// Recent uncompressed batches, so that a hub's replica need not decode what the hub has just encoded.
 #[derive(Default)]
 struct CommitCache {
@@ -588,6 +634,16 @@ impl CommitCache {
         while self.bytes > CACHE_BYTES
             && let Some((_, bytes)) = self.entries.pop_front()
         {
+            self.bytes -= bytes;
+        }
+    }
+
+    /// Removes the batches that have no revision after `revision`.
+    fn evict_through(&mut self, revision: Revision) {
+        let is_old = |(commits, _): &mut (Arc<[Commit]>, usize)| {
+            commits[commits.len() - 1].revision <= revision
+        };
+        while let Some((_, bytes)) = self.entries.pop_front_if(is_old) {
             self.bytes -= bytes;
         }
     }
@@ -704,6 +760,26 @@ mod tests {
             .map(|commits| numbers(&commits)[0])
             .collect();
         assert_eq!(cached, (9..=39).step_by(2).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cache_keeps_commits_for_a_while_after_their_release() {
+        let relay = Relay::new(LARGE);
+        relay.reset_to(ClusterId(1), at(10));
+        relay.set_gated(true);
+        for batch in batches(&mut encoder(1, 1), 11..=12) {
+            let first = batch.first().get();
+            relay
+                .push(batch, Some(commits(first..=first).into()))
+                .unwrap();
+        }
+        relay.release(at(11));
+        let cached_after = async |time| {
+            let _ = tokio::time::timeout(time, relay.clone().expire_cache()).await;
+            [11, 12].map(|first| relay.cached(relay.generation(), rev(first)).is_some())
+        };
+        assert_eq!(cached_after(CACHE_TIME).await, [true, true]);
+        assert_eq!(cached_after(CACHE_TIME * 3).await, [false, true]);
     }
 
     #[tokio::test]

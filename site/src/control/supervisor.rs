@@ -264,7 +264,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Forwards calls to another hub, and keeps this hub's log window and state file in the newest epoch.
+    /// Forwards calls to another hub, and keeps the label of this hub's log and its state file in the newest epoch.
     async fn follow_other_hub(&mut self) {
         self.parts
             .authority

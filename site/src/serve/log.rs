@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// The log of the hub's own cluster. While the hub serves, it delivers only what the authority covers. Otherwise
-/// it only keeps the hub's window current, which nobody reads.
+/// The log of the hub's own cluster. While the hub serves, it delivers only what the authority covers. While the hub
+/// is in doubt, it only keeps the window current for when the hub serves again.
 #[derive(Clone)]
 pub(crate) struct ClusterLog {
     pub(crate) log: Arc<dyn Log>,

@@ -223,6 +223,12 @@ impl Context {
             self.parts.host.observe_topology(record);
             self.parts.hub.label_log(record);
         }
+        match &role {
+            Role::Leading(record) | Role::Paused(record) => {
+                self.parts.hub.inherit_log(&self.parts.node, record.epoch());
+            }
+            _ => self.parts.hub.drop_inherited_log(),
+        }
         self.tenure.update(|tenure| {
             tenure.has_read_record |= role.record().is_some();
             tenure.role = role;

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_keyspace::Revision;
 use meridian_link::simulation::is_tcp;
 use meridian_relay::{PeerStatus, Transport};
 use parking_lot::Mutex;
@@ -300,4 +301,88 @@ pub(super) async fn catch_up_from_slow_history(world: &World, delay: Duration) -
     let replica = || world.gateway(SA).engine().unwrap().replica();
     let has_caught_up = || replica().is_some_and(|replica| replica.revision() >= missed);
     world.until("sa catches up", has_caught_up).await
+}
+
+#[test]
+fn only_the_hub_of_the_home_reads_its_cluster() {
+    scenario(Setup { hubs: 3, ..SMALL }, async |world| {
+        for (from, to) in [(US, EU), (EU, US)] {
+            world.switch_over(from, to).await?;
+            world.settle().await?;
+            world.client(world.gateway(SA)).put("key").await.unwrap();
+            let sites = world.nodes.iter().filter_map(|node| node.site());
+            for site in sites {
+                let has_log = site.hub().log_end() > Revision::ZERO;
+                assert_eq!(has_log, site.is_home());
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn node_that_lags_during_a_move_needs_no_snapshot_after_a_compaction() {
+    #[derive(Clone, Copy, Debug)]
+    enum Move {
+        Switchover,
+        Failover,
+        Sibling,
+    }
+    let modes = [Mode::Asynchronous, Mode::Wait];
+    let moves = [Move::Switchover, Move::Failover, Move::Sibling];
+    for (mode, kind) in modes
+        .into_iter()
+        .flat_map(|mode| moves.map(|kind| (mode, kind)))
+    {
+        let setup = Setup {
+            sites: 3,
+            hubs: 2,
+            mode,
+            ..SMALL
+        };
+        scenario(setup, async |world| {
+            let replica = || world.gateway(SA).engine().unwrap().replica();
+            let before = replica().unwrap();
+            let cut =
+                (world.network).cut(|from, to| (region_of(from) == SA) != (region_of(to) == SA));
+            let client = world.client(world.gateway(US));
+            for _ in 0..20 {
+                client.put("missed").await.unwrap();
+            }
+            let is_connected = |node: &Node| node.region != SA;
+            world.resumes(is_connected).await?;
+            let _stopped: Vec<_> = match kind {
+                Move::Switchover => world.switch_over(US, EU).await.map(|()| Vec::new())?,
+                Move::Failover => {
+                    let crashed = world.hubs_of(US).map(Node::crash).collect();
+                    world.fail_over(EU).await?;
+                    crashed
+                }
+                Move::Sibling => vec![world.hub(US).crash()],
+            };
+            let is_at_ap = |node: &Node| node.region == AP;
+            world.resumes(is_at_ap).await?;
+            let home = world.client(world.hub(world.home().unwrap()));
+            let last = home.put("later").await.unwrap().revision;
+            world.resumes(is_at_ap).await?;
+            let engine = home.engine();
+            engine.cluster().compact(last, true).await.unwrap();
+            // The etcd frontend does this after it has forwarded a compaction.
+            engine.note_compaction(last);
+            let is_compacted = || {
+                let replica = engine.replica();
+                replica.is_some_and(|replica| replica.read(|keys| keys.compacted()) == last)
+            };
+            world
+                .until("the replica is compacted", is_compacted)
+                .await?;
+            drop(cut);
+            let has_caught_up = || replica().is_some_and(|replica| replica.revision() >= last);
+            world.until("sa catches up", has_caught_up).await?;
+            if !Arc::ptr_eq(&before, &replica().unwrap()) {
+                return Err(format!("sa took a snapshot: {kind:?}, {mode:?}"));
+            }
+            Ok(())
+        });
+    }
 }

@@ -1,18 +1,29 @@
 //! Fills the hub's relay from a single watch on the home.
 //!
+//! The pump starts when the hub becomes the home, and stops when the hub forwards to another one. It keeps running
+//! while the hub is only in doubt, so that a short doubt does not cost the window.
+//!
 //! Each batch contains what arrived while the previous one was compressed, so an idle hub adds no delay. After a
 //! failure the pump resumes at the next revision. It resets the relay only if that revision is gone.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
+use meridian_home::{
+    Follower, Home, ReadIndex, ResponseHeader, Watchdog,
+    authority::{Authority, HubState},
+};
 use meridian_keyspace::{Commit, Revision};
 use meridian_link::planted;
-use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, next_batch_len};
+use meridian_revlog::{Batch, Encoder, Epoch, Log, LogError, Position, PushError, next_batch_len};
 use meridian_runtime::Backoff;
-use tokio::{sync::Notify, time::timeout};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
+use super::inherited::InheritedLog;
 use crate::{
     metrics,
     relay::{ClusterId, READABLE_BYTES_MAX, Relay, new_encoder, unavailable},
@@ -33,7 +44,21 @@ const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 /// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
 const BATCH_COMMITS_MAX: usize = 4096;
 
+/// The most revisions that the pump reads to continue an inherited log. Writes wait for that, and etcd sends a watch
+/// that is behind only this many every 100 ms.
+const INHERITED_LAG_MAX: i64 = 1000;
+
+/// What a hub tells its pump.
+#[derive(Default)]
+pub(super) struct PumpControl {
+    /// Signals that the cluster was replaced, or restored from a backup.
+    pub(super) replaced: Notify,
+    /// What the window starts with when the hub next becomes the home.
+    pub(super) inherited: Mutex<Option<InheritedLog>>,
+}
+
 pub(super) struct Pump {
+    control: Arc<PumpControl>,
     home: Arc<dyn Home>,
     log: Arc<dyn Log>,
     relay: Arc<Relay>,
@@ -62,8 +87,14 @@ impl From<LogError> for Interruption {
 }
 
 impl Pump {
-    pub(super) fn new(home: Arc<dyn Home>, log: Arc<dyn Log>, server: &LogServer) -> Self {
+    pub(super) fn new(
+        home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
+        server: &LogServer,
+        control: Arc<PumpControl>,
+    ) -> Self {
         Self {
+            control,
             home,
             log,
             relay: server.relay.clone(),
@@ -74,13 +105,28 @@ impl Pump {
         }
     }
 
-    pub(super) async fn run(mut self, replaced: Arc<Notify>) {
+    /// Fills the relay whenever `state` makes the hub the home. Never returns.
+    pub(super) async fn run(mut self, mut state: watch::Receiver<HubState>) {
+        loop {
+            wait_for(&mut state, |authority| authority.epoch().is_some()).await;
+            tokio::select! {
+                () = self.follow_home() => {}
+                () = wait_for(&mut state, |authority| *authority == Authority::Forward) => {}
+            }
+            self.relay.reset();
+            // The old encoder has several megabytes of buffers.
+            self.encoder = new_encoder(Epoch::ZERO);
+        }
+    }
+
+    async fn follow_home(&mut self) {
+        let control = self.control.clone();
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut logged = None;
         loop {
             let interruption = tokio::select! {
                 biased;
-                () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
+                () = control.replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
                 Err(interruption) = self.pump(&mut backoff) => interruption,
             };
             // The compression context may include a batch that was never pushed.
@@ -96,6 +142,7 @@ impl Pump {
                     tracing::warn!(%reason, %revision, "log reset");
                     metrics::count(metrics::LOG_RESETS);
                     self.relay.reset();
+                    *control.inherited.lock() = None;
                 }
             }
             backoff.pause().await;
@@ -145,19 +192,40 @@ impl Pump {
         Ok(())
     }
 
-    /// An empty relay starts at the home's current revision.
+    /// An empty relay continues the inherited log if it can, and otherwise starts at the home's current revision.
     async fn next_revision(&self) -> Result<Revision, LogError> {
         if let Some(position) = self.relay.at() {
             return Ok(position.revision.next());
         }
         let header = read_index(&*self.home).await?;
-        let revision = header.revision;
         let without_record = (ClusterId(header.cluster_id), Epoch::ZERO);
+        let cluster_id = self.relay.hub_identity().unwrap_or(without_record).0;
+        let batches = self.take_inherited(cluster_id).await?;
         let (cluster_id, epoch) = self.relay.hub_identity().unwrap_or(without_record);
+        let end = Position {
+            epoch,
+            revision: header.revision,
+        };
         self.relay
-            .reset_to(cluster_id, Position { epoch, revision });
+            .reset_to_batches(cluster_id, batches, end, INHERITED_LAG_MAX);
+        let revision = self.relay.revision();
         tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
         Ok(revision.next())
+    }
+
+    /// Returns the inherited batches, unless they belong to another cluster or to a history that the home has lost.
+    async fn take_inherited(&self, cluster_id: ClusterId) -> Result<Vec<Batch>, LogError> {
+        let Some(inherited) = self.control.inherited.lock().take() else {
+            return Ok(Vec::new());
+        };
+        let is_lost = match &inherited.last_write {
+            Some(write) => self.log.has_lost(write).await?,
+            None => false,
+        };
+        if is_lost || inherited.cluster_id != cluster_id {
+            return Ok(Vec::new());
+        }
+        Ok(inherited.batches)
     }
 
     fn push(&mut self, mut commits: &[Commit]) -> Result<(), Interruption> {
@@ -197,6 +265,14 @@ impl Pump {
     }
 }
 
+/// Waits until the hub's authority meets `condition`. It never does once the site has stopped.
+async fn wait_for(state: &mut watch::Receiver<HubState>, condition: impl Fn(&Authority) -> bool) {
+    let is_met = |state: &HubState| condition(&state.authority);
+    if state.wait_for(is_met).await.is_err() {
+        std::future::pending().await
+    }
+}
+
 async fn read_index(home: &dyn Home) -> Result<ResponseHeader, LogError> {
     let header = timeout(HOME_TIMEOUT, home.read_index(ReadIndex::Node)).await;
     Ok(header.map_err(|_| unavailable("the read index timed out"))??)
@@ -207,19 +283,23 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use meridian_link::testing::{TIMEOUT, noise};
-    use meridian_revlog::{Batch, Decoder};
+    use meridian_revlog::Decoder;
     use meridian_runtime::TaskGroup;
 
     use super::*;
     use crate::{
         relay::Generation,
-        testing::log::{FakeCluster, Fault, commit_of, numbers, rev},
+        testing::{
+            log::{FakeCluster, Fault, batches, commit_of, encoder, numbers, rev},
+            serving,
+        },
     };
 
     struct Fixture {
         home: Arc<FakeCluster>,
         relay: Arc<Relay>,
-        replaced: Arc<Notify>,
+        control: Arc<PumpControl>,
+        state: watch::Sender<HubState>,
         _tasks: TaskGroup,
     }
 
@@ -227,23 +307,22 @@ mod tests {
         /// Starts a pump at revision 10. Each fault affects one opening of the log.
         fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
             let home = FakeCluster::new(7, 10);
-            let server = LogServer::new(
-                64 << 20,
-                LogAccess::Hub(tokio::sync::watch::channel(Default::default()).1),
-                None,
-            );
+            let state = watch::Sender::new(serving());
+            let server = LogServer::new(64 << 20, LogAccess::Hub(state.subscribe()), None);
             home.faults(faults);
-            let replaced = Arc::new(Notify::new());
+            let control = Arc::<PumpControl>::default();
             let tasks = TaskGroup::root("test");
             tasks.spawn_permanent(
                 "pump",
-                Pump::new(home.clone(), home.clone(), &server).run(replaced.clone()),
+                Pump::new(home.clone(), home.clone(), &server, control.clone())
+                    .run(state.subscribe()),
             );
             let relay = server.relay;
             Self {
                 home,
                 relay,
-                replaced,
+                control,
+                state,
                 _tasks: tasks,
             }
         }
@@ -285,6 +364,55 @@ mod tests {
             .unwrap();
         assert_eq!(cached[0].revision, rev(12));
         assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pump_runs_through_a_doubt_and_stops_when_the_hub_forwards() {
+        let fixture = Fixture::new([]);
+        let set = |authority| {
+            fixture
+                .state
+                .send_modify(|state| state.authority = authority)
+        };
+        fixture.reaches(10).await;
+        set(Authority::Closed);
+        fixture.home.write(2);
+        fixture.assert_complete_to(12).await;
+        set(Authority::Forward);
+        fixture.home.write(2);
+        assert!(
+            timeout(TIMEOUT, fixture.relay.wait_for(rev(14)))
+                .await
+                .is_err()
+        );
+        assert_eq!(fixture.relay.at(), None);
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+        set(serving().authority);
+        fixture.reaches(14).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_continues_an_inherited_log_that_is_recent_and_of_its_cluster() {
+        for (cluster_id, later_writes, is_continued) in [
+            (7, 3, true),
+            (8, 3, false),
+            (7, INHERITED_LAG_MAX + 1, false),
+        ] {
+            let fixture = Fixture::new([]);
+            *fixture.control.inherited.lock() = Some(InheritedLog {
+                cluster_id: ClusterId(cluster_id),
+                batches: batches(&mut encoder(1, 4 << 20), 5..=10),
+                last_write: None,
+            });
+            fixture.home.write(later_writes);
+            let end = 10 + later_writes;
+            fixture.reaches(end).await;
+            if is_continued {
+                assert_eq!(fixture.revisions(5), (5..=end).collect::<Vec<_>>());
+            } else {
+                assert_eq!(fixture.relay.stats().first, Some(rev(end + 1)));
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -357,7 +485,7 @@ mod tests {
         fixture.assert_complete_to(14).await;
         let before: Generation = fixture.relay.generation();
         fixture.home.replace(8, 5);
-        fixture.replaced.notify_one();
+        fixture.control.replaced.notify_one();
         let mut changes = fixture.relay.changes();
         let restarted = async {
             while fixture.relay.cluster_id() != ClusterId(8) || fixture.relay.at().is_none() {
