@@ -201,20 +201,23 @@ impl Server {
 }
 
 /// Drives a hyper connection until the client closes it or, after `draining`, its last request ends.
-pub async fn serve_http(
+pub fn serve_http(
     connection: impl GracefulConnection<Error: Display>,
-    draining: &CancellationToken,
-) {
-    let mut connection = std::pin::pin!(connection);
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = draining.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    draining: CancellationToken,
+) -> impl Future<Output = ()> {
+    // The connection has kilobytes of state. Each `async fn` that took it by value would keep room for a second copy.
+    let mut connection = Box::pin(connection);
+    async move {
+        let result = tokio::select! {
+            result = connection.as_mut() => result,
+            () = draining.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(error) = result {
+            tracing::trace!(%error, "connection failed");
         }
-    };
-    if let Err(error) = result {
-        tracing::trace!(%error, "connection failed");
     }
 }
 

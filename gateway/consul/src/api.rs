@@ -105,7 +105,7 @@ pub(crate) fn listen(
             })
         });
         let serving = http.serve_connection(TokioIo::new(connection.stream), service);
-        async move { accept::serve_http(serving, &connection.draining).await }
+        accept::serve_http(serving, connection.draining)
     });
 }
 

@@ -117,7 +117,7 @@ async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
     let socket = TokioIo::new(authority::Socket::new(client.stream));
     let serving = http.serve_connection_with_upgrades(socket, service);
     executor
-        .drive(accept::serve_http(serving, &client.draining))
+        .drive(accept::serve_http(serving, client.draining))
         .await;
     let upgrade = connection.upgrade.lock().take();
     if let Some(request) = upgrade {

@@ -72,7 +72,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, connection: Connection) {
         .keep_alive_timeout(PING_TIMEOUT)
         .serve_connection(TokioIo::new(connection.stream), service);
     executor
-        .drive(accept::serve_http(serving, &session.draining))
+        .drive(accept::serve_http(serving, session.draining.clone()))
         .await;
 }
 

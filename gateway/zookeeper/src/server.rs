@@ -177,7 +177,7 @@ async fn serve_http(
         .writev(true);
     accept::serve_http(
         http.serve_connection(TokioIo::new(stream), service),
-        &draining,
+        draining,
     )
     .await;
 }
