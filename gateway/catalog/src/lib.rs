@@ -31,6 +31,7 @@ pub mod registration;
 pub mod rtt;
 pub mod stamp;
 pub mod store;
+mod string_map;
 #[cfg(any(test, all(feature = "testing", debug_assertions)))]
 pub mod testing;
 

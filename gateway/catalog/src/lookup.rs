@@ -2,7 +2,7 @@
 //!
 //! A lookup reads only the local catalog, so it never waits for another region.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use serde::Deserialize;
 
@@ -225,7 +225,7 @@ fn matches(instance: &Instance, query: &ServiceQuery) -> bool {
                 worst.max(check.record.status)
             })
         });
-    let has_meta = |meta: &StringMap, required: &Option<StringMap>| {
+    let has_meta = |meta: &StringMap, required: &Option<BTreeMap<String, String>>| {
         required
             .iter()
             .flatten()

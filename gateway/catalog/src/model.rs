@@ -9,6 +9,7 @@ use meridian_keyspace::Record;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+pub use crate::string_map::StringMap;
 use crate::{duration, stamp::Stamp};
 
 /// The name of the check that the index derives from an [`Announcement`].
@@ -19,9 +20,6 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
 /// With an instance's id after it, the same for that instance.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
-
-/// Metadata or tagged addresses.
-pub type StringMap = BTreeMap<String, String>;
 
 /// A node in the catalog.
 pub type Node = Stored<NodeRecord>;
@@ -107,13 +105,14 @@ pub struct Coordinate {
     pub height: f64,
 }
 
-/// An instance of a service.
+/// An instance of a service. A gateway keeps each one decoded and as JSON, so rare fields are boxed and omitted.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "NodeService", rename_all = "PascalCase")]
 pub struct ServiceRecord {
     pub node: String,
     /// `connect-proxy` and the like; empty for an ordinary service.
+    #[serde(skip_serializing_if = "is_default")]
     pub kind: String,
     #[serde(rename = "ID")]
     pub id: String,
@@ -121,19 +120,24 @@ pub struct ServiceRecord {
     pub tags: Option<Vec<String>>,
     /// Empty if the instance uses its node's address.
     pub address: String,
+    #[serde(skip_serializing_if = "is_default")]
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     pub meta: StringMap,
     pub port: i64,
+    #[serde(skip_serializing_if = "is_default")]
     pub weights: Option<Weights>,
+    #[serde(skip_serializing_if = "is_default")]
     pub enable_tag_override: bool,
-    pub proxy: Option<Value>,
-    pub connect: Option<Value>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy: Option<Box<Value>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub connect: Option<Box<Value>>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub socket_path: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ports: Option<Value>,
+    pub ports: Option<Box<Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub locality: Option<Value>,
+    pub locality: Option<Box<Value>>,
     /// Identifies the content of the service files that this was loaded from, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub file_version: String,
@@ -233,7 +237,7 @@ impl NodeRecord {
     pub fn translate(&mut self) {
         let mut tagged = WAN_TAGS
             .iter()
-            .filter_map(|tag| self.tagged_addresses.get(*tag));
+            .filter_map(|tag| self.tagged_addresses.get(tag));
         if let Some(wan) = tagged.find(|wan| !wan.is_empty()) {
             self.address = wan.clone();
         }
@@ -340,7 +344,8 @@ impl Service {
                 .is_some_and(|destination| destination.eq_ignore_ascii_case(name));
         }
         let is_native = |connect: &Value| connect["Native"] == true;
-        record.service.eq_ignore_ascii_case(name) && record.connect.as_ref().is_some_and(is_native)
+        record.service.eq_ignore_ascii_case(name)
+            && record.connect.as_deref().is_some_and(is_native)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     keys,
     model::{
         Check, CheckRecord, GatewayRecord, Node, NodeRecord, Origin, Service, ServiceRecord,
-        Status, StringMap, is_localhost, to_json, uuid,
+        Status, is_localhost, to_json, uuid,
     },
     stamp::WriteKind,
     store::{Caller, Internal, Store},
@@ -221,7 +221,9 @@ impl Agent {
                 id: CONSUL.to_owned(),
                 service: CONSUL.to_owned(),
                 tags: Some(Vec::new()),
-                meta: StringMap::from([("version".to_owned(), VERSION.to_owned())]),
+                meta: [("version".to_owned(), VERSION.to_owned())]
+                    .into_iter()
+                    .collect(),
                 port: i64::from(SERVER_PORT),
                 ..ServiceRecord::default()
             };

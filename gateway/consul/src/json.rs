@@ -10,7 +10,7 @@ use crate::{
     go,
     model::{
         Check, CheckDefinition, Indexes, Node, Origin, Service, ServiceAddress, Status, StringMap,
-        Weights, to_json,
+        Weights, is_default, to_json,
     },
 };
 
@@ -66,8 +66,8 @@ impl<'a> NodeJson<'a> {
     }
 }
 
-fn non_empty<V>(map: &BTreeMap<String, V>) -> Option<&BTreeMap<String, V>> {
-    (!map.is_empty()).then_some(map)
+fn non_empty<M: Default + PartialEq>(map: &M) -> Option<&M> {
+    (!is_default(map)).then_some(map)
 }
 
 /// Serializes `None` as `{}`.
@@ -128,11 +128,11 @@ impl<'a> ServiceJson<'a> {
             port: record.port,
             weights: service.weights(),
             enable_tag_override: record.enable_tag_override,
-            proxy: record.proxy.as_ref(),
-            connect: record.connect.as_ref(),
+            proxy: record.proxy.as_deref(),
+            connect: record.connect.as_deref(),
             socket_path: &record.socket_path,
-            ports: record.ports.as_ref(),
-            locality: record.locality.as_ref(),
+            ports: record.ports.as_deref(),
+            locality: record.locality.as_deref(),
             indexes: service.indexes,
         }
     }
@@ -195,11 +195,11 @@ impl<'a> CatalogServiceJson<'a> {
             service_meta: &record.meta,
             service_port: record.port,
             service_enable_tag_override: record.enable_tag_override,
-            service_proxy: record.proxy.as_ref(),
-            service_connect: record.connect.as_ref(),
+            service_proxy: record.proxy.as_deref(),
+            service_connect: record.connect.as_deref(),
             service_socket_path: &record.socket_path,
-            service_ports: record.ports.as_ref(),
-            service_locality: record.locality.as_ref(),
+            service_ports: record.ports.as_deref(),
+            service_locality: record.locality.as_deref(),
             indexes: service.indexes,
         }
     }

@@ -1,5 +1,7 @@
 //! An instance as a client describes it, and its record in the catalog.
 
+use std::collections::BTreeMap;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use meridian_catalog::model::{Announcement, ServiceRecord, StringMap, Timeouts};
 use serde::Deserialize;
@@ -147,7 +149,7 @@ impl Instance {
 
 /// Checks metadata. As in Nacos, numbers and booleans become strings.
 pub(crate) fn metadata(given: Option<&Map<String, Value>>) -> Result<StringMap> {
-    let mut map = StringMap::new();
+    let mut map = BTreeMap::new();
     let mut bytes = 0;
     for (name, value) in given.into_iter().flatten() {
         let text = match value {
@@ -166,7 +168,7 @@ pub(crate) fn metadata(given: Option<&Map<String, Value>>) -> Result<StringMap> 
         );
         map.insert(name.clone(), text);
     }
-    Ok(map)
+    Ok(map.into())
 }
 
 pub(crate) fn heartbeat_interval_ms(meta: &StringMap) -> u32 {

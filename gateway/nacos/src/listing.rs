@@ -111,7 +111,7 @@ impl Host {
         let label = own.map(|it| it.label.clone()).filter(|it| !it.is_empty());
         let mut metadata = record.meta.clone();
         if service.region != local_region {
-            metadata.insert(REGION_KEY.to_owned(), service.region.clone());
+            metadata.extend([(REGION_KEY.to_owned(), service.region.clone())]);
         }
         let timeouts = instance::timeouts(&metadata);
         let json = to_json(&json!({

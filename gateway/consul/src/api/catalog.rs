@@ -457,7 +457,7 @@ fn meta_filter(request: &ApiRequest) -> impl Fn(&Node) -> bool {
     move |node| {
         pairs
             .iter()
-            .all(|(key, value)| node.record.meta.get(*key).is_some_and(|own| own == value))
+            .all(|(key, value)| node.record.meta.get(key).is_some_and(|own| own == value))
     }
 }
 

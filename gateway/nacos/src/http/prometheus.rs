@@ -57,7 +57,7 @@ pub(super) async fn targets(call: &Call<'_>, request: &Request) -> Result<Respon
 fn target_group(store: &Store, instance: &Instance) -> Value {
     let record = &instance.service.record;
     let mut labels = BTreeMap::<String, &str>::new();
-    for (name, value) in &record.meta {
+    for (name, value) in record.meta.iter() {
         labels.insert(label_name(name), value);
     }
     labels.insert(
