@@ -1,5 +1,6 @@
 //! The `meridian` binary. It parses the command line; `meridian_node` runs a node.
 
+mod allocator;
 mod archive;
 mod command;
 mod config;
@@ -25,9 +26,6 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use command::{Exit, Format, block_on, show_error};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A multi-region gateway and mirror for etcd
 #[derive(Parser)]

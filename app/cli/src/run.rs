@@ -19,6 +19,7 @@ use tokio::{
 };
 
 use crate::{
+    allocator,
     command::{Exit, NodeFile, Signals, block_on, read_config, show_error, with_config},
     logging,
     mirror::dry_run::show_startup_plan,
@@ -221,6 +222,7 @@ async fn run(
 ) -> Result<End> {
     let conf = &spec.conf;
     let mut signals = Signals::listen()?;
+    allocator::release_periodically().context("cannot start the thread that releases memory")?;
     let is_witness = matches!(spec.layout, Layout::Witness(_));
     let ports = (!is_witness).then(|| Ports::open(spec));
     let ports = ports.transpose()?;
