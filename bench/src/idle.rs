@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use crate::{
     measure::{CpuTimer, WakeUps},
     report::{BenchReport, Goal},
-    servers::Launcher,
+    servers::{Launcher, installation_processes},
+    tls_cluster::TlsCluster,
 };
 
 /// Lets the work of the start end.
@@ -32,17 +33,7 @@ pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &BenchReport) 
     let plan = Plan::new(&SITES.map(|region| Group::site(region, 1))).with(Group::witness("ap"));
     let installation = Installation::start(&plan).await?;
     sleep(SETTLE_DELAY).await;
-    let mut processes = Vec::new();
-    for machine in installation.machines() {
-        processes.push((format!("{} node", machine.region), machine.process.id()?));
-        for pid in machine.member_ids() {
-            let is_arbiter =
-                fs::read_to_string(format!("/proc/{pid}/cmdline"))?.contains("arbiter");
-            let kind = if is_arbiter { "arbiter" } else { "etcd" };
-            processes.push((format!("{} {kind}", machine.region), pid));
-        }
-    }
-    let ours = measure(&processes, seconds, report).await?;
+    let ours = measure(&installation_processes(&installation)?, seconds, report).await?;
     drop(installation);
 
     let cluster = launcher.default_cluster().await?;
@@ -50,9 +41,19 @@ pub(crate) async fn run(quick: bool, launcher: &Launcher, report: &BenchReport) 
     let names = ["leader", "follower 1", "follower 2"].map(str::to_owned);
     let processes: Vec<_> = names.into_iter().zip(cluster.pids()).collect();
     let theirs = measure(&processes, seconds, report).await?;
+    drop(cluster);
+
+    // etcd's members probe each other over new connections, so TLS costs them handshakes even when they are idle.
+    let cluster = TlsCluster::start(launcher).await?;
+    sleep(SETTLE_DELAY).await;
+    let with_tls = measure(&cluster.processes, seconds, report).await?;
 
     let compare = |metric, unit, value: fn(&Sample) -> f64| {
-        let values = [("meridian", value(&ours)), ("etcd", value(&theirs))];
+        let values = [
+            ("meridian", value(&ours)),
+            ("etcd", value(&theirs)),
+            ("etcd with TLS", value(&with_tls)),
+        ];
         report.compare(metric, unit, values, Goal::AtMostTimes(3.0, "etcd"));
     };
     compare("CPU", "% of a core", |sample| sample.cpu_percent);

@@ -6,6 +6,7 @@
 )]
 
 mod archive;
+mod check_perf;
 mod delay;
 mod failover;
 mod gateway;
@@ -24,6 +25,7 @@ mod report;
 mod scale;
 mod servers;
 mod storm;
+mod tls_cluster;
 mod workload;
 mod zookeeper;
 
@@ -83,6 +85,8 @@ enum Command {
     Failover(failover::Options),
     /// Measure what a hostile client does to a well-behaved one, with Meridian and with etcd alone.
     Hostile(hostile::Options),
+    /// Run `etcdctl check perf` against the recommended installation, and against an etcd cluster.
+    CheckPerf,
     /// Compare the cost of an installation without clients with that of an etcd cluster.
     Idle,
     /// Compare the recovery from restarts and bursts with that of etcd.
@@ -113,6 +117,7 @@ fn main() -> Result<()> {
         | Command::Zookeeper(_)
         | Command::Nacos(_)
         | Command::Hostile(_)
+        | Command::CheckPerf
         | Command::Idle
         | Command::Instructions(_) => Builder::new_current_thread(),
         Command::Relay(_)
@@ -162,6 +167,7 @@ async fn run(cli: &Cli) -> Result<()> {
         }
         Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
         Command::Nacos(options) => nacos::run(options, cli.quick, &launcher()?, report).await?,
+        Command::CheckPerf => check_perf::run(&launcher()?, report).await?,
         Command::Idle => idle::run(cli.quick, &launcher()?, report).await?,
         Command::Storm => storm::run(cli.quick, &launcher()?, report).await?,
         Command::Archive(options) => archive::run(options, cli.quick, &launcher()?, report).await?,

@@ -105,6 +105,8 @@ impl Benchmark<'_> {
     /// The first of `pids` is the server, and the others store its data.
     async fn measure(&self, nacos: Nacos, pids: &[u32]) -> Result<Results> {
         let mut results = Results::new();
+        self.report
+            .detail("MiB without clients", resident_mib(pids[0])?);
         let clients = RefCell::new(Vec::new());
         let connect = async |_| {
             nacos

@@ -334,6 +334,21 @@ impl Launcher {
     }
 }
 
+/// Returns a name and the id of each node and etcd member of `installation`.
+pub(crate) fn installation_processes(installation: &Installation) -> Result<Vec<(String, u32)>> {
+    let mut processes = Vec::new();
+    for machine in installation.machines() {
+        processes.push((format!("{} node", machine.id), machine.process.id()?));
+        for pid in machine.member_ids() {
+            let is_arbiter =
+                fs::read_to_string(format!("/proc/{pid}/cmdline"))?.contains("arbiter");
+            let kind = if is_arbiter { "arbiter" } else { "etcd" };
+            processes.push((format!("{} {kind}", machine.id), pid));
+        }
+    }
+    Ok(processes)
+}
+
 pub(crate) fn layout(size: usize, dir: &Path) -> Result<Vec<MemberLayout>> {
     (0..size)
         .map(|n| MemberLayout::new(&format!("m{n}"), dir))

@@ -316,40 +316,43 @@ async fn zookeeper(count: usize, report: &BenchReport) -> Result<()> {
 /// Measures the largest node when it is empty, after `count` writes to 100 keys, and after their compaction.
 async fn memory(count: usize, report: &BenchReport) -> Result<()> {
     const EMPTY_MIB_MAX: f64 = 60.0;
+    /// The log keeps the compacted revisions for nodes that lag.
+    const COMPACTED_MIB_MAX: f64 = 100.0;
     const VALUE_BYTES: usize = 2000;
     let sites = start_sites().await?;
     let client = sites.client(STANDBY)?;
-    let measure = async |state: String, data_bytes: usize| {
+    let measure = async |state: String, mib_max: f64| {
         sleep(SETTLE_DELAY).await;
-        let machines = [HOME, STANDBY].map(|id| sites.machine(id));
-        let largest = |pids: Vec<u32>| {
-            let mut sizes = pids.into_iter().map(resident_mib);
-            sizes.try_fold(0.0, |largest: f64, size| anyhow::Ok(largest.max(size?)))
-        };
-        let ours = largest(
-            machines
-                .iter()
-                .map(|it| it.process.id())
-                .collect::<Result<_>>()?,
-        )?;
-        let theirs = largest(machines.iter().flat_map(|it| it.member_ids()).collect())?;
-        let goal = Goal::AtMost(EMPTY_MIB_MAX + 2.0 * (data_bytes >> 20) as f64);
-        report.compare(
-            format!("memory {state}"),
-            "MiB",
-            [(OURS, ours), (ETCD, theirs)],
-            goal,
-        );
+        for (role, id) in [("home", HOME), ("standby", STANDBY)] {
+            let machine = sites.machine(id);
+            let ours = resident_mib(machine.process.id()?)?;
+            // The site's member is larger than the arbiter's.
+            let mut theirs: f64 = 0.0;
+            for pid in machine.member_ids() {
+                theirs = theirs.max(resident_mib(pid)?);
+            }
+            report.compare(
+                format!("memory at the {role} {state}"),
+                "MiB",
+                [(OURS, ours), (ETCD, theirs)],
+                Goal::AtMost(mib_max),
+            );
+        }
         anyhow::Ok(())
     };
-    measure("of an empty node".to_owned(), 0).await?;
+    measure("without keys".to_owned(), EMPTY_MIB_MAX).await?;
     let value = || {
         std::iter::repeat_with(|| fastrand::u8(..))
             .take(VALUE_BYTES)
             .collect::<Vec<_>>()
     };
     for_each(count, |n| client.write(format!("key/{}", n % 100), value())).await?;
-    measure(format!("after {count} writes of 2 kB"), count * VALUE_BYTES).await?;
+    let written_mib = ((count * VALUE_BYTES) >> 20) as f64;
+    measure(
+        format!("after {count} writes of 2 kB"),
+        EMPTY_MIB_MAX + 2.0 * written_mib,
+    )
+    .await?;
     client.compact_at(client.revision().await?).await?;
-    measure("after their compaction".to_owned(), 100 * VALUE_BYTES).await
+    measure("after their compaction".to_owned(), COMPACTED_MIB_MAX).await
 }
