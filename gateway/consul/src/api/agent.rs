@@ -251,14 +251,11 @@ fn service_json(service: &Service) -> Value {
     let mut body = json!(service.record);
     body["Tags"] = json!(service.tags());
     body["Weights"] = json!(service.weights());
+    body["EnableTagOverride"] = json!(service.record.enable_tag_override);
     body["Datacenter"] = json!(service.region);
     if let Some(fields) = body.as_object_mut() {
-        fields.retain(|name, value| match name.as_str() {
-            "Node" | "FileVersion" => false,
-            "Kind" => value != "",
-            "TaggedAddresses" => *value != json!({}),
-            _ => !value.is_null(),
-        });
+        fields.remove("Node");
+        fields.remove("FileVersion");
     }
     body
 }
