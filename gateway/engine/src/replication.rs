@@ -99,8 +99,8 @@ enum Retry {
 /// Why the replica needs a new snapshot.
 #[derive(Debug, thiserror::Error)]
 enum RebuildReason {
-    #[error("the home is compacted up to revision {0}")]
-    Compacted(Revision),
+    #[error("the home has compacted revisions that the replica lacks")]
+    Compacted,
     #[error("the home was restored or replaced")]
     HomeReplaced,
     #[error("cannot roll back to revision {}, where epoch {} began", .0.base, .0.epoch)]
@@ -322,7 +322,7 @@ impl Replicator {
         match error {
             _ if engine.replacements() != self.replacements => Err(RebuildReason::HomeReplaced),
             None => Ok(Retry::Now),
-            Some(LogError::Compacted { compacted }) => Err(RebuildReason::Compacted(compacted)),
+            Some(LogError::Compacted { .. }) => Err(RebuildReason::Compacted),
             Some(LogError::Diverged { epoch, base }) => {
                 let start = EpochBase { epoch, base };
                 engine.observe_epochs([start]);

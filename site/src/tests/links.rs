@@ -309,6 +309,13 @@ fn only_the_hub_of_the_home_reads_its_cluster() {
         for (from, to) in [(US, EU), (EU, US)] {
             world.switch_over(from, to).await?;
             world.settle().await?;
+            let has_stopped = || {
+                let mut former = world.hubs_of(from).filter_map(|hub| hub.site());
+                former.all(|site| site.hub().log_end() == Revision::ZERO)
+            };
+            world
+                .until("the former home frees its log", has_stopped)
+                .await?;
             world.client(world.gateway(SA)).put("key").await.unwrap();
             let sites = world.nodes.iter().filter_map(|node| node.site());
             for site in sites {
@@ -325,11 +332,18 @@ fn node_that_lags_during_a_move_needs_no_snapshot_after_a_compaction() {
     #[derive(Clone, Copy, Debug)]
     enum Move {
         Switchover,
+        /// To a process that has started as the home.
+        SwitchBack,
         Failover,
         Sibling,
     }
     let modes = [Mode::Asynchronous, Mode::Wait];
-    let moves = [Move::Switchover, Move::Failover, Move::Sibling];
+    let moves = [
+        Move::Switchover,
+        Move::SwitchBack,
+        Move::Failover,
+        Move::Sibling,
+    ];
     for (mode, kind) in modes
         .into_iter()
         .flat_map(|mode| moves.map(|kind| (mode, kind)))
@@ -341,6 +355,10 @@ fn node_that_lags_during_a_move_needs_no_snapshot_after_a_compaction() {
             ..SMALL
         };
         scenario(setup, async |world| {
+            if matches!(kind, Move::SwitchBack) {
+                world.switch_over(US, EU).await?;
+                world.settle().await?;
+            }
             let replica = || world.gateway(SA).engine().unwrap().replica();
             let before = replica().unwrap();
             let cut =
@@ -353,6 +371,7 @@ fn node_that_lags_during_a_move_needs_no_snapshot_after_a_compaction() {
             world.resumes(is_connected).await?;
             let _stopped: Vec<_> = match kind {
                 Move::Switchover => world.switch_over(US, EU).await.map(|()| Vec::new())?,
+                Move::SwitchBack => world.switch_over(EU, US).await.map(|()| Vec::new())?,
                 Move::Failover => {
                     let crashed = world.hubs_of(US).map(Node::crash).collect();
                     world.fail_over(EU).await?;

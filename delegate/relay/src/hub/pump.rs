@@ -48,6 +48,9 @@ const BATCH_COMMITS_MAX: usize = 4096;
 /// that is behind only this many every 100 ms.
 const INHERITED_LAG_MAX: i64 = 1000;
 
+/// How long a hub that forwards keeps its window, in case it serves the same epoch again.
+const DRIVER_RESTART_MAX: Duration = Duration::from_secs(1);
+
 /// What a hub tells its pump.
 #[derive(Default)]
 pub(super) struct PumpControl {
@@ -111,7 +114,7 @@ impl Pump {
             wait_for(&mut state, |authority| authority.epoch().is_some()).await;
             tokio::select! {
                 () = self.follow_home() => {}
-                () = wait_for(&mut state, |authority| *authority == Authority::Forward) => {}
+                () = wait_for_another_hub(&mut state) => {}
             }
             self.relay.reset();
             // The old encoder has several megabytes of buffers.
@@ -222,7 +225,8 @@ impl Pump {
             Some(write) => self.log.has_lost(write).await?,
             None => false,
         };
-        if is_lost || inherited.cluster_id != cluster_id {
+        // The uplink of a process that has started as the home has loaded no snapshot, so it has no cluster id.
+        if is_lost || !inherited.cluster_id.matches(cluster_id) {
             return Ok(Vec::new());
         }
         Ok(inherited.batches)
@@ -262,6 +266,19 @@ impl Pump {
             }
         }
         Ok(())
+    }
+}
+
+/// Waits until another hub has replaced this one. A hub also forwards for a moment when it restarts its driver.
+async fn wait_for_another_hub(state: &mut watch::Receiver<HubState>) {
+    let epoch = state.borrow().authority.epoch();
+    loop {
+        wait_for(state, |authority| *authority == Authority::Forward).await;
+        let serves = wait_for(state, |authority| authority.epoch().is_some());
+        let has_returned = timeout(DRIVER_RESTART_MAX, serves).await.is_ok();
+        if !has_returned || state.borrow().authority.epoch() != epoch {
+            return;
+        }
     }
 }
 
@@ -367,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pump_runs_through_a_doubt_and_stops_when_the_hub_forwards() {
+    async fn pump_runs_through_a_doubt_or_a_restart_and_stops_when_the_hub_forwards() {
         let fixture = Fixture::new([]);
         let set = |authority| {
             fixture
@@ -379,6 +396,12 @@ mod tests {
         fixture.home.write(2);
         fixture.assert_complete_to(12).await;
         set(Authority::Forward);
+        tokio::time::sleep(DRIVER_RESTART_MAX / 2).await;
+        set(serving().authority);
+        tokio::time::sleep(DRIVER_RESTART_MAX).await;
+        fixture.assert_complete_to(12).await;
+        set(Authority::Forward);
+        tokio::time::sleep(DRIVER_RESTART_MAX * 2).await;
         fixture.home.write(2);
         assert!(
             timeout(TIMEOUT, fixture.relay.wait_for(rev(14)))
@@ -395,6 +418,7 @@ mod tests {
     async fn window_continues_an_inherited_log_that_is_recent_and_of_its_cluster() {
         for (cluster_id, later_writes, is_continued) in [
             (7, 3, true),
+            (0, 3, true),
             (8, 3, false),
             (7, INHERITED_LAG_MAX + 1, false),
         ] {
