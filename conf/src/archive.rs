@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
+    arbiter::is_bucket_url,
     section::{Section, tables},
     values::{boolean, duration, file, string_if},
 };
@@ -39,6 +40,5 @@ impl Archive {
 
 /// Whether `text` has the form of `archive.url`.
 pub fn is_archive_url(text: &str) -> bool {
-    let is_bucket = |scheme| text.starts_with(scheme) && !text.contains('@');
-    text.starts_with("file:///") || ["s3://", "gs://", "az://"].into_iter().any(is_bucket)
+    text.starts_with("file:///") || is_bucket_url(text)
 }

@@ -7,6 +7,7 @@
 //! parser, the output of `meridian config check` and `docs/reference/configuration.md`.
 
 mod acl;
+mod arbiter;
 mod archive;
 mod audit;
 mod cluster;
@@ -26,6 +27,7 @@ mod setting;
 pub mod values;
 
 pub use acl::{Acl, DefaultPolicy};
+pub use arbiter::*;
 pub use archive::*;
 pub use audit::Audit;
 pub use cluster::*;

@@ -57,7 +57,7 @@ tables! {
         /// The lag after which a standby is no longer in sync.
         standby_timeout: Duration = or("2s", duration("1s", "1m")),
         /// How long the home may serve without renewing its lease. To renew it, the home must reach the arbiter or all other sites.
-        /// An automatic failover starts after this time plus 10 %, 4 s later if a hub of the home is still running, and 10 s later if most of three or more are. Only used with an arbiter.
+        /// An automatic failover starts after this time plus 10 %, 4 s later if a hub of the home is still running, and 10 s later if most of three or more are. Only used with an arbiter. With a bucket as the arbiter, it is at least 4 s.
         home_lease: Duration = or("2s", duration("2s", "1m")),
         /// A program and its arguments that replace the data of an external etcd cluster with the snapshot in
         /// `$MERIDIAN_SNAPSHOT`. It enables automatic repair, which managed etcd has without it.

@@ -10,6 +10,7 @@ use std::{
 use crate::{
     acl::Acl,
     address::{Endpoint, Scheme, is_word},
+    arbiter::Arbiter,
     archive::Archive,
     audit::Audit,
     cluster::{ClientTls, Cluster},
@@ -47,6 +48,8 @@ pub struct Conf {
     pub link: Link,
     /// The table `[move]`.
     pub moving: Move,
+    /// The bucket that is to be the arbiter. The installation's record says which arbiter is in use.
+    pub arbiter: Option<Arbiter>,
     /// The node's site.
     pub site: Site,
     /// The etcd members that the node runs.
@@ -316,6 +319,8 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
     let mirror = root.key("mirror", doc).optional_table(Mirror::read);
     let doc = "Switchover and failover in an installation.";
     let moving = table_of(&[NodeKind::Site], root, "move", doc, Move::read);
+    let doc = "Makes a bucket the arbiter, so that two sites fail over automatically without a witness. Only for an installation.";
+    let arbiter = root.key("arbiter", doc).optional_table(Arbiter::read);
     let site = root
         .key("site", "A site of an installation.")
         .table(Site::read);
@@ -368,6 +373,7 @@ pub(crate) fn read_root(root: &mut Section<'_>) -> Option<Conf> {
         hub: hub?,
         link: link?,
         moving: moving?,
+        arbiter: arbiter?,
         site: site?,
         etcd: etcd?,
         archive: archive?,
@@ -415,10 +421,10 @@ fn refusal(kind: NodeKind) -> String {
 fn check_combination(root: &mut Section<'_>) {
     let kind = root.node_kind();
     let unusable: &[&str] = match kind {
-        NodeKind::Standalone => &["local_reads"],
+        NodeKind::Standalone => &["arbiter", "local_reads"],
         NodeKind::Site => &["mirror"],
-        NodeKind::Gateway => &["home", "local_reads"],
-        NodeKind::Witness => &["home", "gateway", "mirror", "local_reads"],
+        NodeKind::Gateway => &["home", "arbiter", "local_reads"],
+        NodeKind::Witness => &["home", "gateway", "mirror", "arbiter", "local_reads"],
     };
     for name in unusable {
         root.forbid(name, &refusal(kind));

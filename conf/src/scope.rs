@@ -16,6 +16,7 @@ pub enum Scope {
 /// Keys and tables. The first match decides, and all other keys have [`Scope::Region`].
 const SCOPES: &[(&str, Scope)] = &[
     ("admin", Scope::Machine),
+    ("arbiter", Scope::Installation),
     ("archive", Scope::Installation),
     ("audit.file_bytes", Scope::Internal),
     ("etcd.binary", Scope::Machine),

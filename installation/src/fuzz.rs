@@ -79,7 +79,7 @@ fn join(machine: &Machine, client_ca: &str) -> Result<()> {
         return Ok(());
     }
     record.start(&machine.key);
-    record.has_arbiter = record.arbiter().count() > 0;
+    record.uses_arbiter_cluster = record.arbiter().count() > 0;
 
     let dir = Directory::on(Arc::new(MemoryDisk::default()), "/node".into());
     dir.write(Directory::NODE_KEY, key.to_pem())?;
@@ -99,7 +99,10 @@ fn join(machine: &Machine, client_ca: &str) -> Result<()> {
     for address in site.links.hubs.values().flatten() {
         check_dialable(&address.parse()?)?;
     }
-    let mut endpoints = site.arbiter.iter().flat_map(|it| &it.endpoints);
+    let mut endpoints = site
+        .arbiter_cluster()
+        .into_iter()
+        .flat_map(|cluster| &cluster.endpoints);
     endpoints.try_for_each(|endpoint| check_dialable(endpoint.address()))
 }
 

@@ -10,10 +10,13 @@ use meridian_home::{Durability, cluster::MemberInfo};
 use meridian_keyspace::Revision;
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
-use meridian_site::{Comparison, LostWrites, Outlook};
+use meridian_site::{Bucket, Comparison, LostWrites, Outlook};
 use tokio_util::sync::DropGuard;
 
-use crate::etcd::{Access, Launch, api::View, external::RepairCommand};
+use crate::{
+    etcd::{Access, Launch, api::View, external::RepairCommand},
+    record::bucket::ArbiterBucket,
+};
 
 /// The name of the snapshot that a repair prepares.
 pub(crate) const SNAPSHOT: &str = "snapshot.db";
@@ -53,6 +56,15 @@ pub(crate) trait Hub: Send + Sync {
 
     /// Makes the hub serve no earlier epoch.
     fn observe_epoch(&self, epoch: Epoch);
+
+    /// Makes sure that the arbiter of this `generation` never grants a lease again. Only the home's hub can do that.
+    async fn close_arbiter(&self, generation: i64) -> Result<()>;
+
+    /// Returns the generation of the arbiter, if this hub has found it closed.
+    fn closed_arbiter(&self) -> Option<i64>;
+
+    /// Returns a new client with this node's credentials. Sends no request.
+    fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket;
 
     /// Gives the hub the members of its site's cluster, or `None` while this machine runs none.
     fn observe_members(&self, cluster: Option<(&Access, &View)>);

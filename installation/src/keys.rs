@@ -429,3 +429,16 @@ fn params(kind: DnType, name: &str, days: u32) -> CertificateParams {
     params.use_authority_key_identifier_extension = true;
     params
 }
+
+/// Returns only the certificates in a PEM text. The record goes to all machines, and an operator's file may also contain a key.
+pub(crate) fn only_certificates(text: &str) -> String {
+    const END: &str = "-----END CERTIFICATE-----";
+    let blocks = text
+        .split_inclusive(END)
+        .filter(|block| block.ends_with(END));
+    let blocks = blocks.filter_map(|block| {
+        let start = block.rfind("-----BEGIN CERTIFICATE-----")?;
+        Some(format!("{}\n", &block[start..]))
+    });
+    blocks.collect()
+}

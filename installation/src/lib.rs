@@ -45,7 +45,7 @@ pub use authorities::Authorities;
 pub use clients::{ClientCertificate, Clients, Revocation};
 pub use directory::{
     Directory,
-    layout::{Layout, LinkLayout, SiteLayout, SiteMember, WitnessLayout},
+    layout::{ArbiterLayout, Layout, LinkLayout, SiteLayout, SiteMember, WitnessLayout},
     restore::{Backup, prepare_image},
 };
 pub use duties::{
@@ -71,10 +71,13 @@ pub use local::LocalRecord;
 pub use protocol::{
     EndStep, HubRequest, REQUEST_BYTES_MAX, Refusal, Reply, SettingsRequest, Token, call_any,
 };
-pub use record::{ClientCa, KEY, Machine, Record, Restore, Role, removal::Departure};
+pub use record::{
+    ClientCa, KEY, Machine, Record, Restore, Role, bucket::ArbiterBucket, removal::Departure,
+};
 pub use server::listen;
 pub use settings::{
     Difference, Edit,
+    arbiter::bucket_address,
     progress::{Lagging, MachineSummary, RolloutProgress, Summary},
     split_name,
 };

@@ -1,6 +1,7 @@
 //! The list of machines, and the rules for changing it. It does no I/O.
 
 pub(crate) mod access;
+pub(crate) mod bucket;
 pub(crate) mod removal;
 mod replacement;
 
@@ -18,7 +19,10 @@ use meridian_runtime::address::{Host, HostPort};
 use meridian_site::Recovery;
 use serde::{Deserialize, Serialize};
 
-use self::removal::{RecoveryAuthor, Removal};
+use self::{
+    bucket::ArbiterBucket,
+    removal::{RecoveryAuthor, Removal},
+};
 pub use crate::invitation::Role;
 use crate::{
     authorities::Authorities,
@@ -398,9 +402,15 @@ pub struct Record {
     /// `None` if the installation has started empty, or with an existing cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// Whether the arbiter has formed. Only a recovery or the removal of its last member resets it, because
-    /// a home without an arbiter renews no lease.
-    pub has_arbiter: bool,
+    /// Whether the cluster of the machines with a seat has formed, and is the arbiter. Losing members does not reset it,
+    /// because a home without an arbiter renews no lease.
+    pub uses_arbiter_cluster: bool,
+    /// The bucket that is the arbiter instead. Machines then have seats only while their cluster is forming to replace it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<ArbiterBucket>,
+    /// The bucket that was the arbiter before a recovery, until the home has closed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_bucket: Option<ArbiterBucket>,
     /// The last `meridian recover`.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -423,7 +433,7 @@ pub struct Record {
     /// The last generations of each site whose cluster was replaced, and the newest epoch before each of them.
     #[serde(default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
-    /// The generation of the arbiter, which every recovery replaces.
+    /// The generation of the arbiter's cluster, which every recovery replaces.
     #[serde(default)]
     pub arbiter_generation: i64,
     /// The certificates of clients.
@@ -574,6 +584,7 @@ impl Record {
         // The operator has chosen this machine, whatever it has missed.
         self.resume(&key.public());
         planted!(RecoversWithTheOldArbiter, return Ok(()));
+        self.abandon_bucket();
         self.replace_arbiter(&key.public(), running);
         Ok(())
     }
@@ -595,16 +606,22 @@ impl Record {
         }
     }
 
-    /// Like [`Self::replace_cluster`], for the arbiter. The home needs no lease until the new one has formed.
+    /// Like [`Self::replace_cluster`], for the arbiter's cluster. Unless a bucket is the arbiter, the home needs no lease
+    /// until the new cluster has formed.
     pub(crate) fn replace_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
-        self.has_arbiter = false;
+        self.dissolve_arbiter_cluster();
+        self.assign_seats(founder, running);
+    }
+
+    /// Takes all seats away, which stops their members. The record's version must be new.
+    pub(crate) fn dissolve_arbiter_cluster(&mut self) {
+        self.uses_arbiter_cluster = false;
         self.arbiter_generation = self.version;
         for Machine { state, .. } in &mut self.machines {
             state.in_arbiter = false;
             state.founds_arbiter = false;
             state.has_lost_seat = false;
         }
-        self.fill_arbiter(founder, running);
     }
 
     /// Returns the machine that has `key`.
@@ -934,21 +951,40 @@ impl Record {
         {
             new.state.has_started = true;
             new.state.founds_site = new.role == Role::Site && !sites.contains(&new.region);
-            self.fill_arbiter(key, &[]);
+            self.fill_arbiter(key);
         }
     }
 
-    /// Gives the arbiter one member in each of three regions. It is created once there are three regions and two
-    /// sites, by `founder` if possible. Machines that are known to be `running` come next.
-    fn fill_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
+    /// The number of regions with a hub that has started.
+    pub(crate) fn site_count(&self) -> usize {
+        let regions: BTreeSet<_> = self.hubs().into_iter().map(|hub| &hub.region).collect();
+        regions.len()
+    }
+
+    /// Whether there are two sites, and three regions with a machine that can take a seat.
+    pub(crate) fn can_form_arbiter_cluster(&self) -> bool {
+        let eligible = self
+            .started()
+            .filter(|machine| machine.role != Role::Gateway);
+        let regions: BTreeSet<_> = eligible.map(|machine| &machine.region).collect();
+        regions.len() >= ARBITER_MEMBERS && self.site_count() >= 2
+    }
+
+    /// Fills the vacant seats after the machine with `key` has come or gone. Beside a bucket, it founds no cluster.
+    fn fill_arbiter(&mut self, key: &PublicKey) {
+        if self.bucket.is_none() || self.arbiter().next().is_some() {
+            self.assign_seats(key, &[]);
+        }
+    }
+
+    /// Gives the arbiter's cluster one member in each of three regions. It is founded as soon as it
+    /// [can form](Self::can_form_arbiter_cluster), by `founder` if possible. Machines that are known to be `running` come next.
+    fn assign_seats(&mut self, founder: &PublicKey, running: &[PublicKey]) {
         let mut regions: BTreeSet<_> = self.arbiter().map(|member| member.region.clone()).collect();
         let is_new = regions.is_empty();
-        let sites = self
-            .hubs()
-            .into_iter()
-            .map(|hub| &hub.region)
-            .collect::<BTreeSet<_>>()
-            .len();
+        if is_new && !self.can_form_arbiter_cluster() {
+            return;
+        }
         let mut chosen = Vec::new();
         let mut eligible: Vec<_> = self
             .started()
@@ -964,9 +1000,6 @@ impl Record {
             if regions.len() < ARBITER_MEMBERS && regions.insert(machine.region.clone()) {
                 chosen.push(machine.key.clone());
             }
-        }
-        if is_new && (regions.len() < ARBITER_MEMBERS || sites < 2) {
-            return;
         }
         for machine in self
             .machines
@@ -1284,7 +1317,7 @@ pub(crate) mod tests {
             join(record, "ap", "a", Role::Witness),
             ["us/a", "eu/a", "ap/a"]
         );
-        record.has_arbiter = true;
+        record.uses_arbiter_cluster = true;
         remove(record, "us/a", false).unwrap();
         assert_eq!(
             join(record, "af", "a", Role::Site),
@@ -1318,7 +1351,7 @@ pub(crate) mod tests {
         let [us_a, us_b, _, eu_b, _] = &record.machines.clone()[..] else {
             unreachable!()
         };
-        record.has_arbiter = true;
+        record.uses_arbiter_cluster = true;
         record.move_seat(&us_a.key, &eu_b.key);
         assert!(record.former_peers(Kind::Arbiter, "eu").is_empty());
         record.move_seat(&us_a.key, &us_b.key);
@@ -1348,7 +1381,7 @@ pub(crate) mod tests {
         );
         assert!(recovered.supersedes(record) && !record.supersedes(&recovered));
         let state = recovered.machine(&eu_b.key).unwrap().state;
-        assert!(state.founds_site && state.founds_arbiter && !recovered.has_arbiter);
+        assert!(state.founds_site && state.founds_arbiter && !recovered.uses_arbiter_cluster);
         assert_eq!(recovered.generation(Kind::Site, "us"), 0);
         assert_eq!(recovered.generation(Kind::Site, "eu"), 5);
     }

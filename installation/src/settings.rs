@@ -4,6 +4,7 @@
 //! has all of them, and copies are merged key by key: the later change wins.
 
 pub(crate) mod applied;
+pub(crate) mod arbiter;
 pub(crate) mod progress;
 mod secrets;
 
@@ -37,7 +38,7 @@ const OF_GATEWAYS: [&str; 7] = [
 const OF_WITNESSES: [&str; 1] = ["log"];
 
 /// The tables that a running node can change.
-const RELOADED: [&str; 4] = ["local_reads", "quotas", "site", SECRETS];
+const RELOADED: [&str; 5] = ["arbiter", "local_reads", "quotas", "site", SECRETS];
 
 const BYTES_MAX: usize = 1 << 20;
 const TOMBSTONES_MAX: usize = 2_048;
@@ -190,21 +191,32 @@ impl SharedSettings {
         self.0.insert(key.to_owned(), entry);
     }
 
-    /// Removes what ties a restored installation to the old machines and their archive. Returns a warning if the
-    /// operator has to set something again.
-    pub(crate) fn detach(&mut self, has_archive: bool) -> Option<String> {
+    /// Removes what ties a restored installation to the old machines, their archive and their arbiter. Returns a warning
+    /// for each setting that the operator has to make again.
+    pub(crate) fn detach(&mut self, has_archive: bool) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.present().any(|(name, _)| name == arbiter::URL) {
+            warnings.push(format!(
+                "the old installation's arbiter.url is not restored, so that a drill does not use its bucket. Unless you \
+                 have passed --arbiter, failover is manual until you run `{}` or join a witness",
+                Advice::ConfigSetTo(&"arbiter.url=URL")
+            ));
+        }
         self.0.retain(|name, _| match split_name(name).1 {
             "archive.retention" => has_archive,
-            key => !is_within_any(key, &["archive", SECRETS, "link.neighbours"]),
+            key => !is_within_any(key, &["arbiter", "archive", SECRETS, "link.neighbours"]),
         });
-        let policy = self.0.remove("move.on_standby_loss")?.value?;
-        (policy.as_str() == Some("wait")).then(|| {
-            format!(
-                "writes cannot wait for a standby yet. When a second site has joined, run \
-             `{}` again",
+        let policy = self
+            .0
+            .remove("move.on_standby_loss")
+            .and_then(|entry| entry.value);
+        if policy.as_ref().and_then(Value::as_str) == Some("wait") {
+            warnings.push(format!(
+                "writes cannot wait for a standby yet. When a second site has joined, run `{}` again",
                 Advice::ConfigSetTo(&"move.on_standby_loss=wait")
-            )
-        })
+            ));
+        }
+        warnings
     }
 
     /// Adds the changes that only `other` has.

@@ -59,8 +59,9 @@ impl SiteConfig {
     pub(crate) fn failover_timeout(&self) -> Duration {
         /// For the takeover and for the nodes to reconnect.
         const MARGIN: Duration = Duration::from_secs(2);
-        if self.failover.has_arbiter || self.failover.sites_can_change {
-            with_drift(self.timeouts.home_lease) + self.timeouts.majority_wait + MARGIN
+        if self.failover.has_arbiter() || self.failover.sites_can_change {
+            let timeouts = self.timeouts.for_arbiter(self.failover.arbiter);
+            with_drift(timeouts.home_lease) + timeouts.majority_wait + MARGIN
         } else {
             Duration::ZERO
         }
@@ -143,11 +144,23 @@ pub fn disturbs_etcd(variable: &str) -> bool {
     is_flag || variable.to_ascii_lowercase().ends_with("_proxy")
 }
 
+/// The store that records which site is the home.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ArbiterKind {
+    /// The home needs no lease, and only an operator starts a failover.
+    #[default]
+    None,
+    /// An etcd cluster.
+    Cluster,
+    /// An object in a bucket.
+    Bucket,
+}
+
 /// The settings of automatic failover and synchronous mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailoverConfig {
-    /// Whether the home needs a lease from an arbiter, so that a standby can take over without an operator.
-    pub has_arbiter: bool,
+    /// Where the home gets its lease.
+    pub arbiter: ArbiterKind,
     /// The durability of writes that do not request one.
     pub durability: Durability,
     /// Whether synchronous writes are acknowledged while no standby is in sync.
@@ -157,6 +170,11 @@ pub struct FailoverConfig {
 }
 
 impl FailoverConfig {
+    /// Whether the home needs a lease from an arbiter, so that a standby can take over without an operator.
+    pub(crate) fn has_arbiter(self) -> bool {
+        self.arbiter != ArbiterKind::None
+    }
+
     pub(crate) fn is_synchronous(self) -> bool {
         self.durability == Durability::Standby
     }
@@ -211,8 +229,16 @@ pub struct Timeouts {
     pub arbiter_timeout: Duration,
     /// The time between two requests to the arbiter, heartbeats or probes. At most an eighth of `home_lease`.
     pub arbiter_interval: Duration,
-    /// The delay after one of those has failed, and between two checks whether a failover is due.
+    /// The delay after a heartbeat has failed, and between two checks whether a failover is due.
     pub arbiter_retry: Duration,
+    /// The delay after a request to the arbiter has failed.
+    pub arbiter_backoff: Duration,
+    /// The time between two reads of the arbiter's record while no lease is about to expire. At most half of `home_lease`.
+    pub arbiter_read_interval: Duration,
+    /// The least time between two renewals at the arbiter. At most a quarter of `home_lease`.
+    pub arbiter_write_interval: Duration,
+    /// How often a hub exchanges the operator's pause with the arbiter, if nothing depends on it right now.
+    pub arbiter_pause_interval: Duration,
     /// How often the home writes the arbiter's record while promises alone renew its lease.
     pub arbiter_refresh: Duration,
     /// The home renews its lease only if its etcd has committed a probe this recently.
@@ -256,6 +282,10 @@ impl Default for Timeouts {
             arbiter_timeout: ms(1_000),
             arbiter_interval: ms(250),
             arbiter_retry: ms(50),
+            arbiter_backoff: ms(50),
+            arbiter_read_interval: ms(1_000),
+            arbiter_write_interval: Duration::ZERO,
+            arbiter_pause_interval: Duration::ZERO,
             arbiter_refresh: ms(10_000),
             probe_validity: ms(1_000),
             probe_timeout: ms(2_000),
@@ -281,6 +311,26 @@ impl Timeouts {
             ..defaults
         }
     }
+
+    /// Adapts the timeouts to the arbiter's store. A bucket responds more slowly than etcd, limits the rate of writes,
+    /// and charges for each request.
+    pub(crate) fn for_arbiter(self, kind: ArbiterKind) -> Self {
+        if kind != ArbiterKind::Bucket {
+            return self;
+        }
+        // The lease must outlast the interval before a renewal, one request that times out, a read and another renewal.
+        let home_lease = self.home_lease.max(meridian_bucket::WRITE_INTERVAL * 4);
+        Self {
+            home_lease,
+            arbiter_timeout: home_lease / 2,
+            arbiter_backoff: self.arbiter_interval,
+            arbiter_read_interval: Duration::from_secs(2),
+            arbiter_write_interval: meridian_bucket::WRITE_INTERVAL,
+            arbiter_pause_interval: Duration::from_secs(30),
+            ..self
+        }
+    }
+
     /// How long after its election a hub's predecessor can still send a write. A switchover does not start before
     /// then, because that write would miss the new home.
     pub(crate) fn late_write(&self) -> Duration {

@@ -43,7 +43,7 @@ mod tests;
 mod upstream;
 mod users;
 
-pub use config::{FailoverConfig, Recovery, SiteConfig, Timeouts, disturbs_etcd};
+pub use config::{ArbiterKind, FailoverConfig, Recovery, SiteConfig, Timeouts, disturbs_etcd};
 pub use control::handle::{MoveRequest, SiteHandle};
 pub use control::siblings::HostProbe;
 pub use maintenance::verification::VERIFICATION_INTERVAL;
@@ -58,7 +58,10 @@ pub use moves::lost::{
 pub use moves::recovery::Outlook;
 pub use moves::takeover::Takeover;
 pub use parts::{Clusters, Threads};
-pub use role::arbiter::FailoverStatus;
+pub use role::arbiter::{
+    CloseError, FailoverStatus,
+    store::{Arbiter, Bucket, BucketAddress},
+};
 pub use role::election::close_election;
 pub use role::health::{MemberHealth, SiteHealth};
 pub use role::machine::Stage;

@@ -197,7 +197,7 @@ async fn defragment(
     // While its only member is blocked, a home keeps its lease only through the promises of all other sites.
     let mut positions = config.others().map(|it| cx.parts.standbys.position(it));
     if is_only_member
-        && config.failover.has_arbiter
+        && config.failover.has_arbiter()
         && cx.driver_state.lock().stage == Stage::Leading
         && !has_alarm
         && positions.any(|position| position.is_none())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use meridian_home::{
     Home,
     audit::WriteAudit,
-    authority::History,
+    authority::{Deadline, History},
     cluster::{Cluster, Credentials},
     durability::UngatedHome,
 };
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::{
     config::{CurrentConfig, SiteConfig},
     load::ClusterLoad,
-    role::{authority::Publisher, pause::Pause},
+    role::{arbiter::store::Arbiter, authority::Publisher, pause::Pause},
     serve::{
         gate::{Gate, Uplink, users::UserLayer},
         log::ClusterLog,
@@ -73,22 +73,24 @@ pub struct Clusters {
     pub log: Arc<dyn Log>,
     /// The site's cluster, for the election, the topology record and the probes.
     pub authority: Standby,
-    /// One client per member of the arbiter, on the threads of the authority.
-    pub arbiter: Vec<Cluster>,
+    /// The arbiter. Its connections are on the threads of the authority.
+    pub arbiter: Arbiter,
     /// The login at the home, while another site is the home.
     pub home_login: Option<Credentials>,
 }
 
 pub(crate) struct Parts {
     pub(crate) config: CurrentConfig,
-    /// The configuration and the arbiter's members that apply when the driver has stopped.
-    pub(crate) next_config: Mutex<Option<(SiteConfig, Vec<Cluster>)>>,
+    /// The configuration and the arbiter that apply when the driver has stopped.
+    pub(crate) next_config: Mutex<Option<(SiteConfig, Arbiter)>>,
     /// What the driver that was stopped for that had checked, while this hub has stayed elected.
     pub(crate) kept_history: Mutex<Option<(Epoch, History)>>,
+    /// The lease that such a driver had.
+    pub(crate) kept_lease: Mutex<Option<(Epoch, Deadline)>>,
     /// The recovery that the process has started with.
     pub(crate) initial_recovery: Option<crate::config::Recovery>,
-    /// The current members of the arbiter. `clusters` has those at the start.
-    pub(crate) arbiter: Arc<Mutex<Vec<Cluster>>>,
+    /// The current arbiter. `clusters` has the one at the start.
+    pub(crate) arbiter: Arc<Mutex<Arbiter>>,
     pub(crate) clusters: Clusters,
     pub(crate) threads: Threads,
     pub(crate) host: Arc<Host>,
@@ -183,6 +185,7 @@ impl Parts {
             config,
             next_config: Mutex::default(),
             kept_history: Mutex::default(),
+            kept_lease: Mutex::default(),
             arbiter: Arc::new(Mutex::new(clusters.arbiter.clone())),
             clusters,
             threads,

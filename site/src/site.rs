@@ -19,14 +19,14 @@ use futures_util::{StreamExt, future::select_ok, stream, stream::BoxStream};
 use meridian_home::{
     Home,
     authority::Authority,
-    cluster::{AuthVersion, Cluster, Users},
+    cluster::{AuthVersion, Users},
 };
 use meridian_link::{NodeName, OpenError};
 use meridian_macros::async_trait;
 use meridian_problems::Problem;
 use meridian_relay::{Host, Hub, LinkStatus, Node, NodeConfig, SiteService, StandbyPosition};
 use meridian_revlog::{Epoch, Log, Position, topology::KEY};
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, tick};
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
@@ -44,7 +44,11 @@ use crate::{
         recovery::{self, Outlook},
     },
     parts::{Clusters, Parts, Threads},
-    role::{shared_state::StateDir, state::StateError},
+    role::{
+        arbiter::{CloseError, store::Arbiter},
+        shared_state::StateDir,
+        state::StateError,
+    },
     serve::{log::SiteLog, standbys::Condition},
     status::SiteStatus,
     tenure::{context::Input, progress::MoveProgress},
@@ -55,6 +59,9 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time to connect to a hub of another site.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How soon a hub notices that a bucket accepts its writes again.
+const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Starts the commands of [`Site::forward_command`]. Hubs of other sites can send no others.
 pub const FORWARDED: &str = "forwarded?";
@@ -153,6 +160,7 @@ impl Site {
         (threads.replication).spawn_until_stopped("limits", site.clone().watch_limits());
         // The connections to the arbiter belong to these threads.
         (threads.authority).spawn_until_stopped("pause", pause::run(parts.clone()));
+        (threads.authority).spawn_until_stopped("bucket", watch_bucket(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
         let supervisor = Supervisor::new(
             parts.clone(),
@@ -169,8 +177,8 @@ impl Site {
         &self.parts.config
     }
 
-    /// Replaces the list of sites and the arbiter's members. Calls wait while the elected hub restarts its driver.
-    pub fn reconfigure(&self, config: SiteConfig, arbiter: Vec<Cluster>) {
+    /// Replaces the list of sites and the arbiter. Calls wait while the elected hub restarts its driver.
+    pub fn reconfigure(&self, config: SiteConfig, arbiter: Arbiter) {
         *self.parts.next_config.lock() = Some((config, arbiter));
     }
 
@@ -192,12 +200,24 @@ impl Site {
         }
     }
 
-    /// Replaces the members of the arbiter, without interrupting anything. They must belong to the same cluster as before.
-    pub fn set_arbiter_members(&self, members: Vec<Cluster>) {
+    /// Replaces the connections to the arbiter, without interrupting anything. They must lead to the same arbiter as before.
+    pub fn reconnect_arbiter(&self, arbiter: Arbiter) {
         match &mut *self.parts.next_config.lock() {
-            Some((_, next)) => *next = members,
-            None => *self.parts.arbiter.lock() = members,
+            Some((_, next)) => *next = arbiter,
+            None => *self.parts.arbiter.lock() = arbiter,
         }
+    }
+
+    /// Makes sure that the arbiter of this `generation` never grants a lease again, so that another one can be used.
+    /// Only the home's elected hub can do that. It takes up to three leases.
+    pub async fn close_arbiter(&self, generation: i64) -> Result<(), CloseError> {
+        let driver = self.driver().ok_or(CloseError::NotReady)?;
+        driver.cx.arbiter.close(generation).await
+    }
+
+    /// Returns the generation of the arbiter, if this hub is elected and has found it closed.
+    pub fn closed_arbiter(&self) -> Option<i64> {
+        self.driver()?.cx.arbiter.closed_generation()
     }
 
     /// The threads on which the arbiter's clients must run.
@@ -292,6 +312,21 @@ impl Site {
         status
             .problems
             .extend(self.siblings.problems(&status.region));
+        // The elected hub reports its own access to the bucket, but this hub has its own credentials.
+        if self.driver().is_none()
+            && let Some(bucket) = self.parts.arbiter.lock().bucket()
+            && let Some(error) = bucket.write_error()
+        {
+            let url = bucket.url.clone();
+            let problem = Problem::ArbiterBucketUnavailable { url, error };
+            if status
+                .problems
+                .iter()
+                .all(|known| known.code() != problem.code())
+            {
+                status.problems.push(problem);
+            }
+        }
         status.paused_seconds = self.parts.pause.seconds();
         if status.paused_seconds.is_some() {
             status.problems.push(Problem::FailoverPaused);
@@ -474,6 +509,17 @@ impl SiteService for Site {
         stream::iter(lines)
             .flat_map(tokio_stream::wrappers::ReceiverStream::new)
             .boxed()
+    }
+}
+
+/// Keeps testing whether this hub could write to the arbiter, if that is a bucket. Never returns.
+async fn watch_bucket(parts: Arc<Parts>) {
+    loop {
+        let bucket = parts.arbiter.lock().bucket().cloned();
+        if let Some(bucket) = bucket {
+            bucket.check_access().await;
+        }
+        tick(BUCKET_CHECK_INTERVAL).await;
     }
 }
 

@@ -2,10 +2,11 @@
 //!
 //! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`.
 //! `faults` makes a run from a seed. `moves`, `handover`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
-//! `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
+//! `bucket` is the arbiter's second store. `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
 //!
 //! A seed repeats its run exactly.
 
+mod bucket;
 mod calls;
 mod clients;
 mod damage;
@@ -46,6 +47,7 @@ const SMALL: Setup = Setup {
     hubs: 1,
     mode: Mode::Asynchronous,
     has_arbiter: false,
+    has_bucket: false,
     has_balancers: false,
     home_lease: ms(2_000),
     round_trip: ms(20),
@@ -78,6 +80,9 @@ fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Ch
         tracing::info!("seed {seed}: {setup:?}");
         let _on_panic = log.print_on_panic();
         let world = World::start(setup);
+        if setup.has_bucket {
+            world.prepare_bucket().await;
+        }
         let run = async {
             script(&world).await?;
             world.settle().await?;
@@ -127,9 +132,15 @@ fn scenario(setup: Setup, script: impl AsyncFnOnce(&Arc<World>) -> Checked) {
     }
 }
 
-fn run_seed(seed: u64) -> Run {
+/// Changes a random setup, so that the same seeds run with each of the arbiter's stores.
+type Store = fn(Setup) -> Setup;
+
+const CLUSTER: Store = |setup| setup;
+const BUCKET: Store = Setup::with_bucket;
+
+fn run_seed(seed: u64, store: Store) -> Run {
     let mut random = Rng::with_seed(seed);
-    simulate(Setup::random(&mut random), seed, async |world| {
+    simulate(store(Setup::random(&mut random)), seed, async |world| {
         if seed.is_multiple_of(4) {
             world.settle().await?;
             world
@@ -142,14 +153,19 @@ fn run_seed(seed: u64) -> Run {
 
 #[test]
 fn seeded_faults_break_no_guarantee() {
-    run_seeds(4, run_seed);
+    run_seeds(4, |seed| run_seed(seed, CLUSTER));
+}
+
+#[test]
+fn seeded_faults_break_no_guarantee_with_a_bucket() {
+    run_seeds(4, |seed| run_seed(seed, BUCKET));
 }
 
 #[test]
 fn a_seed_always_gives_the_same_run() {
     let first: u64 = setting("SEED").unwrap_or(1);
     for seed in first..first + setting("SEEDS").unwrap_or(1) {
-        simulation::assert_repeats(|| run_seed(seed).events);
+        simulation::assert_repeats(|| run_seed(seed, CLUSTER).events);
     }
 }
 

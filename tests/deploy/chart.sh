@@ -4,6 +4,7 @@ source tests/deploy/lib.sh
 source tests/deploy/cluster/lib.sh
 source tests/deploy/chart/lib.sh
 source tests/deploy/chart/one-region.sh
+source tests/deploy/chart/two-regions.sh
 source tests/deploy/chart/three-regions.sh
 for tool in kubernetes helm seaweedfs load; do PATH=$PATH:$repo/.meridian/tools/$tool/bin; done
 need kube-apiserver kubectl helm etcd etcdctl weed load nft openssl curl jq
@@ -16,6 +17,7 @@ check_manifests
 adopt
 never_found_twice
 restore_only_when_asked
+fail_over_with_bucket
 install_regions
 manage_secrets
 under_load "a wrong address, and the balancer's own" change_address

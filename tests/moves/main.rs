@@ -9,6 +9,7 @@
 
 mod arbiter;
 mod archive;
+mod bucket;
 mod certificate_users;
 mod failover;
 mod hostile;

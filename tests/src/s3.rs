@@ -6,8 +6,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use rustix::process::Signal;
 
 use crate::{
+    installation::network,
     plain_http, ports,
     process::{Process, clean_command},
 };
@@ -19,13 +21,31 @@ pub const CREDENTIALS: [(&str, &str); 2] = [
 ];
 
 /// SeaweedFS, with the bucket `archive`. Dropping it kills it.
+#[derive(Debug)]
 pub struct Server {
     pub address: SocketAddr,
-    _process: Process,
+    /// Its host in the test's network, if it has its own.
+    pub(crate) host: Option<usize>,
+    process: Process,
 }
 
 impl Server {
     pub async fn start(program: &Path, ip: Ipv4Addr, dir: &Path) -> Result<Self> {
+        Self::start_on(program, None, ip, dir).await
+    }
+
+    /// Starts the server on the first host of `region`, in the test's [`Network`](crate::installation::Network).
+    pub async fn start_in_region(program: &Path, region: &str, dir: &Path) -> Result<Self> {
+        let host = network::host(region, 0)?;
+        Self::start_on(program, Some(host), network::address(host), dir).await
+    }
+
+    async fn start_on(
+        program: &Path,
+        host: Option<usize>,
+        ip: Ipv4Addr,
+        dir: &Path,
+    ) -> Result<Self> {
         let addresses = ports::free::<8>()?.map(|free| SocketAddr::from((ip, free.port())));
         let mut command = clean_command(program);
         command.args(["server", "-s3", "-s3.port.iceberg=0"]);
@@ -41,6 +61,9 @@ impl Server {
         {
             command.arg(format!("-{service}.port={}", ports[0].port()));
             command.arg(format!("-{service}.port.grpc={}", ports[1].port()));
+        }
+        if let Some(host) = host {
+            command = network::in_namespace(host, &command);
         }
         command.arg("-dir=.").current_dir(dir).envs(CREDENTIALS);
         let mut process = Process::spawn("SeaweedFS", &mut command, &dir.join("seaweedfs.log"))?;
@@ -60,7 +83,17 @@ impl Server {
         process.wait_ready(create).await?;
         Ok(Self {
             address: addresses[0],
-            _process: process,
+            host,
+            process,
         })
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+        self.process.signal(signal)
+    }
+
+    /// Returns the URL of a folder in the bucket.
+    pub fn url(&self, folder: &str) -> String {
+        format!("s3://archive/{folder}?endpoint=http://{}", self.address)
     }
 }

@@ -32,6 +32,9 @@ pub(crate) enum Campaign {
         /// Use three sites of one machine, instead of two sites of three and a witness.
         #[arg(long)]
         three_sites: bool,
+        /// Use an S3 server in the third region as the arbiter, instead of the witness.
+        #[arg(long, conflicts_with_all = ["three_sites", "balancers"])]
+        bucket: bool,
         /// Put each site behind one HAProxy, and close all other ways between the regions.
         #[arg(long)]
         balancers: bool,
@@ -145,12 +148,13 @@ impl Campaign {
                 length,
                 durability,
                 three_sites,
+                bucket,
                 balancers,
                 round_trip_ms,
                 workload,
             } => {
                 let settings = format!(
-                    "{} DURABILITY={durability} THREE_SITES={three_sites} BALANCERS={balancers} RTT_MS={round_trip_ms}",
+                    "{} DURABILITY={durability} THREE_SITES={three_sites} BUCKET={bucket} BALANCERS={balancers} RTT_MS={round_trip_ms}",
                     length.settings()
                 );
                 workload.run(workspace, FAULTS, &settings)

@@ -26,7 +26,7 @@ use crate::{
     command::{
         Exit, become_owner, block_on, report, show_error, show_note, show_warning, with_config,
     },
-    setup::check_archive_lasts,
+    setup::{BUCKET_CAVEAT, check_archive_lasts},
     status::overview::table,
 };
 
@@ -424,6 +424,23 @@ fn show_caveats(dir: &Directory, summary: &Summary) {
     let mut unset = summary.changes.iter().filter(|change| change.new.is_none());
     if unset.any(|change| change.name == "archive.url") {
         show_warning("without archive.url, the installation makes no backups");
+    }
+    for change in summary
+        .changes
+        .iter()
+        .filter(|change| change.name == "arbiter.url")
+    {
+        if change.new.is_some() {
+            show_note(BUCKET_CAVEAT);
+        } else {
+            show_warning(
+                "without arbiter.url, failover is automatic only with a witness or a third site",
+            );
+        }
+        show_note(&format!(
+            "The home changes the arbiter by itself, as soon as all sites work. `{}` shows which one is in use.",
+            Advice::Status
+        ));
     }
     for name in summary.allowing_plaintext() {
         if summary.changes.iter().any(|change| change.name == name) {

@@ -26,7 +26,7 @@ use serde_json::json;
 
 pub(crate) use self::{
     archive::ArchiveInUse,
-    machine::{PORT, Prepared, Start, found, hub_address},
+    machine::{BUCKET_CAVEAT, PORT, Prepared, Start, found, hub_address},
     service::check_archive_lasts,
     token::record_at_home,
 };
@@ -241,7 +241,7 @@ async fn wait_for_stop(dir: &Directory) -> Result<()> {
 
 fn show_removed(id: &str, record: Option<Record>) {
     if let Some(record) = record
-        && record.has_arbiter
+        && record.uses_arbiter_cluster
         && record.started().filter(|one| one.state.in_arbiter).count() < 3
     {
         show_warning(

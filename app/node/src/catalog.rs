@@ -56,7 +56,7 @@ fn protected_addresses(spec: &NodeSpec) -> Vec<String> {
     let clusters = [
         spec.conf.home.as_ref(),
         spec.conf.mirror.as_ref().map(|mirror| &mirror.standby),
-        spec.layout.site().and_then(|site| site.arbiter.as_ref()),
+        spec.layout.site().and_then(|site| site.arbiter_cluster()),
     ];
     let endpoints = clusters.into_iter().flatten().flat_map(|cluster| {
         let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
@@ -142,8 +142,12 @@ mod tests {
             first_home: "us".into(),
             state_dir: "site".into(),
             member: None,
-            arbiter: parse(arbiter).home,
-            arbiter_generation: 0,
+            arbiter: parse(arbiter).home.map(|members| {
+                meridian_installation::ArbiterLayout::Cluster {
+                    members: Box::new(members),
+                    generation: 0,
+                }
+            }),
             recovery: None,
         };
         let protected = protected_addresses(&NodeSpec {

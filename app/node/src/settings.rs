@@ -12,6 +12,7 @@ use meridian_conf::{Conf, Inherited, LoadError};
 use meridian_home::cluster::Credentials;
 use meridian_installation::{Health, LocalNode, etcd::check_flags};
 use meridian_macros::async_trait;
+use meridian_site::BucketAddress;
 
 use crate::{NodeSpec, archive, audit, config, status::Components};
 
@@ -89,6 +90,10 @@ impl LocalNode for ConfiguredNode {
             self.check_machine(&spec).await?;
         }
         Ok(())
+    }
+
+    async fn probe_bucket(&self, address: &BucketAddress) -> Result<()> {
+        address.probe().await.map_err(anyhow::Error::msg)
     }
 
     fn reload(&self) -> Result<()> {

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use meridian_advice::Advice;
 use meridian_etcd_client::{LocalSocket, RemoteConfig, RemoteHome};
-use meridian_home::cluster::Cluster;
-use meridian_installation::SiteLayout;
+use meridian_installation::{ArbiterLayout, SiteLayout};
 use meridian_relay::NodeConfig;
 use meridian_runtime::TaskGroup;
-use meridian_site::{Clusters, Site, Threads};
+use meridian_site::{Arbiter, Bucket, Clusters, Site, Threads};
 
 use super::{
     NodeSpec,
@@ -64,15 +63,26 @@ pub(super) async fn start(
         .await
 }
 
-pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Vec<Cluster>> {
-    let Some(arbiter) = &site.arbiter else {
-        return Ok(Vec::new());
-    };
-    let config = RemoteConfig {
-        connector: Some(site.links.router.clone()),
-        ..remote_config(arbiter)?
-    };
-    connect_members(arbiter, &config, &threads.authority).context("cannot connect to the arbiter")
+pub(super) fn connect_arbiter(site: &SiteLayout, threads: &Threads) -> Result<Arbiter> {
+    match &site.arbiter {
+        None => Ok(Arbiter::default()),
+        Some(ArbiterLayout::Bucket(bucket)) => {
+            let client = Bucket::open(&bucket.address, &bucket.object);
+            Ok(Arbiter::in_bucket(bucket.generation, client))
+        }
+        Some(ArbiterLayout::Cluster {
+            members,
+            generation,
+        }) => {
+            let config = RemoteConfig {
+                connector: Some(site.links.router.clone()),
+                ..remote_config(members)?
+            };
+            let clients = connect_members(members, &config, &threads.authority);
+            let clients = clients.context("cannot connect to the arbiter")?;
+            Ok(Arbiter::in_cluster(*generation, clients))
+        }
+    }
 }
 
 fn local_socket(site: &SiteLayout) -> Option<LocalSocket> {

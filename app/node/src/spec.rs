@@ -77,7 +77,7 @@ impl NodeSpec {
     pub fn connector(&self, cluster: &Cluster) -> Option<Arc<dyn Connector>> {
         let site = self.layout.site()?;
         let own = self.conf.home.as_ref().filter(|_| site.member.is_some());
-        let is_managed = [own, site.arbiter.as_ref()].contains(&Some(cluster));
+        let is_managed = [own, site.arbiter_cluster()].contains(&Some(cluster));
         is_managed.then(|| site.links.router.clone() as _)
     }
 

@@ -78,6 +78,9 @@ pub enum Problem {
     FailoverRefused { reason: String, fix: String },
     FailoverPaused,
     ArbiterUnavailable { error: String },
+    ArbiterBucketUnavailable { url: String, error: String },
+    ArbiterObjectLost { url: String },
+    ArbiterClosed,
     ArbiterLost,
     ArbiterAtRisk,
     ArbiterLacksMember,
@@ -209,7 +212,7 @@ pub enum LoginKind {
 pub enum Origin {
     /// The home does not serve.
     Home,
-    /// The arbiter lacks members.
+    /// The arbiter lacks members, or its bucket does not work.
     Arbiter,
     /// A standby site does not work.
     Standbys,
@@ -249,6 +252,9 @@ impl Problem {
             | RepairWaits { .. }
             | RecordNotChanged { .. } => Some(Origin::Home),
             ArbiterUnavailable { .. }
+            | ArbiterBucketUnavailable { .. }
+            | ArbiterObjectLost { .. }
+            | ArbiterClosed
             | ArbiterLost
             | ArbiterAtRisk
             | ArbiterLacksMember

@@ -51,6 +51,8 @@ pub enum Remedy {
     RecoverIsolatedHome,
     /// The home works, and the arbiter is down.
     ReplaceArbiter,
+    /// The same for an arbiter that is a bucket.
+    ReplaceBucket,
     /// The standby in this region has lost most of its machines.
     StartOrRebuild(String),
     /// The standby in this region differs from the home.
@@ -111,6 +113,7 @@ impl Remedy {
             | Self::RecoverHomeAndArbiter
             | Self::RecoverIsolatedHome
             | Self::ReplaceArbiter
+            | Self::ReplaceBucket
             | Self::StartOrRebuild(_)
             | Self::Rebuild(_) => command(Advice::RecoverDryRun),
             Self::StartOrRemove(machine) => command(Advice::RemoveMachine(machine)),

@@ -323,6 +323,22 @@ impl Problem {
                 "the arbiter is unavailable, so writes stop if a site fails",
                 &format!("Start its machines, or repair the network path to them ({error})."),
             ),
+            ArbiterBucketUnavailable { url, error } => with_fix(
+                &format!("cannot use the arbiter's bucket {url}, so writes stop if a site fails"),
+                &format!(
+                    "Check the credentials in this node's environment, the bucket and the network path to it ({error})."
+                ),
+            ),
+            ArbiterObjectLost { url } => with_fix(
+                &format!(
+                    "the arbiter's object in {url} was deleted or replaced, so no site can take over"
+                ),
+                "The home writes it again when it reaches all other sites. Keep lifecycle rules and other programs away from it.",
+            ),
+            ArbiterClosed => with_fix(
+                "the arbiter is being replaced, so no site can take over",
+                "That takes a few seconds. If it lasts, check this machine's connection to the home.",
+            ),
             ArbiterLost => only("no site reaches the arbiter"),
             ArbiterAtRisk => only("a failover cannot rely on the arbiter"),
             ArbiterLacksMember => with_fix(
@@ -806,6 +822,9 @@ impl Remedy {
             }
             Self::ReplaceArbiter => {
                 "Start the arbiter's machines. If they are lost for good, recover to replace it."
+            }
+            Self::ReplaceBucket => {
+                "Check the bucket, the nodes' credentials and the network. If it is lost for good, change arbiter.url, and recover to replace it."
             }
             Self::StartOrRebuild(region) => &format!(
                 "Start the machines of {region}. If they are lost for good, recover to rebuild it from the home."

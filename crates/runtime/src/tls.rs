@@ -20,7 +20,7 @@ use rustls::{
     client::{WantsClientCert, WebPkiServerVerifier},
     crypto::CryptoProvider,
 };
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 pub use advice::describe;
 use pem::SYSTEM_AUTHORITIES;
@@ -118,19 +118,43 @@ pub fn client_builder(
     ca: &Path,
     more_authorities: &[CertificateDer<'_>],
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
-    let mut roots = authorities(ca)?;
+    Ok(trusting(
+        authorities(ca)?,
+        pem::certificates(ca)?,
+        more_authorities,
+    ))
+}
+
+/// Like [`client_builder`], with the text of the file. Returns `None` if that has no usable certificate.
+pub fn client_builder_from_pem(
+    text: &str,
+    more_authorities: &[CertificateDer<'_>],
+) -> Option<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    let certificates = certificates.ok()?;
+    let mut roots = RootCertStore::empty();
+    let (added, _) = roots.add_parsable_certificates(certificates.clone());
+    (added > 0).then(|| trusting(roots, certificates, more_authorities))
+}
+
+/// `roots` must not be empty. A server may also present one of the `pinned` certificates.
+fn trusting(
+    mut roots: RootCertStore,
+    pinned: Vec<CertificateDer<'static>>,
+    more_authorities: &[CertificateDer<'_>],
+) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     roots.add_parsable_certificates(more_authorities.iter().cloned());
     let verifier = Pinned {
-        certificates: pem::certificates(ca)?,
+        certificates: pinned,
         inner: WebPkiServerVerifier::builder_with_provider(roots.into(), provider())
             .build()
             .expect("there is a CA, and no revocation list"),
     };
-    Ok(ClientConfig::builder_with_provider(provider())
+    ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("aws-lc-rs supports the default protocol versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier)))
+        .with_custom_certificate_verifier(Arc::new(verifier))
 }
 
 fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {

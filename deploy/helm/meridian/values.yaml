@@ -33,6 +33,8 @@ restore: ""
 
 # The keys of docs/reference/configuration.md, nested. Those of one region go under regions.NAME.
 # Give every release the same: its ports follow from them, and it applies only its own part.
+# For automatic failover with two sites and no witness, set arbiter.url to a bucket, and its credentials in site.envFrom.
+# That bucket must be outside all sites, and must not be replicated asynchronously.
 settings: {}
 # Whether this release applies the settings of the whole installation. Default: true, unless it joins.
 ownsSettings: null

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use meridian_conf::{ClientTls, Cluster, FilePair, HostPort};
 use meridian_link::route::{Router, Service};
 use meridian_runtime::tls::Identity;
-use meridian_site::{FailoverConfig, Recovery, Site, SiteConfig};
+use meridian_site::{Arbiter, FailoverConfig, Recovery, Site, SiteConfig};
 
 use super::{Directory, ETCD_CRL, LINK_MEMBERS, LINK_ROOTS};
 use crate::{
     etcd::{Access, Kind, Launch, MemberConfig, MemberOptions, Members},
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, bucket::ArbiterBucket},
 };
 
 /// A node's place among other machines. No setting changes it.
@@ -69,11 +69,32 @@ pub struct SiteLayout {
     /// Its member of the site's cluster. `None` if that cluster is external.
     pub member: Option<SiteMember>,
     /// Without an arbiter, only an operator starts a failover.
-    pub arbiter: Option<Cluster>,
-    /// Changes when another cluster replaces the arbiter.
-    pub arbiter_generation: i64,
+    pub arbiter: Option<ArbiterLayout>,
     /// The last `meridian recover`.
     pub recovery: Option<Recovery>,
+}
+
+/// Where the home gets its lease.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ArbiterLayout {
+    /// An etcd cluster.
+    Cluster {
+        /// Its members.
+        members: Box<Cluster>,
+        /// Changes when another arbiter replaces this one.
+        generation: i64,
+    },
+    /// An object in a bucket.
+    Bucket(ArbiterBucket),
+}
+
+impl ArbiterLayout {
+    fn generation(&self) -> i64 {
+        match self {
+            Self::Cluster { generation, .. } => *generation,
+            Self::Bucket(bucket) => bucket.generation,
+        }
+    }
 }
 
 /// Where a machine's managed member is.
@@ -127,7 +148,15 @@ impl Layout {
 }
 
 impl SiteLayout {
-    /// Applies this layout to a `site` that has run with the `old` one. `connect_arbiter` returns clients of the arbiter's members.
+    /// Returns the arbiter's members, if that is an etcd cluster.
+    pub fn arbiter_cluster(&self) -> Option<&Cluster> {
+        match self.arbiter.as_ref()? {
+            ArbiterLayout::Cluster { members, .. } => Some(members),
+            ArbiterLayout::Bucket(_) => None,
+        }
+    }
+
+    /// Applies this layout to a `site` that has run with the `old` one. `connect_arbiter` connects to this layout's arbiter.
     ///
     /// The elected hub restarts its driver only for a change of who may become the home, or of who decides that. Machines
     /// that join or leave an existing site interrupt nothing.
@@ -135,30 +164,30 @@ impl SiteLayout {
         &self,
         site: &Site,
         old: &Self,
-        connect_arbiter: impl FnOnce() -> Result<Vec<meridian_home::cluster::Cluster>>,
+        connect_arbiter: impl FnOnce() -> Result<Arbiter>,
     ) -> Result<()> {
         let config = site.config();
-        let arbiter_in_use =
-            |layout: &Self| layout.arbiter.as_ref().and(Some(layout.arbiter_generation));
+        let arbiter_in_use = |layout: &Self| layout.arbiter.as_ref().map(ArbiterLayout::generation);
         if !old.links.hubs.keys().eq(self.links.hubs.keys())
             || arbiter_in_use(old) != arbiter_in_use(self)
             || config.recovery != self.recovery
         {
+            let arbiter = connect_arbiter()?;
             let config = SiteConfig {
                 sites: self.links.hubs.clone(),
                 first_home: self.first_home.clone(),
                 recovery: self.recovery.clone(),
                 failover: FailoverConfig {
-                    has_arbiter: self.arbiter.is_some(),
+                    arbiter: arbiter.kind(),
                     ..config.failover
                 },
                 ..config.clone()
             };
-            site.reconfigure(config, connect_arbiter()?);
+            site.reconfigure(config, arbiter);
             return Ok(());
         }
         if old.arbiter != self.arbiter {
-            site.set_arbiter_members(connect_arbiter()?);
+            site.reconnect_arbiter(connect_arbiter()?);
         }
         if old.links.hubs != self.links.hubs {
             site.set_hubs(self.links.hubs.clone());
@@ -190,7 +219,6 @@ impl Directory {
                     state_dir: self.path("site"),
                     member: me.in_site_cluster().then_some(member),
                     arbiter: self.arbiter(record)?,
-                    arbiter_generation: record.arbiter_generation,
                     recovery: record.recovery.clone(),
                 }))
             }
@@ -231,8 +259,11 @@ impl Directory {
         })
     }
 
-    fn arbiter(&self, record: &Record) -> Result<Option<Cluster>> {
-        if !record.has_arbiter {
+    fn arbiter(&self, record: &Record) -> Result<Option<ArbiterLayout>> {
+        if let Some(bucket) = &record.bucket {
+            return Ok(Some(ArbiterLayout::Bucket(bucket.clone())));
+        }
+        if !record.uses_arbiter_cluster {
             return Ok(None);
         }
         let url = |one: &Machine| one.client_address(Kind::Arbiter).into_https();
@@ -243,7 +274,7 @@ impl Directory {
             identity: Identity { cert, key },
             ..
         } = self.access();
-        Ok(Some(Cluster {
+        let members = Box::new(Cluster {
             endpoints,
             login: None,
             tls: Some(ClientTls {
@@ -251,6 +282,10 @@ impl Directory {
                 identity: Some(FilePair { cert, key }),
             }),
             peers: None,
+        });
+        Ok(Some(ArbiterLayout::Cluster {
+            members,
+            generation: record.arbiter_generation,
         }))
     }
 

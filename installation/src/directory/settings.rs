@@ -15,6 +15,7 @@ use meridian_conf::{
 };
 use meridian_home::cluster::HUB_USER;
 use meridian_runtime::unix_ms;
+use meridian_site::BucketAddress;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
@@ -26,7 +27,7 @@ use crate::{
     record::{Machine, Record, Role},
     settings::{
         ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS, SharedSettings, Values,
-        applied::Applied,
+        applied::Applied, arbiter::wanted_bucket,
     },
 };
 
@@ -145,6 +146,19 @@ impl Directory {
         let mut settings = self.settings()?;
         settings.set_option("archive.ca", &BASE64_STANDARD.encode(pem));
         self.store_settings(&settings)
+    }
+
+    /// Stores the bucket that `meridian init` was given for the arbiter.
+    pub(crate) fn set_arbiter_bucket(&self, bucket: &BucketAddress) -> Result<()> {
+        let mut settings = self.settings()?;
+        settings.set_bucket_option(bucket);
+        self.store_settings(&settings)
+    }
+
+    /// Returns the bucket that the settings on this hub name as the arbiter.
+    pub fn wanted_bucket(&self) -> Result<Option<BucketAddress>> {
+        let (_, me) = self.record()?;
+        wanted_bucket(&self.settings()?.values_for(&me))
     }
 
     fn settings_of_init(&self, record: &Record) -> SharedSettings {

@@ -18,7 +18,7 @@ use meridian_revlog::{
     topology::{self, Topology},
 };
 use meridian_runtime::{TaskGroup, address::HostPort};
-use meridian_site::{Comparison, LostTailError, LostWrites, Outlook, Site};
+use meridian_site::{Bucket, Comparison, LostTailError, LostWrites, Outlook, Site};
 use meridian_standby::{
     bootstrap::{self, BootstrapError, BootstrapOptions, Fetch, LocalMembers, SnapshotSource},
     leases::Hold,
@@ -37,7 +37,7 @@ use crate::{
         find_etcd,
         process::cluster_token,
     },
-    record::KEY,
+    record::{KEY, bucket::ArbiterBucket},
 };
 
 /// A mirror replays this many revisions in about a minute. Beyond that, a download is faster than a rewind.
@@ -182,6 +182,18 @@ impl Hub for SiteHub {
 
     fn observe_epoch(&self, epoch: Epoch) {
         self.site.observe_epoch(epoch);
+    }
+
+    async fn close_arbiter(&self, generation: i64) -> Result<()> {
+        Ok(self.site.close_arbiter(generation).await?)
+    }
+
+    fn closed_arbiter(&self) -> Option<i64> {
+        self.site.closed_arbiter()
+    }
+
+    fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket {
+        Bucket::open(&bucket.address, &bucket.object)
     }
 
     fn observe_members(&self, cluster: Option<(&Access, &View)>) {

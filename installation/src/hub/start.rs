@@ -82,7 +82,7 @@ impl SiteLayout {
             space_quota: self.space_quota(conf),
             memory_bytes,
             failover: FailoverConfig {
-                has_arbiter: self.arbiter.is_some(),
+                arbiter: clusters.arbiter.kind(),
                 durability: match moving.durability {
                     meridian_conf::Durability::Home => Durability::Home,
                     meridian_conf::Durability::Standby => Durability::Standby,

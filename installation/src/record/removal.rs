@@ -206,10 +206,10 @@ impl Record {
         }
         // An arbiter ends with its last member. One that is not in use may never have been founded.
         let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
-        if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
+        if ends_arbiter || old.state.founds_arbiter && !self.uses_arbiter_cluster {
             self.replace_arbiter(key, &[]);
         } else {
-            self.fill_arbiter(key, &[]);
+            self.fill_arbiter(key);
         }
         self.add_removed(old);
         Ok(())
@@ -230,6 +230,7 @@ impl Record {
         }
         self.invitations.clear();
         region.clone_into(&mut self.first);
+        self.abandon_bucket();
         // One region cannot have an arbiter, so this founds no new one.
         if has_seats {
             self.replace_arbiter(&founder, &[]);
@@ -517,6 +518,7 @@ impl Record {
             self.site_restart,
             self.arbiter_restart,
             self.arbiter_generation,
+            self.bucket.as_ref().map_or(0, |bucket| bucket.generation),
             hub_password,
             frontend_password,
             archive_key,

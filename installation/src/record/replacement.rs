@@ -49,7 +49,7 @@ impl Record {
         if let Some((epoch, _)) = home.filter(|_| is_whole_site) {
             self.replace_cluster(&new, epoch);
         }
-        if ends_arbiter || old.state.founds_arbiter && !self.has_arbiter {
+        if ends_arbiter || old.state.founds_arbiter && !self.uses_arbiter_cluster {
             self.replace_arbiter(&new.key, &[]);
         }
         self.add_removed(old);

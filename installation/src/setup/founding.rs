@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use meridian_site::BucketAddress;
 use meridian_standby::bootstrap::Image;
 
 use super::{
@@ -15,7 +16,7 @@ use crate::{
     directory::{Directory, restore::Backup},
     endorsement::endorse,
     etcd::find_etcd,
-    keys::PublicKey,
+    keys::{PublicKey, only_certificates},
     record::{ClientCa, Machine, Record, Restore},
 };
 
@@ -120,10 +121,11 @@ impl<'a> Founding<'a> {
 
     /// Fills the directory, unless this is a dry run, and returns the first machine. Call [`Self::check`] first.
     ///
-    /// `has_auth` says whether the external cluster has authentication enabled.
+    /// `has_auth` says whether the external cluster has authentication enabled. The `arbiter` is used once a second site has joined.
     pub async fn finish(
         mut self,
         has_auth: bool,
+        arbiter: Option<BucketAddress>,
         archive: Option<NewArchive>,
         restored: Option<Restored>,
     ) -> Result<Machine, SetupError> {
@@ -172,6 +174,9 @@ impl<'a> Founding<'a> {
         if let Some(pem) = archive.and_then(|archive| archive.ca) {
             dir.set_archive_ca(&pem).map_err(SetupError::failed)?;
         }
+        if let Some(bucket) = &arbiter {
+            dir.set_arbiter_bucket(bucket).map_err(SetupError::failed)?;
+        }
         first.write_config()?;
         Ok(first.machine)
     }
@@ -191,14 +196,9 @@ impl<'a> Founding<'a> {
     }
 }
 
-/// Returns only the certificates in `file`. The record goes to all machines, and the file may also contain a key.
+/// Returns the certificates in `file`. Fails if it has none that is usable.
 fn read_certificates(file: &Path) -> Result<String, SetupError> {
     meridian_runtime::tls::authorities(file).map_err(SetupError::failed)?;
     let text = fs::read_to_string(file).map_err(SetupError::failed)?;
-    let blocks = text.split_inclusive("-----END CERTIFICATE-----");
-    let blocks = blocks.filter_map(|block| {
-        let start = block.find("-----BEGIN CERTIFICATE-----")?;
-        Some(format!("{}\n", &block[start..]))
-    });
-    Ok(blocks.collect())
+    Ok(only_certificates(&text))
 }

@@ -12,7 +12,7 @@ use meridian_home::{Durability, cluster::MemberInfo};
 use meridian_keyspace::Revision;
 use meridian_macros::async_trait;
 use meridian_revlog::Epoch;
-use meridian_site::{Comparison, Divergence, LostWrites, Outlook};
+use meridian_site::{Bucket, Comparison, Divergence, LostWrites, Outlook};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
     world::REGIONS,
 };
 use crate::{
-    Record,
+    ArbiterBucket, Record,
     disk::Disk,
     etcd::{Access, Kind, Launch, api::View, external::RepairCommand, files::DATA},
     hub::{HomeState, Hub},
@@ -78,7 +78,9 @@ impl State {
 
     /// The arbiter's cluster, if the hub uses one and reaches its quorum.
     pub(super) fn arbiter(&self, host: usize) -> Option<usize> {
-        let record = self.config(host).filter(|record| record.has_arbiter)?;
+        let record = self
+            .config(host)
+            .filter(|record| record.uses_arbiter_cluster)?;
         self.reachable(host).find_map(|seat| {
             let cluster = self.voting(seat, Kind::Arbiter)?;
             record
@@ -170,7 +172,7 @@ impl State {
     fn has_lease(&self, home: Elected) -> bool {
         let record = self.config(home.host).unwrap();
         match self.arbiter(home.host) {
-            _ if !record.has_arbiter => true,
+            _ if !record.uses_arbiter_cluster => true,
             Some(arbiter) => self.clusters[arbiter]
                 .lease
                 .is_none_or(|lease| lease.epoch <= self.writes[home.head].epoch),
@@ -415,6 +417,19 @@ impl Hub for Env {
             let run = state.run(self.host);
             run.epoch_min = run.epoch_min.max(epoch);
         }
+    }
+
+    async fn close_arbiter(&self, _: i64) -> Result<()> {
+        anyhow::bail!("only real hubs change their arbiter")
+    }
+
+    fn closed_arbiter(&self) -> Option<i64> {
+        None
+    }
+
+    fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket {
+        let refusal = "only real hubs use a bucket".to_owned();
+        Bucket::new(&bucket.address.url, &bucket.object, Err(refusal))
     }
 
     fn observe_members(&self, _: Option<(&Access, &View)>) {}

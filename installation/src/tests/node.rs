@@ -228,6 +228,10 @@ impl LocalNode for AnySettings {
         Ok(())
     }
 
+    async fn probe_bucket(&self, _: &meridian_site::BucketAddress) -> Result<()> {
+        Ok(())
+    }
+
     fn reload(&self) -> Result<()> {
         Ok(())
     }
@@ -253,7 +257,7 @@ impl LocalNode for AnySettings {
 impl RecordFollower for Env {
     async fn apply(&mut self, record: &Record) -> Result<()> {
         assert!(
-            !record.has_arbiter || record.arbiter().count() > 0,
+            !record.uses_arbiter_cluster || record.arbiter().count() > 0,
             "the arbiter has no member"
         );
         let site = self.lock()?.run(self.host).site.clone();

@@ -3,6 +3,7 @@
 //! The members and their quorums remain a model, and `data` gives each cluster real keys. Certificates have random
 //! lengths, so a seed does not repeat these runs packet by packet.
 
+mod arbiter;
 mod data;
 mod hub;
 mod status;

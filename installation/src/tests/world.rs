@@ -474,7 +474,7 @@ impl State {
     }
 
     fn lacks_arbiter(&self, home: Elected) -> bool {
-        self.config(home.host).unwrap().has_arbiter && self.arbiter(home.host).is_none()
+        self.config(home.host).unwrap().uses_arbiter_cluster && self.arbiter(home.host).is_none()
     }
 
     pub(super) fn check_settled(&self) -> Result<()> {

@@ -14,7 +14,6 @@ macro_rules! planted {
 }
 
 mod archiver;
-mod bucket;
 mod catalog;
 mod clock;
 mod format;

@@ -22,16 +22,14 @@ use aws_lc_rs::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use meridian_bucket::{PrivateCa, connect};
 use meridian_home::CallError;
 use meridian_runtime::tls::{Reloading, TlsError};
 use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
-use crate::{
-    bucket::connect,
-    format::{Body, Header, parse_log_name, to_json},
-};
+use crate::format::{Body, Header, parse_log_name, to_json};
 
 const MAGIC: &[u8; 4] = b"MRA1";
 const SALT_BYTES: usize = 24;
@@ -51,6 +49,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for a million objects.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Few, because the archiver repeats requests itself, and reports why.
+const RETRIES: usize = 2;
 
 pub(crate) const CONCURRENT_REQUESTS: usize = 16;
 
@@ -151,7 +152,8 @@ impl Store {
                 "cannot use the key: {problem}"
             )));
         }
-        let objects = catch_unwind(|| connect(url, ca))
+        let ca = ca.map(|file| PrivateCa::File(file.to_owned()));
+        let objects = catch_unwind(|| connect(url, ca, RETRIES))
             .unwrap_or_else(|panic| Err(ArchiveError::from_panic(panic).into()))
             .map_err(|error| ArchiveError::Invalid(format!("cannot use {url}: {error}")))?;
         Ok(Self::new(url, objects, key))
@@ -405,25 +407,16 @@ fn object_key(archive_key: &[u8], name: &str, prefix: &[u8]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("both have 32 bytes"))
 }
 
-/// Adds the cause, which the library's message omits for a failed connection.
+/// Describes an error, with the fix for those that are common in an archive.
 fn explain(error: &Error) -> String {
-    let mut text: String = error.to_string().chars().take(400).collect();
-    let causes = std::iter::successors(std::error::Error::source(error), |it| it.source());
-    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-    if !error.to_string().contains(&cause) {
-        text += &format!(": {cause}");
-    }
-    if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
-        text += ". Name the server's CA with --archive-ca or archive.ca";
-    } else if cause.contains("Read-only file system") {
+    let mut text = meridian_bucket::explain(error, "--archive-ca or archive.ca");
+    if text.contains("Read-only file system") {
         text += ". The systemd service can write below /mnt, /srv and /var/backups. \
                  For another directory, add ReadWritePaths=DIRECTORY with `systemctl edit meridian`, and restart it";
-    } else if cause.contains("Permission denied (os error") {
+    } else if text.contains("Permission denied (os error") {
         text += ". Make the node's user the owner of that directory and its files";
     } else if matches!(error, Error::InvalidPath { .. }) {
         text += ". Remove that object";
-    } else {
-        text = meridian_runtime::tls::describe(&text);
     }
     text
 }

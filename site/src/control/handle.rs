@@ -83,6 +83,7 @@ impl SiteHandle {
     ) -> Result<Self, StateError> {
         let config = &parts.config;
         let arbiter = parts.arbiter.clone();
+        let kept_lease = parts.kept_lease.lock().take();
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
         // The driver's own writes stop with the tenure, as those of clients do.
@@ -98,7 +99,7 @@ impl SiteHandle {
             });
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let cx = Arc::new(Context {
-            arbiter: arbiter::ArbiterClient::new(config, arbiter, tenure.clone()),
+            arbiter: arbiter::ArbiterClient::new(config, arbiter, kept_lease, tenure.clone()),
             failover_problem: Mutex::default(),
             tasks: tasks.clone(),
             copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
@@ -249,7 +250,7 @@ impl SiteHandle {
                 }
                 report.compacted = compacted;
                 cx.parts.gate.expect_pause(pause);
-            } else if cx.parts.config.failover.has_arbiter {
+            } else if cx.parts.config.failover.has_arbiter() {
                 report.report_claim("waiting for the arbiter, and for the home's lease to expire");
                 if let Err(Refusal { reason, fix }) =
                     automatic::claim(&cx, &mut report, arbiter::Claim::Operator(epoch)).await

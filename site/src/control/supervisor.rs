@@ -124,6 +124,7 @@ impl Supervisor {
             if role != ElectionRole::Elected {
                 // Another hub may acknowledge writes that this one has not read.
                 *self.parts.kept_history.lock() = None;
+                *self.parts.kept_lease.lock() = None;
             }
             let is_replacing = was_waiting && role == ElectionRole::Candidate;
             if candidacy.deposes && is_replacing && self.siblings.elected().is_some() {
@@ -153,7 +154,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops the driver if a site or the arbiter was added or removed. This hub stays elected, and the next step starts a new driver.
+    /// Stops the driver if a site or the arbiter has changed. This hub stays elected, and the next step starts a new driver.
     async fn apply_next_config(&mut self) {
         if self.parts.next_config.lock().is_none() {
             return;
@@ -168,12 +169,12 @@ impl Supervisor {
             self.pause = Some((pause, limit));
             return;
         }
-        let history = self
-            .driver
-            .as_ref()
-            .and_then(|(tenure, ..)| tenure.read(|it| it.history));
+        let tenure = self.driver.as_ref().map(|(tenure, ..)| tenure);
+        let history = tenure.and_then(|handle| handle.read(|tenure| tenure.history));
+        let policy = tenure.and_then(|handle| handle.read(|tenure| tenure.policy.clone()));
         let was_elected = self.drain_driver().await;
         *self.parts.kept_history.lock() = history;
+        *self.parts.kept_lease.lock() = policy.map(|(epoch, policy)| (epoch, policy.lease));
         // The lock is held to the end, so that this cannot overwrite a later change of addresses.
         let mut next = self.parts.next_config.lock();
         let Some((config, arbiter)) = next.take() else {
@@ -181,7 +182,7 @@ impl Supervisor {
         };
         tracing::info!(
             sites = config.sites.len(),
-            arbiter_members = arbiter.len(),
+            arbiter = ?arbiter.kind(),
             "sites changed"
         );
         if was_elected {

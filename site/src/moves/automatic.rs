@@ -44,7 +44,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     let probes = cx
         .arbiter
         .run_probes(members, load, progress, stopping, is_intact);
-    if !config.has_arbiter {
+    if !config.has_arbiter() {
         return if config.continue_without_standby {
             probes.await
         } else {
@@ -100,7 +100,7 @@ async fn fail_over(cx: &Context) -> Result<(), Refusal> {
         return refuse(
             format!("cannot read from the arbiter whether failover is paused: {error}"),
             format!(
-                "Start the arbiter's machines. If they are lost for good, run `{}`",
+                "Repair the arbiter. If it is lost for good, run `{}`",
                 Advice::Recover
             ),
         );

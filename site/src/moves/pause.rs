@@ -1,6 +1,9 @@
 //! Spreads the [pause](crate::role::pause) to the arbiter and the other sites.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use meridian_advice::Advice;
@@ -8,9 +11,11 @@ use meridian_runtime::tick;
 use tokio::time::{Instant, timeout};
 
 use crate::{
+    config::ArbiterKind,
     parts::Parts,
     role::{
         hedge::first_response,
+        pause::Setting,
         peers::{self, PeerRequest},
     },
     tenure::progress::MoveProgress,
@@ -23,9 +28,24 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn run(parts: Arc<Parts>) {
     let mut has_failed = false;
     let mut member = None;
+    // The arbiter's generation and this hub's setting at the last exchange, and when the next one is due.
+    let mut exchanged: Option<((i64, Setting), Instant)> = None;
     loop {
-        let (responded, _) = tokio::join!(with_member(&parts, member), with_sites(&parts));
-        member = responded.unwrap_or_default();
+        let with_arbiter_if_due = async {
+            let config = &parts.config;
+            let timeouts = config.timeouts.for_arbiter(config.failover.arbiter);
+            let generation = parts.arbiter.lock().generation;
+            let state = (generation, parts.pause.get());
+            let is_awaited = parts.pause.is_awaited.swap(false, Ordering::Relaxed);
+            let is_current =
+                exchanged.is_some_and(|(last, due)| last == state && Instant::now() < due);
+            if is_awaited || !is_current {
+                member = with_member(&parts, member).await.unwrap_or_default();
+                exchanged =
+                    member.map(|_| (state, Instant::now() + timeouts.arbiter_pause_interval));
+            }
+        };
+        tokio::join!(with_arbiter_if_due, with_sites(&parts));
         let result = parts.pause.save().await;
         if let (Err(error), false) = (&result, has_failed) {
             tracing::warn!(%error, "cannot save the pause in the node's directory");
@@ -42,7 +62,7 @@ pub(crate) async fn with_arbiter(parts: &Parts) -> Result<(), String> {
 
 /// Prefers the arbiter's member `first`. Returns the one that has responded.
 async fn with_member(parts: &Parts, first: Option<usize>) -> Result<Option<usize>, String> {
-    let members = parts.arbiter.lock().clone();
+    let members = parts.arbiter.lock().endpoints.clone();
     if members.is_empty() {
         return Ok(None);
     }
@@ -84,7 +104,7 @@ pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
         what_to_do: fix.to_owned(),
         elapsed_ms,
     };
-    let warning = if parts.arbiter.lock().is_empty() && !silent.is_empty() {
+    let warning = if parts.arbiter.lock().kind() == ArbiterKind::None && !silent.is_empty() {
         format!(
             ". Warning: {} did not confirm this. Check `{status}` there, or repeat the command there",
             silent.join(", "),

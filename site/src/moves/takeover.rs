@@ -116,7 +116,7 @@ pub(crate) async fn monitor(cx: Arc<Context>) {
             let automatic = revision
                 .as_ref()
                 .ok()
-                .filter(|_| cx.parts.config.failover.has_arbiter);
+                .filter(|_| cx.parts.config.failover.has_arbiter());
             let refusal = automatic.and_then(|at| check_unattended(&cx, *at, required).err());
             inspection = Some(Inspection {
                 revision: revision.map_err(|refusal| refusal.reason),

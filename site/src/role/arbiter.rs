@@ -2,6 +2,7 @@
 
 mod machine;
 mod round_trip;
+pub(crate) mod store;
 
 use std::{
     collections::BTreeSet,
@@ -14,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use meridian_advice::Advice;
 use meridian_problems::Problem;
 use meridian_revlog::Epoch;
 use meridian_runtime::{next_tick, tick, ticker, unix_ms};
@@ -22,9 +24,13 @@ pub(crate) use self::machine::{Claim, Heartbeat, Progress};
 use self::{
     machine::{ArbiterRequest, Machine, Record, Response},
     round_trip::RoundTrips,
+    store::{Arbiter, CLOSED, Contents, Endpoint, Entry},
 };
 use crate::{
-    config::{ARBITER_PREFIX, CurrentConfig, FailoverConfig, SiteConfig, Timeouts, with_drift},
+    config::{
+        ARBITER_PREFIX, ArbiterKind, CurrentConfig, FailoverConfig, SiteConfig, Timeouts,
+        with_drift,
+    },
     load::ClusterLoad,
     role::{
         authority::{Policy, TenureHandle},
@@ -33,10 +39,10 @@ use crate::{
 };
 use meridian_home::{
     Durability,
-    authority::RequiredStandbys,
+    authority::{Deadline, RequiredStandbys},
     cluster::{Cluster, ExpectedKey, Step, WriteOp},
 };
-use meridian_keyspace::{LeaseId, Revision};
+use meridian_keyspace::Revision;
 use meridian_revlog::topology::{Topology, clock_epoch};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -44,9 +50,6 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
 };
-
-/// How often the home reads the record while it has a fresh lease and nothing to write. Its safety depends on no read.
-const HOME_READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request to the arbiter may take this many round trips. A follower needs two, its read can wait for another client's,
 /// and a lost packet costs two more.
@@ -67,7 +70,10 @@ pub struct FailoverStatus {
     pub automatic: bool,
     /// The configured durability.
     pub durability: Durability,
-    /// Whether the arbiter answered the last request.
+    /// The URL of the bucket, if that is the arbiter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arbiter_bucket: Option<String>,
+    /// Whether the arbiter has answered the last request, and can grant a lease.
     pub arbiter_reachable: bool,
     /// Whether an installation's arbiter has fewer than three working members. It would then fail with a region.
     #[serde(default)]
@@ -92,6 +98,26 @@ pub struct FailoverStatus {
     pub waits_for_standby: bool,
 }
 
+/// Why the home has not closed the arbiter.
+#[derive(Debug, thiserror::Error)]
+pub enum CloseError {
+    /// The hub is not elected, is not the home's, or does not use that arbiter yet.
+    #[error("the home's hub is not ready for that yet")]
+    NotReady,
+    /// These sites give no promises, so the home would have no lease during the change.
+    #[error(
+        "the change waits for {}, because it needs all sites. Start that site, or remove its machines",
+        .0.join(" and ")
+    )]
+    SitesSilent(Vec<String>),
+    /// A request to the arbiter has failed with this error.
+    #[error(
+        "the arbiter in use has to confirm the change, but does not work ({0}). Repair it. If it is lost for good, \
+         run `{recover}` at the home", recover = Advice::Recover
+    )]
+    Unavailable(String),
+}
+
 struct State {
     machine: Machine,
     /// The installation's cluster id, once the site has a topology record.
@@ -104,8 +130,11 @@ struct State {
 pub(crate) struct ArbiterClient {
     config: FailoverConfig,
     has_standbys: bool,
-    /// They change when a seat moves to another machine.
-    members: Arc<Mutex<Vec<Cluster>>>,
+    /// Its endpoints change when a seat moves to another machine.
+    arbiter: Arc<Mutex<Arbiter>>,
+    generation: i64,
+    /// Whether the next read must not be delayed.
+    is_read_wanted: AtomicBool,
     lacks_member: AtomicBool,
     round_trips: Mutex<RoundTrips>,
     state: Mutex<State>,
@@ -116,26 +145,36 @@ pub(crate) struct ArbiterClient {
 }
 
 impl ArbiterClient {
+    /// `kept_lease` is what this hub had before it restarted its driver.
     pub(crate) fn new(
         site: &SiteConfig,
-        members: Arc<Mutex<Vec<Cluster>>>,
+        arbiter: Arc<Mutex<Arbiter>>,
+        kept_lease: Option<(Epoch, Deadline)>,
         tenure: TenureHandle,
     ) -> Self {
         let config = site.failover;
-        let timeouts = site.timeouts;
+        let timeouts = site.timeouts.for_arbiter(config.arbiter);
         let others = site.others().cloned().collect();
-        let machine = Machine::new(
+        let mut machine = Machine::new(
             (config, timeouts),
             site.region.clone(),
             others,
             fastrand::u64(..),
             Instant::now(),
         );
+        machine.kept_lease = match kept_lease {
+            None | Some((_, Deadline::Expired)) => None,
+            Some((epoch, Deadline::At(end))) => Some((epoch, end)),
+            Some((epoch, Deadline::Never)) => Some((epoch, Instant::now() + timeouts.home_lease)),
+        };
+        let generation = arbiter.lock().generation;
         Self {
             config,
             has_standbys: site.others().next().is_some(),
             round_trips: Mutex::default(),
-            members,
+            arbiter,
+            generation,
+            is_read_wanted: AtomicBool::new(false),
             lacks_member: AtomicBool::new(false),
             timeouts,
             tenure,
@@ -214,7 +253,7 @@ impl ArbiterClient {
 
     /// Whether the arbiter can record no site as in sync that this hub's configuration lacks.
     pub(crate) fn names_only_own_sites(&self) -> bool {
-        !self.config.has_arbiter || self.state.lock().machine.has_written()
+        !self.config.has_arbiter() || self.state.lock().machine.has_written()
     }
 
     /// Reads and writes the arbiter's record. Never returns.
@@ -222,6 +261,7 @@ impl ArbiterClient {
         let mut wake = self.wake.subscribe();
         let mut member = None;
         let mut next_read = Instant::now();
+        let mut next_write = next_read;
         loop {
             let sent = Instant::now();
             let request = self.state.lock().machine.request(sent);
@@ -231,41 +271,102 @@ impl ArbiterClient {
                 continue;
             };
             let was_read = matches!(request, ArbiterRequest::Read);
-            if was_read && sent < next_read && self.has_fresh_lease() {
+            if was_read && sent < next_read && self.can_delay_read() {
                 let _ = timeout_at(next_tick(self.timeouts.arbiter_interval), wake.changed()).await;
                 continue;
             }
-            let key = format!("{ARBITER_PREFIX}{cluster_id:x}");
-            let result = timeout(self.request_timeout(), self.send(&key, &request, member)).await;
-            let result = result.unwrap_or_else(|_| Err("the request timed out".to_owned()));
+            if !was_read && sent < next_write {
+                let _ = timeout_at(next_write, wake.changed()).await;
+                continue;
+            }
+            let sending = self.send(cluster_id, &request, member);
+            let result = timeout(self.request_timeout(), sending).await;
+            let result = result.unwrap_or_else(|_| {
+                let error = "the request timed out".to_owned();
+                if !was_read && let Some(bucket) = self.arbiter.lock().bucket() {
+                    bucket.note_write(Some(error.clone()));
+                }
+                Err(error)
+            });
             member = result.as_ref().ok().map(|(member, _)| *member);
             self.log_changes(result.as_ref().map(|(_, response)| response));
             let response = result.map_or(Response::Failed, |(_, response)| response);
-            let pause = if matches!(response, Response::Failed) {
+            let has_failed = matches!(response, Response::Failed);
+            match &response {
+                Response::Read(..) if self.config.arbiter == ArbiterKind::Bucket => {
+                    self.round_trips.lock().record(0, sent.elapsed());
+                }
+                // Clients wait for the renewal that follows a claim, so it risks being throttled.
+                Response::Written(record, _) if record.claimed => {}
+                Response::Written(..) => {
+                    next_write = Instant::now() + self.timeouts.arbiter_write_interval;
+                }
+                Response::Failed if !was_read => {
+                    next_write = sent + self.timeouts.arbiter_write_interval;
+                }
+                Response::Read(..) | Response::Lost(_) | Response::Closed | Response::Failed => {}
+            }
+            let pause = if has_failed {
                 next_read = sent;
-                self.timeouts.arbiter_retry
+                self.timeouts.arbiter_backoff
             } else {
-                next_read = next_tick(HOME_READ_INTERVAL);
+                next_read = next_tick(self.timeouts.arbiter_read_interval);
                 self.timeouts.arbiter_interval
             };
             let next = self.update(|machine, now| {
                 machine.handle_response(now, sent, response);
                 machine.request(now)
             });
-            if !(was_read && matches!(next, ArbiterRequest::Write(..))) {
+            if !was_read || matches!(next, ArbiterRequest::Read) {
                 let _ = timeout_at(next_tick(pause), wake.changed()).await;
             }
         }
     }
 
-    /// Whether this site is the home, and has more than half of its lease left.
-    fn has_fresh_lease(&self) -> bool {
-        self.state.lock().machine.lease_end() > Some(Instant::now() + self.lease() / 2)
+    fn can_delay_read(&self) -> bool {
+        !self.is_read_wanted.swap(false, Ordering::Relaxed)
+            && self.state.lock().machine.can_delay_reads(Instant::now())
+    }
+
+    /// Closes the arbiter of this `generation`, so that it grants no site a lease any more. Takes up to three leases.
+    pub(crate) async fn close(&self, generation: i64) -> Result<(), CloseError> {
+        if generation != self.generation || !self.config.has_arbiter() {
+            return Err(CloseError::NotReady);
+        }
+        planted!(ChangesArbiterWithoutClosing, return Ok(()));
+        let deadline = Instant::now() + self.lease() * 3;
+        self.state.lock().machine.closes_until = Some(deadline);
+        self.wake.send_replace(());
+        while self.closed_generation().is_none() {
+            if Instant::now() > deadline {
+                let silent = self.state.lock().machine.silent_sites(Instant::now());
+                return Err(match self.error() {
+                    Some(error) => CloseError::Unavailable(error),
+                    None if silent.is_empty() => CloseError::NotReady,
+                    None => CloseError::SitesSilent(silent),
+                });
+            }
+            sleep(self.timeouts.arbiter_retry).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the arbiter's generation, if this hub has found it closed.
+    pub(crate) fn closed_generation(&self) -> Option<i64> {
+        let is_closed = self.state.lock().machine.is_closed;
+        is_closed.then_some(self.generation)
     }
 
     /// Measures the round trips to the arbiter's members, and counts those that work. Never returns.
     pub(crate) async fn watch_members(&self) {
-        let check = async |(index, member): (usize, &Cluster)| {
+        if self.config.arbiter == ArbiterKind::Bucket {
+            // A bucket has no members, and the reads measure its round trip.
+            return std::future::pending().await;
+        }
+        let check = async |(index, endpoint): (usize, &Endpoint)| {
+            let Endpoint::Member(member) = endpoint else {
+                return None;
+            };
             let sent = Instant::now();
             let status = timeout(self.lease(), member.status()).await.ok()?.ok()?;
             self.round_trips.lock().record(index, sent.elapsed());
@@ -273,7 +374,7 @@ impl ArbiterClient {
         };
         let mut was_complete = false;
         loop {
-            let members = self.members.lock().clone();
+            let members = self.arbiter.lock().endpoints.clone();
             self.round_trips.lock().resize(members.len());
             let statuses = join_all(members.iter().enumerate().map(&check)).await;
             let working = (statuses.iter().flatten())
@@ -295,16 +396,16 @@ impl ArbiterClient {
     /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.
     async fn send(
         &self,
-        key: &str,
+        cluster_id: u64,
         request: &ArbiterRequest,
         member: Option<usize>,
     ) -> Result<(usize, Response), String> {
         let known = self.state.lock().machine.site_epoch();
-        let members = self.members.lock().clone();
+        let members = self.arbiter.lock().endpoints.clone();
         let members = members.as_slice();
         let member = member.filter(|index| *index < members.len());
         let call = |index: usize| async move {
-            match call(&members[index], key, request, known).await? {
+            match call(&members[index], cluster_id, request, known).await? {
                 // The conflict may be with the first copy, whose response is still to come.
                 Response::Failed if member.is_some_and(|first| first != index) => {
                     Err("the record has changed".to_owned())
@@ -324,6 +425,13 @@ impl ArbiterClient {
             (None, Err(error)) => tracing::warn!(error, "arbiter unavailable"),
             (Some(_), Ok(_)) => tracing::info!("arbiter available"),
             _ => {}
+        }
+        match result {
+            Ok(Response::Closed) if !state.machine.is_closed => tracing::info!("arbiter closed"),
+            Ok(Response::Lost(_)) if !state.machine.is_object_lost => {
+                tracing::warn!("the arbiter's object was deleted or replaced");
+            }
+            Ok(_) | Err(_) => {}
         }
         if let Ok(Response::Read(Some(new), _) | Response::Written(new, _)) = result
             && state
@@ -412,8 +520,10 @@ impl ArbiterClient {
         }
     }
 
-    /// Whether the arbiter, if it responds, records `region` as the home or as in sync.
+    /// Whether the arbiter, if it responds, records `region` as the home or as in sync. The caller waits for a change of
+    /// that, so this also asks for a read.
     pub(crate) fn may_depend_on(&self, region: &str) -> bool {
+        self.is_read_wanted.store(true, Ordering::Relaxed);
         let State { machine, error, .. } = &*self.state.lock();
         let record = machine.record().filter(|_| error.is_none());
         record.is_some_and(|it| it.home == region || it.in_sync.as_deref() == Some(region))
@@ -466,11 +576,15 @@ impl ArbiterClient {
         is_intact: impl Fn() -> bool,
     ) {
         let key = Bytes::from_static(ARBITER_PREFIX.as_bytes());
-        let probe = guarded_step(
-            key.clone(),
-            Revision::new(i64::MAX),
-            WriteOp::Delete { key },
-        );
+        let probe = Step {
+            expect: vec![ExpectedKey {
+                key: key.clone(),
+                mod_revision: Revision::new(i64::MAX),
+                version: None,
+                value: None,
+            }],
+            ops: vec![WriteOp::Delete { key }],
+        };
         let probe = &probe;
         let mut member = None::<usize>;
         let mut shedding = None;
@@ -563,21 +677,33 @@ impl ArbiterClient {
         epoch
     }
 
-    /// Returns why the last request to the arbiter failed.
+    /// Returns why the arbiter cannot be used.
     pub(crate) fn error(&self) -> Option<String> {
-        self.state.lock().error.clone()
+        if self.closed_generation().is_some() {
+            return Some("it was closed, because another arbiter replaces it".to_owned());
+        }
+        let last = self.state.lock().error.clone();
+        // A bucket can allow reads and refuse writes.
+        last.or_else(|| self.arbiter.lock().bucket()?.write_error())
     }
 
     pub(crate) fn status(&self) -> FailoverStatus {
-        let State { machine, error, .. } = &*self.state.lock();
-        let automatic = self.config.has_arbiter;
+        let error = self.error();
+        let arbiter_bucket = self
+            .arbiter
+            .lock()
+            .bucket()
+            .map(|bucket| bucket.url.clone());
+        let machine = &self.state.lock().machine;
+        let automatic = self.config.has_arbiter();
         let rest = machine
             .lease_end()
             .map_or(Duration::ZERO, |end| end - Instant::now());
         FailoverStatus {
             automatic,
             durability: self.config.durability,
-            arbiter_reachable: automatic && error.is_none(),
+            arbiter_bucket,
+            arbiter_reachable: automatic && error.is_none() && !machine.is_object_lost,
             arbiter_lacks_member: self.lacks_member.load(Ordering::Relaxed),
             arbiter_round_trip_seconds: self.round_trips.lock().longest().as_secs_f64(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
@@ -594,12 +720,14 @@ impl ArbiterClient {
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let status = self.status();
-        let arbiter = match self.error() {
-            Some(error) => Some(Problem::ArbiterUnavailable {
-                error: error.to_string(),
-            }),
-            None if status.arbiter_lacks_member => Some(Problem::ArbiterLacksMember),
-            None => None,
+        let is_object_lost = self.state.lock().machine.is_object_lost;
+        let arbiter = match (self.error(), status.arbiter_bucket.clone()) {
+            _ if self.closed_generation().is_some() => Some(Problem::ArbiterClosed),
+            (Some(error), Some(url)) => Some(Problem::ArbiterBucketUnavailable { url, error }),
+            (Some(error), None) => Some(Problem::ArbiterUnavailable { error }),
+            (None, Some(url)) if is_object_lost => Some(Problem::ArbiterObjectLost { url }),
+            (None, _) if status.arbiter_lacks_member => Some(Problem::ArbiterLacksMember),
+            (None, _) => None,
         };
         let has_record = self.state.lock().machine.record().is_some();
         let home = match status.lease_seconds {
@@ -622,54 +750,52 @@ fn needs_no_standby(policy: &Policy) -> bool {
     matches!(&policy.standbys, RequiredStandbys::All(regions) if regions.is_empty())
 }
 
-fn guarded_step(key: Bytes, mod_revision: Revision, op: WriteOp) -> Step {
-    Step {
-        expect: vec![ExpectedKey {
-            key,
-            mod_revision,
-            version: None,
-            value: None,
-        }],
-        ops: vec![op],
-    }
-}
-
 /// `known` is the site's epoch.
 async fn call(
-    member: &Cluster,
-    key: &str,
+    endpoint: &Endpoint,
+    cluster_id: u64,
     request: &ArbiterRequest,
     known: Epoch,
 ) -> Result<Response, String> {
-    let ArbiterRequest::Write(record, expect) = request else {
-        let (_, stored) = member
-            .get(key.as_bytes())
-            .await
-            .map_err(|error| error.to_string())?;
-        let Some(stored) = stored else {
-            return Ok(Response::Read(None, Revision::ZERO));
+    let write = |value, expected| endpoint.write(cluster_id, Entry::Record, value, expected);
+    match request {
+        ArbiterRequest::Read => read_record(endpoint, cluster_id, known).await,
+        ArbiterRequest::Write(record, expected) => {
+            let value = serde_json::to_value(record).expect("plain structs serialize");
+            Ok(match write(value, expected).await? {
+                Some(version) => Response::Written(record.clone(), version),
+                None => Response::Failed,
+            })
+        }
+        ArbiterRequest::Close(expected) => Ok(match write(CLOSED.into(), expected).await? {
+            Some(_) => Response::Closed,
+            None => Response::Failed,
+        }),
+    }
+}
+
+async fn read_record(
+    endpoint: &Endpoint,
+    cluster_id: u64,
+    known: Epoch,
+) -> Result<Response, String> {
+    let (contents, version) = endpoint.read(cluster_id, Entry::Record).await?;
+    let text = match contents {
+        Contents::Unused => return Ok(Response::Read(None, version)),
+        Contents::Lost => return Ok(Response::Lost(version)),
+        Contents::Written(text) => text,
+    };
+    if serde_json::from_slice::<&str>(&text).is_ok_and(|word| word == CLOSED) {
+        return Ok(Response::Closed);
+    }
+    let record = parse(&text, known).ok_or_else(|| {
+        let stolen = match endpoint {
+            Endpoint::Member(_) => "one of its machines",
+            Endpoint::Bucket(_) => "its credentials",
         };
-        let record = parse(stored.fields().value, known).ok_or_else(|| {
-            format!("no hub can have written its key {key}, so one of its machines may be stolen")
-        })?;
-        return Ok(Response::Read(Some(record), stored.mod_revision()));
-    };
-    let key = Bytes::from(key.to_owned());
-    let put = WriteOp::Put {
-        key: key.clone(),
-        value: serde_json::to_vec(record)
-            .expect("plain structs serialize")
-            .into(),
-        lease: LeaseId::NONE,
-    };
-    let result = member
-        .commit_step(&[&guarded_step(key, *expect, put)])
-        .await
-        .map_err(|error| error.to_string())?;
-    Ok(match result.committed_step {
-        Some(_) => Response::Written(record.clone(), result.header.revision),
-        None => Response::Failed,
-    })
+        format!("no hub can have written its record, so {stolen} may be stolen")
+    })?;
+    Ok(Response::Read(Some(record), version))
 }
 
 fn parse(value: &[u8], known: Epoch) -> Option<Record> {

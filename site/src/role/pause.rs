@@ -6,24 +6,23 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use meridian_home::cluster::{Cluster, Guard, WriteOp};
-use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::{replace_file, unix_ms, unix_secs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::timeout};
 
-use crate::config::ARBITER_PREFIX;
+use crate::role::arbiter::store::{Contents, Endpoint, Entry};
 
 const FILE: &str = "pause.json";
 
 /// How far a serial may be ahead of the clock. Without a limit, a forged one could outrank every later command.
 const AHEAD_MAX_MS: i64 = 86_400_000;
 
-/// The home and the arbiter confirm the setting every second.
+/// The home confirms the setting every second, and the arbiter within a second of a request.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of one `move pause` or `move resume`. The greater of two settings is the later one.
@@ -49,6 +48,8 @@ pub(crate) struct Pause {
     saved: tokio::sync::Mutex<Setting>,
     /// Wakes its waiters when the home or the arbiter has sent its setting.
     pub(crate) confirmed: Notify,
+    /// Whether a task has waited for a confirmation since the last exchange with the arbiter.
+    pub(crate) is_awaited: AtomicBool,
 }
 
 impl Pause {
@@ -67,6 +68,7 @@ impl Pause {
             setting: Mutex::new(setting),
             saved: setting.into(),
             confirmed: Notify::new(),
+            is_awaited: AtomicBool::new(false),
         }
     }
 
@@ -80,6 +82,7 @@ impl Pause {
 
     /// Waits briefly for the next confirmation. A hub that has just returned may have missed a pause.
     pub(crate) async fn refresh(&self) {
+        self.is_awaited.store(true, Ordering::Relaxed);
         let _ = timeout(CONFIRMATION_TIMEOUT, self.confirmed.notified()).await;
     }
 
@@ -126,32 +129,26 @@ impl Pause {
         Ok(())
     }
 
-    /// Exchanges the setting with the arbiter, through one `member`. After a success both have the later one.
-    pub(crate) async fn exchange(&self, member: &Cluster, cluster_id: u64) -> Result<(), String> {
-        let key = format!("{ARBITER_PREFIX}{cluster_id:x}/pause");
+    /// Exchanges the setting with the arbiter. After a success both have the later one.
+    pub(crate) async fn exchange(
+        &self,
+        endpoint: &Endpoint,
+        cluster_id: u64,
+    ) -> Result<(), String> {
         loop {
-            let read = member.get(key.as_bytes()).await;
-            let (_, stored) = read.map_err(|error| error.to_string())?;
-            let (theirs, revision) = stored.map_or((None, Revision::ZERO), |stored| {
-                let setting = serde_json::from_slice(stored.fields().value);
-                (setting.ok(), stored.mod_revision())
-            });
-            let theirs = theirs.unwrap_or_default();
+            let (contents, version) = endpoint.read(cluster_id, Entry::Pause).await?;
+            let theirs = match contents {
+                Contents::Written(text) => serde_json::from_slice(&text).unwrap_or_default(),
+                Contents::Unused | Contents::Lost => Setting::default(),
+            };
             let own = self.merge(theirs);
             self.confirmed.notify_waiters();
             if own == theirs {
                 return Ok(());
             }
-            let put = WriteOp::Put {
-                key: key.clone().into(),
-                value: serde_json::to_vec(&own).unwrap_or_default().into(),
-                lease: LeaseId::NONE,
-            };
-            let key = key.clone().into();
-            let written = member
-                .transact(&[Guard::ModifiedAt { key, revision }], &[put])
-                .await;
-            if written.map_err(|error| error.to_string())?.succeeded {
+            let value = serde_json::to_value(own).expect("plain structs serialize");
+            let written = endpoint.write(cluster_id, Entry::Pause, value, &version);
+            if written.await?.is_some() {
                 return Ok(());
             }
         }

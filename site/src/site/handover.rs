@@ -375,7 +375,7 @@ async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
         return Err(Outcome::Impossible("automatic moves are paused".to_owned()));
     }
     // Until the operator has turned on automatic failover, clients may still use an adopted cluster directly.
-    if !cx.parts.config.is_managed && !cx.parts.config.failover.has_arbiter {
+    if !cx.parts.config.is_managed && !cx.parts.config.failover.has_arbiter() {
         let reason = "without automatic failover, the home leaves your own etcd only on command";
         return Err(Outcome::Impossible(reason.to_owned()));
     }
@@ -414,7 +414,7 @@ async fn wait_until_dispensable(cx: &Context) {
     if !failover.is_synchronous() || !has_alternative {
         return;
     }
-    if !failover.has_arbiter {
+    if !failover.has_arbiter() {
         // The home needs its next probe, and does not announce the result.
         return sleep(config.timeouts.arbiter_interval * 2).await;
     }

@@ -76,7 +76,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
     let standbys = &cx.parts.standbys;
     let failover = cx.parts.config.failover;
     // An asynchronous home without an arbiter promises nothing about its standbys.
-    let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter);
+    let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter());
     // No standby can be ahead in an epoch that this hub has only just started.
     let is_new = *cx.started_epoch.lock() == Some(epoch);
     // A change of the sites may have replaced the only standby that could confirm the history once more.
@@ -107,7 +107,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
         // Without an arbiter, no record says that an earlier hub has continued. A mirror that has seen the other
         // history shows it.
         let has_seen_other_history =
-            |region: &str| !failover.has_arbiter && standbys.mismatched().contains(region);
+            |region: &str| !failover.has_arbiter() && standbys.mismatched().contains(region);
         let blocks = |region: &str| {
             is_enforced
                 && !has_continued

@@ -105,7 +105,7 @@ async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
             was_damaged = false;
             restore_state_file(cx, record.clone());
         }
-        let may_time_out = !was_damaged || cx.parts.config.failover.has_arbiter;
+        let may_time_out = !was_damaged || cx.parts.config.failover.has_arbiter();
         if !is_reported && (has_all || timed_out && may_time_out) {
             is_reported = true;
             cx.send(Event::PeersQueried).await;

@@ -61,7 +61,7 @@ async fn recover(world: &World, site: usize, epoch: u64) -> Checked {
     let hub = world.hub(site).site().unwrap();
     let mut config = hub.config().clone();
     config.recovery.clone_from(&recovery);
-    hub.reconfigure(config, Vec::new());
+    hub.reconfigure(config, crate::Arbiter::default());
     *world.configure.lock() = Some(Box::new(move |config| {
         config.recovery.clone_from(&recovery)
     }));
@@ -189,7 +189,7 @@ fn home_needs_no_standby_after_a_change_of_the_sites_unless_its_etcd_has_restart
         scenario(setup, async |world| {
             let _down = Fault::CrashSite.inject(world, EU).await;
             let site = world.hub(US).site().unwrap();
-            site.reconfigure(site.config().clone(), Vec::new());
+            site.reconfigure(site.config().clone(), crate::Arbiter::default());
             let has_driver = || world.hub(US).driver().is_some();
             world.until("the driver stops", || !has_driver()).await?;
             if has_restarted {

@@ -85,6 +85,7 @@ impl Setup {
             hubs: random.u8(1..=3),
             mode: [Mode::Asynchronous, Mode::Wait, Mode::Wait, Mode::Continue][random.usize(..4)],
             has_arbiter: random.u8(..4) > 0,
+            has_bucket: false,
             home_lease: ms([2_000, 2_000, 5_000][random.usize(..3)]),
             round_trip: ms([4, 20, 80, 160][random.usize(..4)]),
             pace: Some(ms(400)),

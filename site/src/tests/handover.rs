@@ -377,7 +377,7 @@ fn site_that_departs_or_is_added_does_not_hold_writes_back() {
 
         // The site that is added has not started yet.
         for config in [alone, with_standby] {
-            let change = async { site.reconfigure(config, Vec::new()) };
+            let change = async { site.reconfigure(config, crate::Arbiter::default()) };
             let ((), writes) = write_during(world, change).await;
             assert!(
                 writes.failed == 0 && writes.longest < PAUSE_MAX,

@@ -11,7 +11,7 @@ use meridian_revlog::Epoch;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checked, SMALL,
+    BUCKET, CLUSTER, Checked, SMALL, Store,
     etcd::Etcd,
     faults::{self, Fault, Lasting},
     invariants::History,
@@ -61,6 +61,15 @@ impl Survivors {
 
 #[test]
 fn seeded_losses_have_the_promised_result() {
+    check_losses(CLUSTER);
+}
+
+#[test]
+fn seeded_losses_have_the_promised_result_with_a_bucket() {
+    check_losses(BUCKET);
+}
+
+fn check_losses(store: Store) {
     let all = [
         Survivors::HomeAndArbiter,
         Survivors::AllSites,
@@ -69,7 +78,7 @@ fn seeded_losses_have_the_promised_result() {
     run_seeds(3, |seed| {
         let mut random = Rng::with_seed(seed);
         let survivors = all[seed as usize % all.len()];
-        let mut setup = random_setup(&mut random);
+        let mut setup = store(random_setup(&mut random));
         if survivors == Survivors::StandbyAndArbiter && setup.mode == Mode::Wait {
             setup.sites = 3;
         }
@@ -83,11 +92,20 @@ fn seeded_losses_have_the_promised_result() {
 
 #[test]
 fn seeded_lasting_faults_do_not_stop_the_survivors() {
+    check_lasting_faults(CLUSTER);
+}
+
+#[test]
+fn seeded_lasting_faults_do_not_stop_the_survivors_with_a_bucket() {
+    check_lasting_faults(BUCKET);
+}
+
+fn check_lasting_faults(store: Store) {
     let all = [Survivors::HomeAndArbiter, Survivors::AllSites];
     run_seeds(2, |seed| {
         let mut random = Rng::with_seed(seed);
         let survivors = all[seed as usize % all.len()];
-        simulate(random_setup(&mut random), seed, async |world| {
+        simulate(store(random_setup(&mut random)), seed, async |world| {
             world.settle().await?;
             let arbiter_lives = ms(random.u64(..8_000));
             let lose_arbiter = async {
@@ -104,9 +122,18 @@ fn seeded_lasting_faults_do_not_stop_the_survivors() {
 
 #[test]
 fn seeded_slowness_of_etcd_leaves_no_trace() {
+    check_slowness(CLUSTER);
+}
+
+#[test]
+fn seeded_slowness_of_etcd_leaves_no_trace_with_a_bucket() {
+    check_slowness(BUCKET);
+}
+
+fn check_slowness(store: Store) {
     run_seeds(1, |seed| {
         let mut random = Rng::with_seed(seed);
-        simulate(Setup::random(&mut random), seed, async |world| {
+        simulate(store(Setup::random(&mut random)), seed, async |world| {
             world.settle().await?;
             let longest = ms([1_000, 5_000, 5_000][random.usize(..3)]);
             let clusters = world.etcd.iter().chain([&world.arbiter]);
@@ -335,8 +362,13 @@ async fn arbiter_home(world: &World) -> Option<(Epoch, usize)> {
     let arbiter = world.arbiter.direct()?;
     let read = RangeRead::of(KeyRange::prefix(ARBITER_PREFIX.as_bytes()));
     let page = timeout(ms(10), arbiter.range(read)).await.ok()?.ok()?;
-    let record: serde_json::Value =
+    let stored: serde_json::Value =
         serde_json::from_slice(page.records.first()?.fields().value).ok()?;
+    let record = if world.setup.has_bucket {
+        &stored["value"]
+    } else {
+        &stored
+    };
     let epoch = Epoch::new(record["epoch"].as_u64()?);
     Some((epoch, site_named(record["home"].as_str()?)))
 }

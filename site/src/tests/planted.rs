@@ -7,7 +7,7 @@ use meridian_link::simulation;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checked, Run, SMALL,
+    Checked, Run, SMALL, bucket,
     faults::{Fault, Reuse, Rollback, tolerate},
     links, liveness, local_reads, ms,
     network::Heal,
@@ -91,6 +91,10 @@ bugs! {
     GivesUpBeforeTheHub in subscriber_waits_for_a_hub_with_slow_history,
     RetriesWithSameTimeout in subscriber_waits_longer_after_each_stall,
     NoDetours in region_reaches_the_home_through_another_site,
+    /// An idle home's renewals have the same contents, and so the same ETag.
+    RenewsWithIdenticalBytes in standby_sees_the_renewals_of_an_idle_home_in_a_bucket,
+    TrustsAnOlderObject in former_home_gets_no_lease_from_an_older_object,
+    ChangesArbiterWithoutClosing in standby_that_has_missed_a_change_of_the_arbiter_does_not_take_over,
     TrustsUdpHandshakes in link_avoids_udp_that_passes_only_the_start_of_each_flow,
 }
 
@@ -117,35 +121,45 @@ impl Bug {
         })
     }
 
-    /// Injects the faults that would expose this bug.
-    fn run(self) -> Run {
+    /// Injects the faults that would expose this bug. An installation with an arbiter runs once with each store.
+    fn runs(self) -> impl Iterator<Item = Run> {
         let seed = super::setting("SEED").unwrap_or(1);
-        simulate(self.setup().0, seed, async |world| {
-            world.settle().await?;
-            self.provoke(world).await
+        let (setup, _) = self.setup();
+        let mut setups = vec![setup];
+        // That scenario begins with the cluster and ends with the bucket.
+        if setup.has_arbiter && !setup.has_bucket && self != Self::ChangesArbiterWithoutClosing {
+            setups.push(setup.with_bucket());
+        }
+        setups.into_iter().map(move |setup| {
+            simulate(setup, seed, async |world| {
+                world.settle().await?;
+                self.provoke(world).await
+            })
         })
     }
 
     /// Checks that the faults do no harm without the bug.
     fn check_absent(self) {
-        let correct = self.run();
-        assert_eq!(correct.result, Ok(()), "{}", correct.log);
+        for correct in self.runs() {
+            assert_eq!(correct.result, Ok(()), "{}", correct.log);
+        }
     }
 
     /// Checks that the faults do the expected harm with the bug.
     fn check_found(self) {
         let (_, expected) = self.setup();
         let _bug = self.plant();
-        let faulty = self.run();
-        assert!(
-            faulty
-                .result
-                .as_ref()
-                .is_err_and(|violation| violation.contains(expected)),
-            "{}{:?}",
-            faulty.log,
-            faulty.result
-        );
+        for faulty in self.runs() {
+            assert!(
+                faulty
+                    .result
+                    .as_ref()
+                    .is_err_and(|violation| violation.contains(expected)),
+                "{}{:?}",
+                faulty.log,
+                faulty.result
+            );
+        }
     }
 
     /// The installation, and a part of the violation.
@@ -180,7 +194,12 @@ impl Bug {
                 },
                 "lost in a move",
             ),
-            Self::IgnoresPromises => (SYNCHRONOUS, "two hubs serve"),
+            Self::IgnoresPromises | Self::ChangesArbiterWithoutClosing => {
+                (SYNCHRONOUS, "two hubs serve")
+            }
+            Self::RenewsWithIdenticalBytes | Self::TrustsAnOlderObject => {
+                (SYNCHRONOUS.with_bucket(), "two hubs serve")
+            }
             Self::ReplacesElectingHome => (
                 Setup {
                     hubs: 2,
@@ -351,10 +370,16 @@ impl Bug {
                 let _isolated = Fault::Isolate.inject(world, US).await;
                 world
                     .until("eu takes over", || world.home() == Some(EU))
-                    .await
+                    .await?;
+                // A bucket can throttle the new home's first renewal.
+                sleep(world.setup.home_lease / 2).await;
+                Ok(())
             }
             Self::ReplacesElectingHome => {
-                for (etcd_ms, crashes_hub) in [(4_000, false), (0, true), (2_000, true)] {
+                let lease_ms = world.setup.home_lease.as_millis() as u64;
+                for (etcd_ms, crashes_hub) in
+                    [(lease_ms + 2_000, false), (0, true), (lease_ms, true)]
+                {
                     let hub = crashes_hub.then(|| world.hub(US).crash());
                     let etcd = world.etcd[US].stall();
                     sleep(ms(etcd_ms)).await;
@@ -375,9 +400,15 @@ impl Bug {
             Self::ReplacesHomeWithMajority => {
                 // The standby must have read that it is in sync.
                 sleep(world.setup.home_lease).await;
+                // A bucket elects no leader, and its longer lease tolerates a longer election at the home.
+                let (at_home, at_arbiter) = if world.setup.has_bucket {
+                    (liveness::ELECTION_MAX + ms(3_000), ms(0))
+                } else {
+                    (liveness::ELECTION_MAX, liveness::ELECTION_MAX)
+                };
                 let (_lost, ()) = tokio::join!(
-                    liveness::lose_machine(world, US, liveness::ELECTION_MAX),
-                    liveness::elect_leader(&world.arbiter, liveness::ELECTION_MAX),
+                    liveness::lose_machine(world, US, at_home),
+                    liveness::elect_leader(&world.arbiter, at_arbiter),
                 );
                 liveness::stays_home(world, US).await
             }
@@ -414,6 +445,9 @@ impl Bug {
                 drop(frozen);
                 tolerate(world, Fault::BlockPort, US).await
             }
+            Self::RenewsWithIdenticalBytes => bucket::partition_idle_sites(world).await,
+            Self::TrustsAnOlderObject => bucket::restore_older_object(world).await,
+            Self::ChangesArbiterWithoutClosing => bucket::change_past_the_standby(world).await,
             Self::NoDetours => tolerate(world, Fault::Partition(SA), US).await,
             Self::TrustsReplicaUntilServing => {
                 super::moves::restore_home_past_its_copies(world).await

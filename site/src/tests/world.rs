@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Checked,
+    Checked, bucket,
     clients::{Client, Kind, LOCAL_PREFIX, Observations},
     etcd::Etcd,
     invariants::{self, Excuses},
@@ -28,8 +28,8 @@ use super::{
     routes::passes_firewall,
 };
 use crate::{
-    Clusters, FailoverConfig, MoveProgress, MoveRequest, MoveStep, SiteConfig, SiteStatus, Stage,
-    Timeouts,
+    Arbiter, ArbiterKind, Clusters, FailoverConfig, MoveProgress, MoveRequest, MoveStep,
+    SiteConfig, SiteStatus, Stage, Timeouts,
 };
 
 /// The first three can be sites. The fourth has only a gateway.
@@ -64,12 +64,31 @@ pub(super) struct Setup {
     pub(super) hubs: u8,
     pub(super) mode: Mode,
     pub(super) has_arbiter: bool,
+    /// Whether that arbiter is a bucket.
+    pub(super) has_bucket: bool,
     /// Whether only TCP to one load balancer per site passes between the regions. A witness then carries links too.
     pub(super) has_balancers: bool,
     pub(super) home_lease: Duration,
     pub(super) round_trip: Duration,
     /// The average time between two random calls at each node. `None` for no such calls.
     pub(super) pace: Option<Duration>,
+}
+
+impl Setup {
+    /// The same installation with a bucket as its arbiter, and with the shortest lease that a bucket has.
+    pub(super) const fn with_bucket(self) -> Self {
+        let is_too_short = self.home_lease.as_millis() < 4_000;
+        Self {
+            has_arbiter: true,
+            has_bucket: true,
+            home_lease: if is_too_short {
+                ms(4_000)
+            } else {
+                self.home_lease
+            },
+            ..self
+        }
+    }
 }
 
 type Configure = Box<dyn Fn(&mut SiteConfig) + Send + Sync>;
@@ -79,7 +98,9 @@ pub(super) struct World {
     pub(super) network: Arc<Network>,
     /// By site.
     pub(super) etcd: Vec<Arc<Etcd>>,
+    /// It also has the objects of the `bucket`.
     pub(super) arbiter: Arc<Etcd>,
+    pub(super) bucket: Arc<Mutex<bucket::Server>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) observations: Arc<Observations>,
     pub(super) excuses: Mutex<Excuses>,
@@ -110,6 +131,7 @@ impl World {
             setup,
             etcd: (0..setup.sites).map(etcd).collect(),
             arbiter: etcd(ARBITER),
+            bucket: Arc::default(),
             nodes: hubs
                 .chain([(US, 9), (SA, 9)])
                 .map(|(region, machine)| {
@@ -496,7 +518,11 @@ impl Environment for World {
             space_quota: Some(QUOTA),
             memory_bytes: u64::MAX,
             failover: FailoverConfig {
-                has_arbiter: setup.has_arbiter,
+                arbiter: match (setup.has_arbiter, setup.has_bucket) {
+                    (false, _) => ArbiterKind::None,
+                    (true, false) => ArbiterKind::Cluster,
+                    (true, true) => ArbiterKind::Bucket,
+                },
                 sites_can_change: false,
                 durability: match setup.mode {
                     Mode::Asynchronous => Durability::Home,
@@ -522,15 +548,19 @@ impl Environment for World {
             members: vec![cluster.clone()],
             cluster,
         };
-        let arbiter = setup
-            .has_arbiter
-            .then(|| Cluster::new(self.arbiter.connect(tasks), None));
+        let arbiter = match config.failover.arbiter {
+            ArbiterKind::None => Arbiter::default(),
+            ArbiterKind::Cluster => {
+                Arbiter::in_cluster(0, vec![Cluster::new(self.arbiter.connect(tasks), None)])
+            }
+            ArbiterKind::Bucket => self.connect_bucket(tasks),
+        };
         let clusters = Clusters {
             clients,
             replication: standby(Cluster::new(replication.clone(), None)),
             log: replication,
             authority: standby(Cluster::new(authority, None)),
-            arbiter: Vec::from_iter(arbiter),
+            arbiter,
             home_login: None,
         };
         if let Some(configure) = &*self.configure.lock() {

@@ -268,6 +268,9 @@ impl Deployment {
             verdict["lossless"] == (durability() == "standby"),
             explain()
         );
+        if self.bucket.is_some() {
+            return Ok(roles);
+        }
         let mut listed = self.machine(hub).listed_machines().await?;
         listed.retain(|one| one["state"]["in_arbiter"] == true);
         roles.seats = self.alive(|machine| listed.iter().any(|one| one["name"] == *machine.name));
@@ -381,13 +384,21 @@ async fn first_machine(options: &[&str]) -> Result<Installation> {
     Installation::init(&plan, Vec::new(), options).await
 }
 
-fn groups() -> [Group; 4] {
-    if env_number("MERIDIAN_THREE_SITES").unwrap_or(false) {
+fn groups() -> Vec<Group> {
+    if has_bucket() {
+        let all = Group::STANDARD.into_iter();
+        all.filter(|group| group.role != Role::Witness).collect()
+    } else if env_number("MERIDIAN_THREE_SITES").unwrap_or(false) {
         let [us, eu, ap] = ["us", "eu", "ap"].map(|region| Group::site(region, 1));
-        [us, eu, ap, Group::gateways("sa", 1)]
+        vec![us, eu, ap, Group::gateways("sa", 1)]
     } else {
-        Group::STANDARD
+        Group::STANDARD.into()
     }
+}
+
+/// Whether an S3 server takes the place of the witness.
+pub(super) fn has_bucket() -> bool {
+    env_number("MERIDIAN_BUCKET").unwrap_or(false)
 }
 
 fn has_balancers() -> bool {

@@ -14,13 +14,14 @@ use meridian_tests::{
     hostile::{self, Protocol},
     inserts::CONSUL_PREFIX,
     installation::Role,
-    linearize, plain_http,
+    linearize, plain_http, release,
     runner::{
         Action::{self, *},
         Deck,
         Direction::*,
         End, Fault, Preset, Round, Target,
     },
+    s3,
     slowdown::Slowdown,
     wait::poll,
 };
@@ -28,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Runner,
-    deployment::Deployment,
+    deployment::{Deployment, has_bucket},
     progress::{self, Outcome},
     requests,
     workload::Workload,
@@ -137,7 +138,16 @@ async fn installation_survives_every_fault() -> Result<()> {
     let Some(network) = super::isolate("sites::faults::installation_survives_every_fault")? else {
         return Ok(());
     };
-    let deployment = Deployment::init(network, &[]).await?;
+    let dir = tempfile::tempdir()?;
+    let deployment = if has_bucket() {
+        let server = s3::Server::start_in_region(&release::seaweedfs()?, "ap", dir.path()).await?;
+        let mut deployment =
+            Deployment::init(network, &["--arbiter", &server.url("arbiter")]).await?;
+        deployment.bucket = Some(server);
+        deployment
+    } else {
+        Deployment::init(network, &[]).await?
+    };
     Runner::new(deployment).run(Faults::start).await
 }
 
@@ -264,7 +274,25 @@ impl Preset<Deployment> for Faults {
         for fault in &round.faults {
             available.retain(|n| !unavailable(fault).contains(n));
         }
-        let outcome = progress::predict(&runner.world, &self.workload.roles, &available);
+        let world = &runner.world;
+        let roles = &self.workload.roles;
+        let is_bucket_down = round
+            .faults
+            .iter()
+            .any(|fault| fault.target == Target::Bucket);
+        let mut cut_off = round.faults.iter().filter(|fault| !fault.peers.is_empty());
+        // Unlike a witness, a bucket gives the standby no other path to the home.
+        if world.bucket.is_some()
+            && cut_off.any(|fault| fault.indexes == world.region(&roles.successor))
+        {
+            available.retain(|n| world.machine(*n).region != roles.successor);
+        }
+        let outcome = progress::predict(
+            world,
+            roles,
+            &available,
+            world.bucket.is_some() && !is_bucket_down,
+        );
         runner.note(format!("  expecting {outcome:?}"));
         let results = &mut runner.summary.results;
         results.add(format!("expected {outcome:?}"), 1);
@@ -335,9 +363,13 @@ impl Faults {
                 && machine.region != roles.successor
         });
         let kill = |machines| Fault::new(Kill, Target::Machine, machines);
+        let lose_third_region = match runner.world.bucket {
+            Some(_) => freeze_bucket(),
+            None => kill(third_region),
+        };
         Ok(match stage {
             Stage::KillHubAndThirdRegion => {
-                let faults = vec![kill(vec![roles.hub]), kill(third_region)];
+                let faults = vec![kill(vec![roles.hub]), lose_third_region];
                 Some((faults, Schedule::Lasting))
             }
             Stage::AtHome(kinds, schedule) => {
@@ -363,14 +395,14 @@ impl Faults {
                 self.stages.push_front(stage);
                 Some(self.random_round(runner))
             }
-            Stage::LoseSeat if home.len() == 1 => None,
+            Stage::LoseSeat if home.len() == 1 || roles.seats.is_empty() => None,
             Stage::LoseSeat => {
                 home.retain(|n| roles.seats.contains(n));
                 Some((vec![kill(home)], Schedule::ForGood))
             }
             Stage::LoseHomeAndArbiter => {
                 self.lost_earlier.clone_from(&runner.world.lost);
-                Some((vec![kill(home), kill(third_region)], Schedule::ForGood))
+                Some((vec![kill(home), lose_third_region], Schedule::ForGood))
             }
             Stage::ReturnLostMachines => {
                 let returning = &runner.world.lost - &self.lost_earlier;
@@ -412,6 +444,9 @@ impl Faults {
             for _ in 0..runner.rng.u8(..3) {
                 let kind = COMPLETE[runner.rng.usize(..COMPLETE.len())];
                 faults.push(self.random_fault(runner, kind, &all));
+            }
+            if runner.world.bucket.is_some() && runner.rng.u8(..3) == 0 {
+                faults.push(freeze_bucket());
             }
         }
         (faults, schedule)
@@ -577,6 +612,10 @@ impl Faults {
     }
 }
 
+fn freeze_bucket() -> Fault {
+    Fault::new(Freeze, Target::Bucket, [0])
+}
+
 /// Returns whether the fault leaves it clear which machines reach each other.
 fn is_predictable(kind: Kind) -> bool {
     // A home that reaches the arbiter keeps its lease, even if it serves only its own region.
@@ -587,6 +626,7 @@ fn is_predictable(kind: Kind) -> bool {
 fn unavailable(fault: &Fault) -> &[usize] {
     match (fault.action, fault.target) {
         (Restart, Target::Node) => &fault.indexes[..1],
+        (_, Target::Bucket) => &[],
         // In these cases another path remains.
         (Restart, Target::Balancer) | (_, Target::HubPort | Target::Dns) => &[],
         _ if !fault.peers.is_empty() => &[],

@@ -28,8 +28,13 @@ pub(super) enum Outcome {
     NeedsOperator,
 }
 
-/// Returns what the installation promises while it has only the machines in `available`.
-pub(super) fn predict(world: &Deployment, roles: &Roles, available: &[usize]) -> Outcome {
+/// Returns what the installation promises while it has only the machines in `available`, and its bucket if `has_bucket`.
+pub(super) fn predict(
+    world: &Deployment,
+    roles: &Roles,
+    available: &[usize],
+    has_bucket: bool,
+) -> Outcome {
     let machines = world.installation.machines();
     let has_most =
         |group: &[usize]| 2 * group.iter().filter(|n| available.contains(n)).count() > group.len();
@@ -43,7 +48,7 @@ pub(super) fn predict(world: &Deployment, roles: &Roles, available: &[usize]) ->
     let has_all_sites = machines
         .iter()
         .all(|one| one.role != Role::Site || has_site(&one.region));
-    let has_arbiter = has_most(&roles.seats);
+    let has_arbiter = has_bucket || has_most(&roles.seats);
     if has_site(&roles.home) && (has_arbiter || has_all_sites) {
         Outcome::HomeStays
     } else if has_site(&roles.successor) && has_arbiter {

@@ -83,6 +83,8 @@ pub enum Target {
     Uplink,
     /// The emulated port at which a delegate serves its region.
     RelayPort,
+    /// The S3 server in `World::bucket`. Its index is zero.
+    Bucket,
     /// The server behind a proxy. The indexes refer to `World::proxies`.
     Proxy,
     /// A mirror's connections to the home. The indexes refer to `World::mirrors`.

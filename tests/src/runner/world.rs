@@ -19,6 +19,7 @@ use crate::{
     gateway::Gateway,
     installation::{Balancers, Installation, Machine, Network},
     mirror::Mirror,
+    s3,
     slowdown::Slowdown,
     wan::TcpWan,
 };
@@ -42,6 +43,8 @@ pub struct World {
     pub balancers: Option<Balancers>,
     /// Proxies in front of other servers, such as a bucket.
     pub proxies: Vec<TcpWan>,
+    /// The S3 server that is the arbiter.
+    pub bucket: Option<s3::Server>,
     /// Dead machines that healing does not start.
     pub lost: BTreeSet<usize>,
     /// The faults that have not been undone, in the order of their injection.
@@ -73,6 +76,7 @@ impl World {
             network: None,
             balancers: None,
             proxies: Vec::new(),
+            bucket: None,
             lost: BTreeSet::new(),
             active: Vec::new(),
             slowdowns: Vec::new(),
@@ -264,8 +268,11 @@ impl World {
         Ok(())
     }
 
-    /// Makes a fault permanent: its machines are lost.
+    /// Makes a fault permanent: its machines are lost. The bucket returns at the end of the round, because nothing replaces it.
     pub(super) fn lose(&mut self, fault: &Fault) -> Result<()> {
+        if fault.target == Target::Bucket {
+            return Ok(());
+        }
         ensure!(fault.target == Target::Machine, "only machines can be lost");
         self.active.retain(|active| active != fault);
         self.lost.extend(&fault.indexes);
@@ -279,6 +286,7 @@ impl World {
             | Target::Mirror
             | Target::DirectGateway
             | Target::Command
+            | Target::Bucket
             | Target::Proxy
             | Target::MirrorToHome
             | Target::MirrorToStandby => format!("{:?}", fault.indexes),

@@ -14,6 +14,7 @@ const TOP_LEVEL: &[&str] = &["cli", "node", "tests", "test-features", "fuzz", "b
 /// Each component and the components that it may depend on. See ARCHITECTURE.md.
 const COMPONENTS: &[(&str, &str)] = &[
     ("advice", ""),
+    ("bucket", "runtime"),
     ("conf", "runtime"),
     ("keyspace", ""),
     ("macros", ""),
@@ -29,7 +30,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("etcd-client", "etcd-api home keyspace revlog runtime"),
     (
         "site",
-        "engine etcd-api etcd-client home keyspace link problems relay standby revlog runtime",
+        "bucket engine etcd-api etcd-client home keyspace link problems relay standby revlog runtime",
     ),
     (
         "admin",
@@ -37,7 +38,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ),
     (
         "installation",
-        "conf etcd-api etcd-client home keyspace link problems relay standby revlog runtime site",
+        "bucket conf etcd-api etcd-client home keyspace link problems relay standby revlog runtime site",
     ),
     ("link", "keyspace runtime"),
     ("relay", "home keyspace link revlog runtime"),
@@ -45,7 +46,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("history", "home keyspace revlog runtime"),
     (
         "archive",
-        "history home keyspace problems standby revlog runtime",
+        "bucket history home keyspace problems standby revlog runtime",
     ),
     ("engine", "home keyspace revlog runtime"),
     (
@@ -74,7 +75,7 @@ const COMPONENTS: &[(&str, &str)] = &[
 /// Third-party crates and the only components that may use them.
 const RESTRICTED: &[(&str, &str)] = &[
     // It makes the compiler slow, so it serves only the traits of `object_store`. See `crates/macros`.
-    ("async-trait", "archive"),
+    ("async-trait", "archive bucket"),
     ("quinn", "link"),
     ("quinn-proto", "link"),
     ("quinn-udp", "link tests"),

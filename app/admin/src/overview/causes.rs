@@ -415,6 +415,10 @@ fn is_moving(installation: &Installation<'_>) -> bool {
 }
 
 fn explains_arbiter(installation: &Installation<'_>, lost: &[ListedMachine]) -> bool {
+    // A bucket depends on no machine.
+    if installation.failover.arbiter_bucket.is_some() {
+        return false;
+    }
     let seats = |machines: &[ListedMachine]| machines.iter().filter(|one| one.in_arbiter).count();
     // A lost hub may have given up its seat already, while the next one is still joining.
     let mut hubs = installation.observation.trusted();

@@ -50,6 +50,7 @@ pub(super) fn of_nodes(
         .unobserved()
         .filter(|(_, runs)| *runs == Some(true));
     all.extend(witnesses.filter_map(|(machine, _)| of_witness(observation, &machine.name)));
+    all.extend(observation.trusted().filter_map(of_bucket));
     if installation.is_up() {
         for standby in installation.candidates() {
             all.extend(
@@ -241,6 +242,17 @@ fn slow_disk(seconds: f64) -> Finding {
 
 fn milliseconds(seconds: f64) -> u64 {
     (seconds * 1e3).round() as u64
+}
+
+/// Confirms that an elected hub can use the arbiter's bucket. Otherwise the hub itself reports a problem.
+fn of_bucket(hub: &ObservedNode) -> Option<Finding> {
+    let failover = &hub.elected_site()?.failover;
+    let url = failover.arbiter_bucket.as_ref()?;
+    if !failover.arbiter_reachable {
+        return None;
+    }
+    let found = Check::Arbiter.ok(format!("can read and write {url}"));
+    Some(found.about(&hub.name))
 }
 
 /// Returns the finding about a witness that runs.

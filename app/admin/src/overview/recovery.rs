@@ -36,11 +36,11 @@ pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
         let found = Check::Arbiter.error(Problem::ArbiterLost);
         all.push(found.advise(Remedy::CheckArbiterMembers, None));
     } else if is_arbiter_lost(installation) {
-        all.push(advise(
-            Problem::ArbiterLost,
-            Remedy::ReplaceArbiter,
-            home_hub,
-        ));
+        let remedy = match installation.failover.arbiter_bucket {
+            Some(_) => Remedy::ReplaceBucket,
+            None => Remedy::ReplaceArbiter,
+        };
+        all.push(advise(Problem::ArbiterLost, remedy, home_hub));
     }
     for region in &installation.sites {
         let own: Vec<_> = machines(installation)

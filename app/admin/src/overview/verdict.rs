@@ -550,6 +550,14 @@ fn describe_arbiter(installation: &Installation<'_>) -> (Level, &'static str, St
         )
     } else {
         let in_sync = failover.in_sync.as_deref().unwrap_or("no standby");
-        (Level::Ok, "Available", format!("{in_sync} is in sync"))
+        let place = match &failover.arbiter_bucket {
+            Some(url) => format!("{}; ", url.split('?').next().unwrap_or_default()),
+            None => String::new(),
+        };
+        (
+            Level::Ok,
+            "Available",
+            format!("{place}{in_sync} is in sync"),
+        )
     }
 }

@@ -181,12 +181,14 @@ impl Demo {
             first_home: REGIONS[0].to_owned(),
             state_dir: site.dir.join("site"),
             member: None,
-            arbiter_generation: 0,
-            arbiter: Some(meridian_conf::Cluster {
-                endpoints: vec![format!("http://{}", self.arbiter_address).parse()?],
-                login: None,
-                tls: None,
-                peers: None,
+            arbiter: Some(meridian_installation::ArbiterLayout::Cluster {
+                generation: 0,
+                members: Box::new(meridian_conf::Cluster {
+                    endpoints: vec![format!("http://{}", self.arbiter_address).parse()?],
+                    login: None,
+                    tls: None,
+                    peers: None,
+                }),
             }),
             recovery: None,
         })))

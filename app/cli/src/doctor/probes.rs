@@ -156,7 +156,7 @@ pub(super) async fn probe_clusters(spec: &NodeSpec, tasks: &TaskGroup) -> Vec<Fi
         (
             Check::Arbiter,
             "the arbiter",
-            spec.layout.site().and_then(|site| site.arbiter.as_ref()),
+            spec.layout.site().and_then(|site| site.arbiter_cluster()),
         ),
     ];
     let probes = clusters.map(async |(check, key, settings)| {

@@ -460,7 +460,6 @@ mod tests {
                 state_dir: "site".into(),
                 member: None,
                 arbiter: None,
-                arbiter_generation: 0,
                 recovery: None,
             };
             let mut conf = read(include_str!("../../../../conf/examples/gateway.toml"));

@@ -12,7 +12,7 @@ use clap::Args;
 use meridian_admin::Level;
 use meridian_advice::Advice;
 use meridian_installation::{
-    Directory, Machine, Refusal, Restore, Role, Token,
+    Directory, Machine, Refusal, Restore, Role, Token, bucket_address,
     setup::{
         Cause, DirectoryState, Founding, HUB_TIMEOUT, Hooks, InstallationOptions, Issuer,
         MachineOptions, NewMachine, Outcome, Setup, SetupError,
@@ -24,14 +24,21 @@ use meridian_runtime::{
     TaskGroup,
     address::{Host, HostPort},
 };
+use meridian_site::BucketAddress;
 use serde_json::{Value, json};
 
 use crate::{
-    command::{Signals, become_owner, block_on, report, show_warning},
+    command::{Signals, become_owner, block_on, report, show_note, show_warning},
     setup::{archive, name, service},
 };
 
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
+
+const ARBITER: &str = "Automatic failover with two sites";
+
+/// What no probe of the arbiter's bucket can show.
+pub(crate) const BUCKET_CAVEAT: &str = "The arbiter's bucket must be outside all sites, and must not be replicated \
+    asynchronously. Meridian cannot detect either. The node on every machine of a site needs credentials for it.";
 
 #[derive(Args)]
 #[group(skip)]
@@ -56,11 +63,32 @@ pub(crate) struct Init {
     /// The key of --issuer-cert. It signs once, and is not stored
     #[arg(long, value_name = "FILE", requires = "issuer_cert", help_heading = OWN_CA)]
     issuer_key: Option<PathBuf>,
+    /// Use this bucket in place of a witness: s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. It must be outside
+    /// all sites, and must not be replicated asynchronously. Meridian cannot detect either
+    #[arg(long, value_name = "URL", help_heading = ARBITER)]
+    arbiter: Option<String>,
+    /// The CA of that bucket's server, if it is a private one
+    #[arg(long, value_name = "FILE", requires = "arbiter", help_heading = ARBITER)]
+    arbiter_ca: Option<PathBuf>,
     #[command(flatten)]
     archives: archive::Options,
 }
 
 impl Init {
+    /// Reads `--arbiter` and its CA.
+    fn bucket(&self) -> Result<Option<BucketAddress>> {
+        let Some(url) = &self.arbiter else {
+            return Ok(None);
+        };
+        let read = |file: &PathBuf| {
+            std::fs::read(file)
+                .with_context(|| format!("cannot read --arbiter-ca {}", file.display()))
+        };
+        let ca_file = self.arbiter_ca.as_ref().map(read).transpose()?;
+        let address = bucket_address(url, ca_file.as_deref());
+        address.map(Some).context("cannot use --arbiter")
+    }
+
     fn installation_options(&self) -> InstallationOptions {
         let issuer = self.issuer_cert.clone().zip(self.issuer_key.clone());
         InstallationOptions {
@@ -287,6 +315,14 @@ pub(super) fn init(
     let setup = init.machine.setup(dir);
     if let Some(mut me) = setup.finished(Role::Site, &init.region)? {
         init.archives.check_repeated(dir)?;
+        if let Some(url) = &init.arbiter
+            && dir.wanted_bucket()?.is_none_or(|bucket| bucket.url != *url)
+        {
+            bail!(
+                "this machine is set up with another --arbiter. To change that, run `{}`",
+                Advice::ConfigSetTo(&"arbiter.url=URL")
+            );
+        }
         let root = dir.newest_root()?;
         let issuer = init.installation_options().issuer;
         let endorsement = issuer
@@ -318,6 +354,7 @@ pub(crate) fn found(
     if let Some((user, file)) = &options.login {
         login = json!({ "user": user, "password_file": absolute(file)? });
     }
+    let arbiter = init.bucket()?;
     let archives = init.archives.open(dir)?;
     if let Some(url) = &init.archives.archive {
         service::check_archive(dir, url);
@@ -326,10 +363,17 @@ pub(crate) fn found(
     become_owner()?;
     block_on(async |_| {
         founding.check(archives.restores()).await?;
+        if let Some(bucket) = &arbiter {
+            let probed = bucket.probe().await.map_err(anyhow::Error::msg);
+            probed.with_context(|| format!("cannot use --arbiter {}", bucket.url))?;
+            show_note(BUCKET_CAVEAT);
+        }
         let restored = archives
             .read_and_check(founding.machine().is_external)
             .await?;
-        Ok(founding.finish(has_auth, archives.new, restored).await?)
+        Ok(founding
+            .finish(has_auth, arbiter, archives.new, restored)
+            .await?)
     })
 }
 
@@ -498,8 +542,10 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
     if !matches!(outcome, Outcome::DryRun | Outcome::Endorsed) {
         text += &format!("\n{}\n\nStart the node:\n  {start}", open_ports(machine));
         if role == Role::Site {
+            let has_bucket = dir.wanted_bucket().is_ok_and(|bucket| bucket.is_some());
+            let witness = if has_bucket { "" } else { " --witness REGION" };
             text += &format!(
-                "\nThen add machines, or connect a client:\n  {} --witness REGION{option}\n  {}{option}",
+                "\nThen add machines, or connect a client:\n  {}{witness}{option}\n  {}{option}",
                 Advice::TokenForSite,
                 Advice::Credentials(&"NAME")
             );

@@ -281,6 +281,13 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
             Advice::ConfigShow
         ));
     }
+    if role == Role::Site && record.bucket.is_some() {
+        steps.push(
+            "Revoke its credentials for the arbiter's bucket, and restart the nodes of all sites with new ones. Until \
+             then the thief can stop writes or cause a failover."
+                .to_owned(),
+        );
+    }
     if role != Role::Witness {
         secrets.retain(|name| {
             role == Role::Site

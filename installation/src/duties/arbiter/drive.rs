@@ -2,25 +2,32 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 use futures_util::future::join_all;
 use meridian_macros::async_trait;
 use meridian_problems::Problem;
+use meridian_site::BucketAddress;
 use tokio::time::Instant;
 
-use super::plan::{Facts, Planner, Step, has_work};
+use super::plan::{Facts, Planner, Step, needs_probes};
 use crate::{
     duties::{Duty, HubMachine, Next, StandingDuty},
     etcd::{Kind, api::Client},
     keys::PublicKey,
     local::Commit,
-    record::Record,
+    record::{Record, bucket::ArbiterBucket},
+    settings::{arbiter::wanted_bucket, progress::RolloutProgress},
 };
+
+/// A bucket that was probed longer ago is probed again before the arbiter in use is closed for it.
+const PROBE_VALIDITY: Duration = Duration::from_secs(60);
 
 pub(crate) struct Arbiter {
     machine: HubMachine,
     planner: Planner,
     seats: Option<Seats>,
+    /// The object that is to become the arbiter, and when its bucket has last passed a probe.
+    prepared: Option<(ArbiterBucket, Instant)>,
 }
 
 /// Connections to the arbiter's members in one record.
@@ -81,7 +88,63 @@ impl Arbiter {
             machine,
             planner: Planner::default(),
             seats: None,
+            prepared: None,
         }
+    }
+
+    /// Returns the holders of seats whose member is silent, and those of them and of their spares whose node responds.
+    async fn probe_seats(
+        &mut self,
+        record: &Arc<Record>,
+    ) -> Result<(Vec<PublicKey>, Vec<PublicKey>)> {
+        let local = &self.machine.local;
+        let seats = match self.seats.take() {
+            _ if !needs_probes(record) => return Ok(Default::default()),
+            Some(seats) if Arc::ptr_eq(&seats.record, record) => seats,
+            Some(_) | None => Seats::connect(&self.machine, record.clone())?,
+        };
+        let silent = self.seats.insert(seats).silent().await;
+        let mut probes = Vec::new();
+        for holder in record.arbiter().filter(|seat| silent.contains(&seat.key)) {
+            for machine in record.spares(holder).chain([holder]) {
+                probes.push(
+                    async move { local.responds(machine).await.then(|| machine.key.clone()) },
+                );
+            }
+        }
+        let responding = join_all(probes).await.into_iter().flatten().collect();
+        Ok((silent, responding))
+    }
+
+    /// Returns a new object in the bucket at `address`. A repeated attempt of a change gets the same object.
+    async fn prepare(&mut self, address: &BucketAddress) -> Result<ArbiterBucket> {
+        let bucket = match &self.prepared {
+            Some((bucket, _)) if bucket.address != *address => ArbiterBucket::new(address.clone()),
+            Some((bucket, probed)) if probed.elapsed() < PROBE_VALIDITY => {
+                return Ok(bucket.clone());
+            }
+            Some((bucket, _)) => bucket.clone(),
+            None => ArbiterBucket::new(address.clone()),
+        };
+        let client = self.machine.hub.open_bucket(&bucket);
+        let prepared = client.prepare().await.map_err(Error::msg);
+        prepared.with_context(|| format!("cannot use {} (arbiter.url)", address.url))?;
+        self.prepared = Some((bucket.clone(), Instant::now()));
+        Ok(bucket)
+    }
+
+    /// Returns whether the abandoned bucket of `record` is closed now.
+    async fn close_abandoned(&self, record: &Record) -> bool {
+        let Some(bucket) = &record.abandoned_bucket else {
+            return true;
+        };
+        let client = self.machine.hub.open_bucket(bucket);
+        let result = client.close().await;
+        if let Err(error) = &result {
+            let url = &bucket.address.url;
+            tracing::info!(url, error, "cannot close the former arbiter");
+        }
+        result.is_ok()
     }
 }
 
@@ -94,30 +157,48 @@ impl Duty for Arbiter {
     const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 
     fn subject(&self) -> &'static str {
-        "the arbiter's members"
+        "the arbiter"
     }
 
     async fn observe(&mut self) -> Result<Option<Facts>> {
-        let local = &self.machine.local;
-        let record = local.get();
-        let seats = match self.seats.take() {
-            _ if !self.machine.hub.is_home() || !has_work(&record) => return Ok(None),
-            Some(seats) if Arc::ptr_eq(&seats.record, &record) => seats,
-            Some(_) | None => Seats::connect(&self.machine, record.clone())?,
-        };
-        let silent = self.seats.insert(seats).silent().await;
-        let mut probes = Vec::new();
-        for holder in record.arbiter().filter(|one| silent.contains(&one.key)) {
-            for one in record.spares(holder).chain([holder]) {
-                probes.push(async move { local.responds(one).await.then(|| one.key.clone()) });
-            }
+        let HubMachine { driver, local, hub } = self.machine.clone();
+        if !hub.is_home() {
+            self.seats = None;
+            self.prepared = None;
+            return Ok(None);
         }
-        let responding = join_all(probes).await.into_iter().flatten().collect();
-        Ok(Some(Facts {
+        let record = local.get();
+        // An object is the arbiter only once.
+        if let Some(in_use) = &record.bucket {
+            self.prepared
+                .take_if(|(bucket, _)| bucket.object == in_use.object);
+        }
+        let (silent, responding) = self.probe_seats(&record).await?;
+        let wanted = wanted_bucket(&driver.exchange.current().values_for(&local.me))?;
+        let closed = hub.closed_arbiter();
+        let mut facts = Facts {
+            is_closed: closed.is_some() && closed == record.arbiter_in_use(),
             record,
             silent,
             responding,
-        }))
+            wanted,
+            is_checking: false,
+            failed_hub: None,
+        };
+        if facts.wanted.is_some() {
+            driver.with_reports(|reports, at| {
+                for machine in at.record.hubs() {
+                    match reports.progress(machine, at) {
+                        RolloutProgress::Checking => facts.is_checking = true,
+                        RolloutProgress::Failed(_) => {
+                            facts.failed_hub = Some(machine.id().to_string())
+                        }
+                        _ => {}
+                    }
+                }
+            });
+        }
+        Ok(Some(facts))
     }
 
     fn next(&mut self, facts: &Option<Facts>, now: Instant) -> Next<Step> {
@@ -125,19 +206,50 @@ impl Duty for Arbiter {
     }
 
     async fn perform(&mut self, step: Step, facts: &Option<Facts>) -> Result<()> {
-        let HubMachine { local, hub, .. } = &self.machine;
+        let HubMachine { local, hub, .. } = self.machine.clone();
         let facts = facts.as_ref().context("this hub does not serve the home")?;
+        let seen = &facts.record;
+        let mut new_bucket = None;
+        match &step {
+            Step::UseBucket(address) => new_bucket = Some(self.prepare(address).await?),
+            Step::CloseAbandoned { is_last } if !self.close_abandoned(seen).await && !is_last => {
+                return Ok(());
+            }
+            _ => {}
+        }
+        let mut commit = Commit::Normal;
+        if matches!(step, Step::UseBucket(_) | Step::UseCluster | Step::Drop)
+            && let Some(generation) = seen.arbiter_in_use()
+        {
+            hub.close_arbiter(generation).await?;
+            // A standby that fails now takes the home's lease with it, so the change must not wait for that standby.
+            commit = Commit::WithoutStandby;
+        }
         let change = |record: &mut Record| {
+            let generations =
+                |record: &Record| (record.arbiter_generation, record.arbiter_in_use());
+            if generations(record) != generations(seen) {
+                return Ok(());
+            }
             match &step {
-                _ if record.arbiter_generation != facts.record.arbiter_generation => {}
-                Step::Enable => record.has_arbiter = true,
+                Step::UseCluster => record.use_arbiter_cluster(),
+                Step::UseBucket(_) => {
+                    record.use_bucket(new_bucket.clone().context("no bucket is prepared")?)
+                }
+                Step::Drop => record.drop_arbiter(&local.me.key, &facts.responding),
+                Step::SetAddress(address) => {
+                    if let Some(bucket) = &mut record.bucket {
+                        bucket.address = address.clone();
+                    }
+                }
                 Step::MoveSeat { from, to } => record.move_seat(from, to),
-                Step::StartOver if record.has_arbiter => {}
-                Step::StartOver => record.replace_arbiter(&local.me.key, &facts.responding),
+                Step::FoundCluster => record.replace_arbiter(&local.me.key, &facts.responding),
+                Step::DissolveCluster => record.dissolve_arbiter_cluster(),
+                Step::CloseAbandoned { .. } => record.abandoned_bucket = None,
             }
             Ok(())
         };
-        let record = local.change(&**hub, Commit::Normal, change).await?;
+        let record = local.change(&*hub, commit, change).await?;
         let seats = record
             .arbiter()
             .map(|holder| holder.id().to_string())
@@ -145,7 +257,8 @@ impl Duty for Arbiter {
             .join(", ");
         tracing::info!(
             seats,
-            in_use = record.has_arbiter,
+            bucket = record.bucket.as_ref().map(|bucket| &bucket.address.url),
+            in_use = record.has_arbiter(),
             "the arbiter has changed"
         );
         Ok(())

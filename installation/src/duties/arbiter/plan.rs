@@ -1,7 +1,18 @@
-//! Decides when the arbiter's seats change.
+//! Decides which store is the arbiter, and when the seats of its cluster change.
+//!
+//! The arbiter is the bucket that `arbiter.url` names. Without that setting, it is a cluster with one member in each of
+//! three regions. A change has three steps, and each can be repeated (decision 0055):
+//!
+//! 1. The new arbiter is made ready, while the old one still grants leases.
+//! 2. The home closes the old one. From then on its lease comes only from the promises of the other sites.
+//! 3. The record names the new one.
+//!
+//! A closed arbiter never opens again. If the operator takes a change back after step 2, a new generation replaces it.
 
 use std::{sync::Arc, time::Duration};
 
+use meridian_advice::Advice;
+use meridian_site::BucketAddress;
 use tokio::time::Instant;
 
 use crate::duties::Next;
@@ -16,91 +27,284 @@ const VACANT_AFTER: Duration = Duration::from_secs(15);
 /// The same while its node responds, and so is probably still taking the seat. Also the time to found an arbiter.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
+/// The time between two attempts to close an abandoned bucket. It may be gone for good, so a failure is no problem.
+const ABANDONED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The home gives an abandoned bucket up after this many attempts, which is one day.
+const ABANDONED_ATTEMPTS_MAX: u32 = 2_880;
+
 pub(crate) struct Facts {
     pub(crate) record: Arc<Record>,
     /// The holders of seats whose member is not a voter in a quorum.
     pub(crate) silent: Vec<PublicKey>,
     /// Those of the silent holders and their spares whose node responds.
     pub(crate) responding: Vec<PublicKey>,
+    /// The bucket that the settings name.
+    pub(crate) wanted: Option<BucketAddress>,
+    /// Whether the arbiter in use is closed.
+    pub(crate) is_closed: bool,
+    /// Whether a running hub is still checking the settings, which includes its access to the wanted bucket.
+    pub(crate) is_checking: bool,
+    /// A hub, as `REGION/NAME`, on which the settings do not work.
+    pub(crate) failed_hub: Option<String>,
 }
 
 /// A change of the record. It applies only to the arbiter's generation in the facts.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) enum Step {
-    /// From now on the home needs a lease.
-    Enable,
+    /// Closes the bucket, if one is in use. From then on the home needs a lease from the cluster.
+    UseCluster,
+    /// Prepares a new object in this bucket, closes the arbiter in use, and makes the object the arbiter.
+    UseBucket(BucketAddress),
+    /// Closes the arbiter in use, and leaves none.
+    Drop,
+    /// The bucket in use has another CA.
+    SetAddress(BucketAddress),
     MoveSeat {
         from: PublicKey,
         to: PublicKey,
     },
-    /// Founds another arbiter in place of one that has never been used.
-    StartOver,
+    /// Founds a cluster, in place of any that has never been used.
+    FoundCluster,
+    /// Stops the members of a cluster that has never been used.
+    DissolveCluster,
+    /// Closes the bucket that a recovery has abandoned. With `is_last`, the record forgets it even if that fails.
+    CloseAbandoned {
+        is_last: bool,
+    },
 }
 
 #[derive(Default)]
 pub(crate) struct Planner {
     generation: i64,
     silent_since: Vec<(PublicKey, Instant)>,
+    /// The number of attempts to close the abandoned bucket, and the time of the last one.
+    abandoned_attempts: Option<(u32, Instant)>,
 }
 
 /// Whether any state of the members could lead to a step.
-pub(crate) fn has_work(record: &Record) -> bool {
+pub(crate) fn needs_probes(record: &Record) -> bool {
     record
         .arbiter()
-        .any(|holder| !record.has_arbiter || record.spares(holder).count() > 0)
+        .any(|holder| !record.uses_arbiter_cluster || record.spares(holder).count() > 0)
 }
 
 impl Planner {
-    /// `facts` is `None` unless this hub serves the home and [`has_work`].
+    /// `facts` is `None` unless this hub serves the home.
     pub(crate) fn next(&mut self, facts: Option<&Facts>, now: Instant) -> Next<Step> {
-        let mut before = std::mem::take(&mut self.silent_since);
-        let Some(Facts {
-            record,
-            silent,
-            responding,
-        }) = facts
-        else {
+        let Some(facts) = facts else {
+            self.silent_since.clear();
             return Next::Idle;
         };
-        if self.generation != record.arbiter_generation {
-            self.generation = record.arbiter_generation;
-            before.clear();
+        self.note_silence(facts, now);
+        if let Some(step) = self.close_abandoned(&facts.record, now) {
+            return Next::Do(step);
         }
-        for key in silent {
-            let known = before.iter().find(|(known, _)| known == key).cloned();
-            self.silent_since.push(known.unwrap_or((key.clone(), now)));
+        // A change can wait for a long time, so the cluster in use is repaired first.
+        if facts.record.uses_arbiter_cluster
+            && !facts.is_closed
+            && let Some(step) = self.move_a_seat(facts, now)
+        {
+            return Next::Do(step);
         }
-        let is_stuck = self
-            .silent_since
-            .iter()
-            .all(|(_, since)| now - *since > STUCK_AFTER);
-        match record.arbiter().count() - silent.len() {
-            0 if !record.has_arbiter && is_stuck => Next::Do(Step::StartOver),
-            // Only a quorum can admit another member.
-            0 => Next::Idle,
-            ARBITER_MEMBERS.. if !record.has_arbiter => Next::Do(Step::Enable),
-            _ => self
-                .move_a_seat(record, responding, now)
-                .map_or(Next::Idle, Next::Do),
+        match &facts.wanted {
+            Some(address) => towards_bucket(facts, address),
+            None => self.towards_cluster(facts, now),
         }
     }
 
-    fn move_a_seat(&self, record: &Record, responding: &[PublicKey], now: Instant) -> Option<Step> {
+    fn note_silence(&mut self, facts: &Facts, now: Instant) {
+        let mut before = std::mem::take(&mut self.silent_since);
+        if self.generation != facts.record.arbiter_generation {
+            self.generation = facts.record.arbiter_generation;
+            before.clear();
+        }
+        for key in &facts.silent {
+            let known = before.iter().find(|(known, _)| known == key).cloned();
+            self.silent_since.push(known.unwrap_or((key.clone(), now)));
+        }
+    }
+
+    fn close_abandoned(&mut self, record: &Record, now: Instant) -> Option<Step> {
+        if record.abandoned_bucket.is_none() {
+            self.abandoned_attempts = None;
+            return None;
+        }
+        let attempts = match self.abandoned_attempts {
+            Some((_, last)) if now - last < ABANDONED_INTERVAL => return None,
+            Some((attempts, _)) => attempts + 1,
+            None => 1,
+        };
+        self.abandoned_attempts = Some((attempts, now));
+        let is_last = attempts >= ABANDONED_ATTEMPTS_MAX;
+        Some(Step::CloseAbandoned { is_last })
+    }
+
+    fn towards_cluster(&self, facts: &Facts, now: Instant) -> Next<Step> {
+        let record = &facts.record;
+        if record.uses_arbiter_cluster {
+            return if facts.is_closed {
+                Next::Do(Step::Drop)
+            } else {
+                Next::Idle
+            };
+        }
+        let has_bucket = record.bucket.is_some();
+        if has_bucket && !record.can_form_arbiter_cluster() {
+            return Next::Do(Step::Drop);
+        }
+        let silent_for = || self.silent_since.iter().map(|(_, since)| now - *since);
+        let seats = record.arbiter().count();
+        match seats - facts.silent.len() {
+            0 if seats == 0 && has_bucket => Next::Do(Step::FoundCluster),
+            0 if seats > 0 && silent_for().all(|time| time > STUCK_AFTER) => {
+                Next::Do(Step::FoundCluster)
+            }
+            ARBITER_MEMBERS.. => Next::Do(Step::UseCluster),
+            _ => match self.move_a_seat(facts, now) {
+                Some(step) => Next::Do(step),
+                None if has_bucket && silent_for().any(|time| time > VACANT_AFTER) => {
+                    Next::wait(format!(
+                        "the bucket stays the arbiter until machines in three regions have formed a new one. \
+                         Start those that `{}` shows as down, or remove them",
+                        Advice::Status
+                    ))
+                }
+                None => Next::Idle,
+            },
+        }
+    }
+
+    fn move_a_seat(&self, facts: &Facts, now: Instant) -> Option<Step> {
         planted!(SeatStaysEmpty, return None);
+        let Facts {
+            record, responding, ..
+        } = facts;
+        // Only a quorum can admit another member.
+        if record.arbiter().count() == facts.silent.len() {
+            return None;
+        }
         self.silent_since.iter().find_map(|(from, since)| {
             let limit = if responding.contains(from) {
                 STUCK_AFTER
             } else {
                 VACANT_AFTER
             };
-            let holder = record.machine(from).filter(|_| now - *since > limit)?;
+            if now - *since <= limit {
+                return None;
+            }
             let spare = record
-                .spares(holder)
+                .spares(record.machine(from)?)
                 .find(|spare| responding.contains(&spare.key))?;
             Some(Step::MoveSeat {
                 from: from.clone(),
                 to: spare.key.clone(),
             })
         })
+    }
+}
+
+fn towards_bucket(facts: &Facts, wanted: &BucketAddress) -> Next<Step> {
+    let record = &facts.record;
+    let current = record.bucket.as_ref().map(|bucket| &bucket.address);
+    let step = match current {
+        // The home has no arbiter to fall back on, so it does not wait for the other hubs.
+        _ if facts.is_closed => return Next::Do(Step::UseBucket(wanted.clone())),
+        Some(address) if address == wanted && record.arbiter().next().is_none() => {
+            return Next::Idle;
+        }
+        Some(address) if address == wanted => return Next::Do(Step::DissolveCluster),
+        Some(address) if address.url == wanted.url => Step::SetAddress(wanted.clone()),
+        // One site has nothing to decide.
+        None if !record.has_arbiter() && record.site_count() < 2 => return Next::Idle,
+        Some(_) | None => Step::UseBucket(wanted.clone()),
+    };
+    match &facts.failed_hub {
+        Some(id) => Next::wait(format!(
+            "the settings do not work on {id}. See `{}`",
+            Advice::ConfigShow
+        )),
+        None if facts.is_checking => Next::Idle,
+        None => Next::Do(step),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{Role, bucket::ArbiterBucket, tests::machine};
+
+    fn address(url: &str) -> BucketAddress {
+        let url = url.to_owned();
+        BucketAddress { url, ca: None }
+    }
+
+    /// One machine in each region, of which the third is a witness. They have not formed an arbiter.
+    fn facts(regions: &[&str], wanted: Option<&str>) -> Facts {
+        let mut record = Record::default();
+        for (region, role) in regions.iter().zip([Role::Site, Role::Site, Role::Witness]) {
+            let mut new = machine(region, "a", role);
+            new.state.has_started = true;
+            record.machines.push(new);
+        }
+        Facts {
+            record: Arc::new(record),
+            silent: Vec::new(),
+            responding: Vec::new(),
+            wanted: wanted.map(address),
+            is_closed: false,
+            is_checking: false,
+            failed_hub: None,
+        }
+    }
+
+    fn with_bucket(mut facts: Facts) -> Facts {
+        Arc::make_mut(&mut facts.record).use_bucket(ArbiterBucket::new(address("s3://old")));
+        facts
+    }
+
+    fn step(facts: &Facts) -> Option<Step> {
+        match Planner::default().next(Some(facts), Instant::now()) {
+            Next::Do(step) => Some(step),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn bucket_is_used_once_there_are_two_sites_and_every_running_hub_has_checked_it() {
+        let use_it = Some(Step::UseBucket(address("s3://new")));
+        assert_eq!(step(&facts(&["us"], Some("s3://new"))), None);
+        let mut facts = facts(&["us", "eu"], Some("s3://new"));
+        assert_eq!(step(&facts), use_it);
+        facts.is_checking = true;
+        assert_eq!(step(&facts), None);
+        facts.is_checking = false;
+        facts.failed_hub = Some("eu/a".to_owned());
+        assert_eq!(step(&facts), None);
+        facts.is_closed = true;
+        assert_eq!(step(&facts), use_it);
+    }
+
+    #[test]
+    fn bucket_stays_until_a_cluster_has_formed_unless_none_can() {
+        assert_eq!(
+            step(&with_bucket(facts(&["us", "eu"], None))),
+            Some(Step::Drop)
+        );
+        let mut facts = with_bucket(facts(&["us", "eu", "ap"], None));
+        assert_eq!(step(&facts), Some(Step::FoundCluster));
+        let [us, _, ap] = [0, 1, 2].map(|index| facts.record.machines[index].key.clone());
+        Arc::make_mut(&mut facts.record).replace_arbiter(&us, &[]);
+        assert!(facts.record.bucket.is_some());
+        facts.silent.push(ap);
+        assert_eq!(step(&facts), None);
+        facts.silent.clear();
+        assert_eq!(step(&facts), Some(Step::UseCluster));
+
+        // The operator takes the change back.
+        facts.wanted = Some(address("s3://old"));
+        assert_eq!(step(&facts), Some(Step::DissolveCluster));
+        facts.is_closed = true;
+        assert_eq!(step(&facts), Some(Step::UseBucket(address("s3://old"))));
     }
 }

@@ -524,7 +524,7 @@ fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
     // An arbiter with a quorum is lost too if a thief has left it unable to renew the lease.
     let at_home = || facts.responding().filter(|(one, _)| one.region == home);
     let is_arbiter_lost = facts.has_foreign_member
-        || facts.record.has_arbiter
+        || facts.record.has_arbiter()
             && at_home().next().is_some()
             && at_home().all(|(_, outlook)| !outlook.reaches_arbiter);
     let is_connected = facts
@@ -603,7 +603,9 @@ fn take_over(facts: &Facts, origin: Option<Origin>, loss: &str) -> Plan {
              Its Raft log may have the last writes before the failure".to_owned());
     }
     notes.extend(facts.left_out(|_| true));
-    if facts.record.has_arbiter {
+    if facts.record.bucket.is_some() {
+        notes.push("warning: failover is manual until the bucket in arbiter.url works and a standby is in sync".to_owned());
+    } else if facts.record.uses_arbiter_cluster {
         notes.push("warning: failover is manual until machines in three regions run".to_owned());
     }
     Plan {

@@ -465,7 +465,7 @@ impl<'a> Leaving<'a> {
 
     /// Whether the arbiter continues without it.
     fn shrinks_arbiter(&self) -> bool {
-        self.record.has_arbiter
+        self.record.uses_arbiter_cluster
             && self.machine.state.in_arbiter
             && !self.others(self.record.arbiter()).is_empty()
     }

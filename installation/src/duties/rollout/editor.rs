@@ -1,21 +1,25 @@
 //! Checks settings on this machine before they are stored or used.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_conf::Inherited;
 use meridian_macros::async_trait;
 use meridian_runtime::unix_ms;
-use tokio::sync::Mutex;
+use meridian_site::BucketAddress;
+use tokio::{sync::Mutex, time::Instant};
 
 use super::plan::Health;
 use crate::{
     directory::Directory,
     disk::blocking,
     record::{Machine, Role},
-    settings::{Edit, SharedSettings, Values, progress::Summary},
+    settings::{Edit, SharedSettings, Values, arbiter::wanted_bucket, progress::Summary},
 };
+
+/// One change is checked several times: for each region, before it is stored, and before it is applied.
+const PROBE_VALIDITY: Duration = Duration::from_secs(30);
 
 /// What settings need from the node on this machine.
 #[async_trait]
@@ -23,6 +27,9 @@ pub trait LocalNode: Send + Sync {
     /// Checks the configuration that the node would have with these settings. If it `runs_here`, also checks that
     /// this machine has the ports and paths.
     async fn check(&self, inherited: Inherited, runs_here: bool) -> Result<()>;
+
+    /// Tests whether the node can use this bucket as the arbiter. Takes a few seconds.
+    async fn probe_bucket(&self, address: &BucketAddress) -> Result<()>;
 
     /// Loads the configuration, and applies what needs no restart. Blocks.
     fn reload(&self) -> Result<()>;
@@ -44,8 +51,8 @@ pub trait LocalNode: Send + Sync {
 pub struct Editor {
     dir: Directory,
     pub(crate) node: Arc<dyn LocalNode>,
-    /// Held while the files of a candidate exist.
-    checking: Mutex<()>,
+    /// Locked while the files of a candidate exist. It has the last bucket that has passed its probe, and when.
+    checking: Mutex<Option<(BucketAddress, Instant)>>,
 }
 
 impl Editor {
@@ -139,13 +146,41 @@ impl Editor {
 
     /// Returns why `values` would not work. See [`LocalNode::check`].
     pub(crate) async fn objection(&self, values: &Values, runs_here: bool) -> Option<String> {
-        let _checking = self.checking.lock().await;
+        let mut probed = self.checking.lock().await;
         let checked = match blocking(|| self.dir.candidate_configuration(values)) {
             Ok(inherited) => self.node.check(inherited, runs_here).await,
             Err(error) => Err(error),
         };
         let removed = blocking(|| self.dir.remove_candidate());
-        checked.and(removed).err().map(|error| format!("{error:#}"))
+        let mut result = checked.and(removed);
+        if result.is_ok() {
+            result = self.check_new_bucket(values, &mut probed).await;
+        }
+        result.err().map(|error| format!("{error:#}"))
+    }
+
+    /// Probes the bucket that `values` name as the arbiter, unless the node has accepted it before. An outage of that bucket
+    /// must not block other changes.
+    async fn check_new_bucket(
+        &self,
+        values: &Values,
+        probed: &mut Option<(BucketAddress, Instant)>,
+    ) -> Result<()> {
+        let Some(wanted) = wanted_bucket(values)? else {
+            return Ok(());
+        };
+        let applied = blocking(|| self.dir.applied())?;
+        let is_accepted =
+            wanted_bucket(&applied.values).is_ok_and(|old| old.as_ref() == Some(&wanted));
+        let is_probed = probed
+            .as_ref()
+            .is_some_and(|(address, time)| *address == wanted && time.elapsed() < PROBE_VALIDITY);
+        if !is_accepted && !is_probed {
+            let result = self.node.probe_bucket(&wanted).await;
+            result.with_context(|| format!("arbiter.url: cannot use {}", wanted.url))?;
+            *probed = Some((wanted, Instant::now()));
+        }
+        Ok(())
     }
 }
 

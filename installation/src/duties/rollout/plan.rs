@@ -131,7 +131,7 @@ pub(crate) fn stand_ins(record: &Record, me: &Machine, home: Option<&str>) -> Ve
     let needed = if me.is_external { 2 } else { 3 };
     let is_home = me.role == Role::Site && home == Some(&me.region);
     // Until the operator has turned on automatic failover, clients may still use an adopted cluster directly.
-    let must_stay = me.is_external && !record.has_arbiter;
+    let must_stay = me.is_external && !record.has_arbiter();
     if !is_home || must_stay || record.site(&me.region).count() >= needed {
         return Vec::new();
     }

@@ -300,6 +300,8 @@ impl Reports {
                 let mut hubs = reports().filter(|(other, _)| other.role == Role::Site);
                 if hubs.any(|(_, theirs)| theirs.get(key) != Some(value))
                     || at.settings.values_for(machine).contains_key(key)
+                    // Only the shared value of this key has any effect.
+                    || key == "arbiter.url"
                 {
                     return Some(format!(
                         "{} has its own {key}. Remove it from meridian.toml or the environment there, restart that node, and \

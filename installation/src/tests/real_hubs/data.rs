@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::tests) struct Data {
     /// Has the files that the hubs read and write themselves.
     pub(super) dir: tempfile::TempDir,
+    /// It stands for every bucket, because no two objects have the same name.
+    pub(super) bucket: Arc<dyn meridian_bucket::ConditionalStore>,
     /// By cluster.
     servers: BTreeMap<usize, Server>,
     /// By write.
@@ -52,6 +54,7 @@ impl Data {
         Ok(Self {
             // Virtual time stands still during each sync of a file, which takes much longer on a disk.
             dir: tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?,
+            bucket: meridian_bucket::in_memory(),
             servers: BTreeMap::new(),
             disks: BTreeMap::new(),
             started: Instant::now(),

@@ -18,12 +18,12 @@ use meridian_macros::async_trait;
 use meridian_relay::PeerClient;
 use meridian_revlog::Epoch;
 use meridian_runtime::{TaskGroup, tls::reload_file};
-use meridian_site::{Clusters, Comparison, LostWrites, Outlook, Site, Threads};
+use meridian_site::{Arbiter, Bucket, Clusters, Comparison, LostWrites, Outlook, Site, Threads};
 use meridian_standby::{Standby, bootstrap::DirectSnapshots};
 
 use super::data::Client;
 use crate::{
-    HomeConnector, Layout, Record, SiteHub,
+    ArbiterBucket, HomeConnector, Layout, Record, SiteHub,
     disk::Disk,
     etcd::{Access, Kind, Launch, api::View, external::RepairCommand, files::DATA},
     hub::{HomeState, Hub},
@@ -56,7 +56,7 @@ impl Env {
             replication: standby.clone(),
             log: member,
             authority: standby,
-            arbiter: self.arbiter_clients(record),
+            arbiter: self.connect_arbiter(record),
             home_login: None,
         };
         let site = own
@@ -96,21 +96,28 @@ impl Env {
         site.node()
             .add_hubs(layout.uplink_hubs(&site.config().region))
             .await;
-        new.apply_to(site, &old, || Ok(self.arbiter_clients(record)))
+        new.apply_to(site, &old, || Ok(self.connect_arbiter(record)))
     }
 
-    fn arbiter_clients(&self, record: &Record) -> Vec<Cluster> {
+    fn connect_arbiter(&self, record: &Record) -> Arbiter {
+        if let Some(bucket) = &record.bucket {
+            return Arbiter::in_bucket(bucket.generation, self.connect_bucket(bucket));
+        }
         let state = self.state.lock();
-        let seats = record.arbiter().filter(|_| record.has_arbiter);
+        let seats = record.arbiter().filter(|_| record.uses_arbiter_cluster);
         let hosts = seats.filter_map(|seat| {
             state
                 .hosts
                 .iter()
                 .position(|host| host.machine.key == seat.key)
         });
-        hosts
-            .map(|host| Cluster::new(Client::new(self, host, Kind::Arbiter), None))
-            .collect()
+        let members = hosts.map(|host| Cluster::new(Client::new(self, host, Kind::Arbiter), None));
+        Arbiter::in_cluster(record.arbiter_generation, members.collect())
+    }
+
+    fn connect_bucket(&self, bucket: &ArbiterBucket) -> Bucket {
+        let store = self.state.lock().data().bucket.clone();
+        Bucket::new(&bucket.address.url, &bucket.object, Ok(store))
     }
 
     /// Returns the default settings of this machine.
@@ -176,6 +183,18 @@ struct RealHub {
 #[async_trait]
 impl Hub for RealHub {
     fn observe_members(&self, _: Option<(&Access, &View)>) {}
+
+    fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket {
+        self.env.connect_bucket(bucket)
+    }
+
+    async fn close_arbiter(&self, generation: i64) -> Result<()> {
+        self.inner.close_arbiter(generation).await
+    }
+
+    fn closed_arbiter(&self) -> Option<i64> {
+        self.inner.closed_arbiter()
+    }
 
     async fn rewind(&self, _: LostWrites, _: &Path, _: Option<&Launch>) -> Result<()> {
         bail!("there is no database file")

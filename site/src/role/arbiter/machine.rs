@@ -3,6 +3,9 @@
 //! The home holds a lease. It renews the lease by writing the arbiter's record, or by collecting a promise
 //! from every other site: a time for which that site will not take over. A standby claims the record, and
 //! takes over when both the last renewal that it saw and its own last promise have expired.
+//!
+//! Other programs can delete an object in a bucket, or restore an older one. So with a bucket, a site that has no lease
+//! writes only after it has watched the object stay unchanged for a whole lease (decision 0055).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,15 +18,16 @@ use meridian_revlog::{Epoch, topology::Topology};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::store::Version;
 use crate::{
-    config::{FailoverConfig, Timeouts, with_drift},
+    config::{ArbiterKind, FailoverConfig, Timeouts, with_drift},
     role::{
         authority::Policy,
         machine::{Machine as SiteMachine, Stage},
     },
 };
 
-/// The value of the arbiter's key.
+/// What the arbiter records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) home: String,
@@ -48,15 +52,21 @@ pub(super) struct Record {
 #[derive(Clone, Debug)]
 pub(super) enum ArbiterRequest {
     Read,
-    /// Replaces the record if it still has this mod revision.
-    Write(Record, Revision),
+    /// Replaces the record if it still has this version.
+    Write(Record, Version),
+    /// Closes the arbiter if the record still has this version.
+    Close(Version),
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Response {
-    /// The record and its mod revision, which is zero if there is none.
-    Read(Option<Record>, Revision),
-    Written(Record, Revision),
+    /// The record, if a hub has ever written one.
+    Read(Option<Record>, Version),
+    /// The bucket's object was deleted, or replaced with something else.
+    Lost(Version),
+    Written(Record, Version),
+    /// The arbiter grants nothing more, because another one replaces it.
+    Closed,
     /// The request failed or conflicted. A write may still be applied later.
     Failed,
 }
@@ -123,6 +133,10 @@ struct Leadership {
     last_probe: Instant,
     /// When the last successful write of the record was sent.
     renewed: Option<Instant>,
+    /// Until when no other site can have a lease, according to what this hub knew when the epoch or its driver started.
+    sole_home_until: Option<Instant>,
+    /// The epoch of a later home that the record has named. A bucket may lose that record again.
+    successor: Option<Epoch>,
     /// Whether `standbys` has every site that the topology record allows to take over.
     knows_all_sites: bool,
     standbys: BTreeMap<String, StandbyProgress>,
@@ -149,9 +163,21 @@ pub(super) struct Machine {
     is_standby: bool,
     leadership: Option<Leadership>,
     record: Option<Record>,
-    mod_revision: Revision,
+    version: Version,
     /// Whether the last request succeeded.
     is_connected: bool,
+    /// When a request has last succeeded.
+    last_response: Option<Instant>,
+    /// Whether the last read has found the bucket's object [lost](Response::Lost).
+    pub(super) is_object_lost: bool,
+    /// Whether the arbiter is [closed](Response::Closed). That is final.
+    pub(super) is_closed: bool,
+    /// Until when the home tries to close the arbiter.
+    pub(super) closes_until: Option<Instant>,
+    /// The epoch and the end of the lease that this hub had before it restarted its driver.
+    pub(super) kept_lease: Option<(Epoch, Instant)>,
+    /// When a heartbeat of the newest epoch has last arrived.
+    last_heartbeat: Option<Instant>,
     /// The latest expiry of any lease that another process obtained by writing the record.
     renewals_expire: Instant,
     /// When this site's last promise to the home expires.
@@ -189,8 +215,14 @@ impl Machine {
             is_standby: false,
             leadership: None,
             record: None,
-            mod_revision: Revision::ZERO,
+            version: Version::Absent,
             is_connected: false,
+            last_response: None,
+            is_object_lost: false,
+            is_closed: false,
+            closes_until: None,
+            kept_lease: None,
+            last_heartbeat: None,
             renewals_expire: now,
             // The previous hub may just have given a promise.
             promises_expire: now + with_drift(timeouts.home_lease),
@@ -218,10 +250,35 @@ impl Machine {
 
     /// Returns the epoch in the arbiter's record, if that record supersedes this site's epoch as the home.
     pub(super) fn superseded_by(&self) -> Option<Epoch> {
-        let own = self.home_epoch()?;
-        let record = self.record()?;
-        let is_foreign = record.epoch == own && record.home != self.region;
-        (record.epoch > own || is_foreign).then_some(record.epoch)
+        let leadership = self.leadership.as_ref()?;
+        let later = self.record().filter(|record| {
+            let is_foreign = record.epoch == leadership.epoch && record.home != self.region;
+            record.epoch > leadership.epoch || is_foreign
+        });
+        later.map(|record| record.epoch).max(leadership.successor)
+    }
+
+    /// Whether the record can disappear, or go back to an older version.
+    fn may_go_back(&self) -> bool {
+        planted!(TrustsAnOlderObject, return false);
+        self.config.arbiter == ArbiterKind::Bucket
+    }
+
+    /// Whether the responses have been frequent enough to show every version of the record that has lasted for a lease.
+    fn is_watching(&self, now: Instant) -> bool {
+        let gap_max = self.lease() * 3 / 4;
+        !self.may_go_back() || self.last_response.is_some_and(|at| now - at <= gap_max)
+    }
+
+    /// Returns until when no other site can have a lease, for a site that is just starting to lead in `epoch`.
+    fn sole_home_until(&self, epoch: Epoch) -> Option<Instant> {
+        match self.kept_lease {
+            Some((kept_epoch, end)) if kept_epoch == epoch => Some(end),
+            // A site that has claimed the record has already waited.
+            _ if self.own_claim().is_some() => None,
+            // The home that has sent this heartbeat has handed over since, and so has given up its lease.
+            _ => self.last_heartbeat.map(|at| at + self.lease()),
+        }
     }
 
     /// Copies the role from the site's state machine. Apply the new policy before the hub gets that role.
@@ -239,6 +296,7 @@ impl Machine {
             return;
         }
         self.claim = None;
+        let sole_home_until = home.and_then(|home| self.sole_home_until(home.epoch));
         self.leadership = home.map(|home| Leadership {
             epoch: home.epoch,
             last_failover: home
@@ -249,6 +307,8 @@ impl Machine {
             started: now,
             last_probe: now,
             renewed: None,
+            sole_home_until,
+            successor: None,
             knows_all_sites,
             standbys: self
                 .others
@@ -266,7 +326,7 @@ impl Machine {
     /// Returns what the hub may release.
     pub(super) fn policy(&self) -> Policy {
         let continues = self.config.continue_without_standby;
-        if !self.config.has_arbiter {
+        if !self.config.has_arbiter() {
             let all_are_lost = self.others.iter().all(|region| self.is_lost(region));
             let standbys = if continues && all_are_lost {
                 RequiredStandbys::All(BTreeSet::new())
@@ -297,14 +357,46 @@ impl Machine {
             .leadership
             .as_ref()
             .filter(|_| self.superseded_by().is_none())?;
+        let renewed = leadership.renewed.map(|sent| sent + self.lease());
+        self.promised_until(leadership).max(renewed)
+    }
+
+    /// Returns the end of the lease that the promises alone give.
+    fn promised_until(&self, leadership: &Leadership) -> Option<Instant> {
+        if !leadership.may_count_promises() {
+            return None;
+        }
         // An operator can make any site take over, so the earliest promise counts, and a missing one gives no lease.
         let promises = leadership.standbys.values().map(|standby| standby.promise);
         // Without another site, nobody has to promise anything.
-        let promised = promises
+        promises
             .min()
             .unwrap_or(Some(leadership.last_probe + self.lease()))
-            .filter(|_| leadership.may_count_promises());
-        promised.max(leadership.renewed.map(|sent| sent + self.lease()))
+    }
+
+    /// Returns the sites that have not given this home a promise recently.
+    pub(super) fn silent_sites(&self, now: Instant) -> Vec<String> {
+        let standbys = self.leadership.iter().flat_map(|home| &home.standbys);
+        standbys
+            .filter(|(_, standby)| standby.promise <= Some(now + self.lease() / 2))
+            .map(|(region, _)| region.clone())
+            .collect()
+    }
+
+    /// Whether a read can wait for `arbiter_read_interval`, because no lease is about to expire.
+    pub(super) fn can_delay_reads(&self, now: Instant) -> bool {
+        if self.is_closed {
+            return true;
+        }
+        if self.leadership.is_some() {
+            return self.lease_end() > Some(now + self.lease() / 2);
+        }
+        // A standby starts to count when it reads a renewal, so each delayed read can delay a failover. That is worth it
+        // only where reads cost money.
+        self.config.arbiter == ArbiterKind::Bucket
+            && self.record.is_some()
+            && !self.is_claiming()
+            && !self.is_home_quiet(now)
     }
 
     /// Whether this hub has written the record in its epoch as the home.
@@ -419,9 +511,13 @@ impl Machine {
 
     /// Answers a heartbeat with the time for which this site will not take over.
     pub(super) fn promise(&mut self, now: Instant, heartbeat: Heartbeat) -> Option<Duration> {
-        let lease = self.config.has_arbiter.then(|| self.lease())?;
+        if !self.config.has_arbiter() {
+            return None;
+        }
+        let lease = self.lease();
         let is_outdated = heartbeat.epoch < self.highest_epoch();
         if !is_outdated {
+            self.last_heartbeat = Some(now);
             self.handle_home_running(now);
         }
         let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
@@ -447,14 +543,17 @@ impl Machine {
         }
     }
 
-    /// Returns the home, if this site may have to replace it and has given it no promise for two intervals.
+    /// Whether this site has given the home no promise for two intervals.
+    fn is_home_quiet(&self, now: Instant) -> bool {
+        now + with_drift(self.lease()) > self.promises_expire + self.timeouts.arbiter_interval * 2
+    }
+
+    /// Returns the home, if it is quiet and this site may have to replace it.
     pub(super) fn quiet_home(&self, now: Instant) -> Option<&str> {
-        let is_quiet = now + with_drift(self.lease())
-            > self.promises_expire + self.timeouts.arbiter_interval * 2;
-        let record = self
-            .record()
-            .filter(|_| self.is_standby && self.is_in_sync() && is_quiet)?;
-        Some(&record.home)
+        if !(self.is_standby && self.is_in_sync() && self.is_home_quiet(now)) {
+            return None;
+        }
+        Some(&self.record()?.home)
     }
 
     /// Whether the home's site is running, and has not yet used up its time for elections. Safety does not depend
@@ -517,7 +616,7 @@ impl Machine {
 
     fn have_leases_expired(&self, now: Instant) -> bool {
         planted!(IgnoresPromises, return now >= self.renewals_expire);
-        now >= self.renewals_expire.max(self.promises_expire)
+        self.is_watching(now) && now >= self.renewals_expire.max(self.promises_expire)
     }
 
     /// Whether another site has recently written the record.
@@ -558,13 +657,25 @@ impl Machine {
     pub(super) fn request(&self, now: Instant) -> ArbiterRequest {
         let record = match &self.leadership {
             _ if !self.is_connected => None,
+            Some(leadership) if self.may_close(now, leadership) => {
+                return ArbiterRequest::Close(self.version.clone());
+            }
             Some(leadership) => self.renewal(now, leadership),
             None => self.claim_record(now),
         };
         record.map_or(ArbiterRequest::Read, |record| {
             // Conditional, so that of a renewal and a claim that race, only one succeeds.
-            ArbiterRequest::Write(record, self.mod_revision)
+            ArbiterRequest::Write(record, self.version.clone())
         })
+    }
+
+    /// Whether the home wants to close the arbiter, and can do without it: promises are then its only lease.
+    fn may_close(&self, now: Instant, leadership: &Leadership) -> bool {
+        let is_own = |record: &Record| record.writer == self.writer && !record.claimed;
+        self.closes_until > Some(now)
+            && self.superseded_by().is_none()
+            && self.record().is_some_and(is_own)
+            && self.promised_until(leadership) > Some(now + self.lease() / 2)
     }
 
     fn new_record(&self, epoch: Epoch) -> Record {
@@ -617,6 +728,21 @@ impl Machine {
             return None;
         }
         let mut record = self.new_record(leadership.epoch);
+        let is_sole_home = self.lease_end().max(leadership.sole_home_until) > Some(now);
+        if self.may_go_back() && !is_sole_home {
+            // The lost object may have named a later home.
+            if self.is_object_lost {
+                return None;
+            }
+            // The object may be an older one, which the current home is about to overwrite.
+            if !self.have_leases_expired(now) {
+                // A claim gives no lease, but it stops an earlier home that has renewed such an object.
+                let names_earlier_home =
+                    old.is_some_and(|old| old.epoch < leadership.epoch && old.home != self.region);
+                record.claimed = true;
+                return names_earlier_home.then_some(record);
+            }
+        }
         if let Some(region) = leadership
             .ready_candidate()
             .or(self.still_in_sync(leadership))
@@ -668,26 +794,17 @@ impl Machine {
 
     /// Handles the response to the request that was sent at `sent`.
     pub(super) fn handle_response(&mut self, now: Instant, sent: Instant, response: Response) {
-        self.is_connected = !matches!(response, Response::Failed);
+        self.is_closed |= matches!(response, Response::Closed);
+        self.is_connected = !self.is_closed && !matches!(response, Response::Failed);
+        if !self.is_connected {
+            return;
+        }
+        self.is_object_lost = matches!(response, Response::Lost(_));
         match response {
-            Response::Failed => {}
-            Response::Read(record, at) if (&record, at) == (&self.record, self.mod_revision) => {}
-            Response::Read(record, at) => {
-                if record
-                    .as_ref()
-                    .is_none_or(|record| record.writer != self.writer)
-                {
-                    let lease = record
-                        .as_ref()
-                        .map(|record| Duration::from_millis(record.lease_ms.into()));
-                    // The write was sent at some time before `now`, and its writer may have a longer lease than this site.
-                    self.renewals_expire = self
-                        .renewals_expire
-                        .max(now + with_drift(lease.unwrap_or(self.lease())));
-                }
-                (self.record, self.mod_revision) = (record, at);
-            }
-            Response::Written(record, at) => {
+            Response::Failed | Response::Closed => {}
+            Response::Read(record, version) => self.handle_read(now, record, version),
+            Response::Lost(version) => self.handle_read(now, None, version),
+            Response::Written(record, version) => {
                 if let Some(leadership) = self
                     .leadership
                     .as_mut()
@@ -695,13 +812,37 @@ impl Machine {
                 {
                     // Not `now`: a standby may have read the record, and begun to count, before the response arrived.
                     leadership.renewed = Some(sent);
-                    // The mod revision has changed, so no delayed write can record another standby.
+                    // The version has changed, so no delayed write can record another standby.
                     leadership.required = leadership.required_after(&record);
                     leadership
                         .candidate
                         .take_if(|candidate| record.in_sync.as_ref() == Some(&candidate.region));
                 }
-                (self.record, self.mod_revision) = (Some(record), at);
+                (self.record, self.version) = (Some(record), version);
+            }
+        }
+        self.last_response = Some(now);
+    }
+
+    fn handle_read(&mut self, now: Instant, record: Option<Record>, version: Version) {
+        let has_changed = (&record, &version) != (&self.record, &self.version);
+        let is_own = record
+            .as_ref()
+            .is_some_and(|record| record.writer == self.writer);
+        if has_changed && !is_own || !self.is_watching(now) {
+            let lease = record
+                .as_ref()
+                .map(|record| Duration::from_millis(record.lease_ms.into()));
+            // The write was sent at some time before `now`, and its writer may have a longer lease than this site.
+            self.renewals_expire = self
+                .renewals_expire
+                .max(now + with_drift(lease.unwrap_or(self.lease())));
+        }
+        (self.record, self.version) = (record, version);
+        if self.may_go_back() {
+            let successor = self.superseded_by();
+            if let Some(leadership) = &mut self.leadership {
+                leadership.successor = successor;
             }
         }
     }

@@ -20,6 +20,9 @@ impl RoundTrips {
 
     /// Notes the duration of a request that `member` has served without the other members.
     pub(super) fn record(&mut self, member: usize, duration: Duration) {
+        if member >= self.0.len() {
+            self.resize(member + 1);
+        }
         let samples = &mut self.0[member];
         samples.truncate(SAMPLES - 1);
         samples.push_front(duration);

@@ -68,7 +68,9 @@ impl World {
         let mut outside = if fault.peers.is_empty() {
             let all = self.installation.machines();
             let all: Vec<_> = all.iter().map(|machine| machine.number).collect();
-            self.hosts(&all, true)?
+            let mut hosts = self.hosts(&all, true)?;
+            hosts.extend(self.bucket.as_ref().and_then(|server| server.host));
+            hosts
         } else {
             self.hosts(&fault.peers, has_balancers)?
         };

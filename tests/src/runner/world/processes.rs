@@ -57,6 +57,11 @@ impl World {
             }
             Target::Member(site) => self.installation.clusters[site].resume(index),
             Target::DirectGateway => self.direct_gateways[index].process().signal(signal),
+            Target::Bucket => self
+                .bucket
+                .as_ref()
+                .context("there is no bucket")?
+                .signal(signal),
             Target::Balancer => {
                 let region = self.machine(index).region.clone();
                 self.balancers()?.signal(&region, signal)

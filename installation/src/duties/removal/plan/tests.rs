@@ -7,7 +7,7 @@ use crate::record::tests::machine;
 fn record() -> Arc<Record> {
     let mut record = Record {
         first: "us".to_owned(),
-        has_arbiter: true,
+        uses_arbiter_cluster: true,
         ..Record::default()
     };
     for (index, region) in ["us", "us", "us", "eu", "ap"].into_iter().enumerate() {

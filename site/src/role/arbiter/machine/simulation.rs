@@ -1,5 +1,5 @@
 //! Runs the arbiter protocol of three sites whose clocks drift, which the tests on Tokio's one clock cannot do.
-//! Messages are lost and late, and hubs freeze and are replaced.
+//! Messages are lost and late, and hubs freeze and are replaced. A bucket also loses its object, or gets an older one back.
 
 use fastrand::Rng;
 use meridian_home::Durability;
@@ -26,6 +26,8 @@ enum Bug {
     CountsFromResponse,
     WritesWithoutCompare,
     ReleasesWithAnyStandby,
+    /// The hubs use a bucket with the rules for a cluster.
+    TakesABucketForACluster,
 }
 
 struct Site {
@@ -72,11 +74,15 @@ impl Site {
 }
 
 /// Returns the number of takeovers.
-fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
+fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static str> {
     let mut random = Rng::with_seed(seed);
     let start = Instant::now();
     let config = FailoverConfig {
-        has_arbiter: true,
+        arbiter: if bug == Some(Bug::TakesABucketForACluster) {
+            ArbiterKind::Cluster
+        } else {
+            store
+        },
         durability: Durability::Standby,
         continue_without_standby: random.bool(),
         sites_can_change: false,
@@ -127,13 +133,27 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
         .iter_mut()
         .for_each(|site| site.set_record(start, first.clone()));
     let mut stored = None::<Record>;
-    let mut mod_revision = Revision::ZERO;
+    let mut version = Version::Key(Revision::ZERO);
+    // Each earlier state of the arbiter, with the true time at which a write has replaced it.
+    let mut replaced: Vec<(u64, Option<Record>, Version)> = Vec::new();
+    let mut was_tampered_with = false;
     // Each message with the true time of its arrival, and the site that it concerns.
     let mut network: Vec<(u64, usize, Message)> = Vec::new();
     let mut released = Revision::ZERO;
     let mut takeovers = 0;
 
     for time in (0..RUN_MS).step_by(STEP_MS as usize) {
+        if store == ArbiterKind::Bucket && random.u32(..400) == 0 {
+            let age_min = timeouts.home_lease.as_millis() as u64 * 2;
+            let old_enough = replaced.partition_point(|(at, ..)| at + age_min <= time);
+            // An index beyond the older objects stands for a deletion.
+            let index = random.usize(..=old_enough * 4 / 3);
+            (stored, version) = match replaced[..old_enough].get(index) {
+                Some((_, record, version)) => (record.clone(), version.clone()),
+                None => (None, Version::Absent),
+            };
+            was_tampered_with = true;
+        }
         let mut homes = 0;
         for (me, site) in sites.iter_mut().enumerate() {
             let now = start + Duration::from_micros(time * site.rate);
@@ -166,19 +186,27 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
                         Message::Response(
                             sent,
                             match request {
-                                ArbiterRequest::Read => {
-                                    Response::Read(stored.clone(), mod_revision)
+                                ArbiterRequest::Read if version == Version::Absent => {
+                                    Response::Lost(Version::Absent)
                                 }
+                                ArbiterRequest::Read => {
+                                    Response::Read(stored.clone(), version.clone())
+                                }
+                                ArbiterRequest::Close(_) => unreachable!("no home asks for that"),
                                 ArbiterRequest::Write(_, expect)
-                                    if expect != mod_revision
+                                    if expect != version
                                         && bug != Some(Bug::WritesWithoutCompare) =>
                                 {
                                     Response::Failed
                                 }
                                 ArbiterRequest::Write(record, _) => {
-                                    (stored, mod_revision) =
-                                        (Some(record.clone()), mod_revision.next());
-                                    Response::Written(record, mod_revision)
+                                    replaced.push((
+                                        time,
+                                        stored.replace(record.clone()),
+                                        version.clone(),
+                                    ));
+                                    version = Version::Key(Revision::new(replaced.len() as i64));
+                                    Response::Written(record, version.clone())
                                 }
                             },
                         ),
@@ -245,7 +273,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<u32, &'static str> {
                     .then(|| (Claim::Automatic(site.revision), site.record.clone()));
                 site.machine.set_claim(claim);
                 if let Some(epoch) = site.machine.granted_epoch(now) {
-                    if site.revision < released {
+                    // An older object can name a standby that is no longer in sync.
+                    if site.revision < released && !was_tampered_with {
                         return Err(LOST_WRITE);
                     }
                     site.set_record(
@@ -305,25 +334,32 @@ fn seeded_drift_gives_no_two_sites_a_lease_and_loses_no_released_revision() {
     // These runs are much cheaper than those of whole sites, whose settings they share.
     let first = setting("SEED").unwrap_or(0) * SEEDS;
     let count = setting("SEEDS").unwrap_or(1) * SEEDS;
-    let takeovers = (first..first + count)
-        .map(|seed| run(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
-    let takeovers = takeovers.map(u64::from).sum::<u64>();
-    println!("{count} seeds with drifting clocks: {takeovers} takeovers");
-    assert!(takeovers >= count / 2);
+    for store in [ArbiterKind::Cluster, ArbiterKind::Bucket] {
+        let takeovers = (first..first + count).map(|seed| {
+            run(seed, store, None)
+                .unwrap_or_else(|violation| panic!("seed {seed}, {store:?}: {violation}"))
+        });
+        let takeovers = takeovers.map(u64::from).sum::<u64>();
+        println!("{count} seeds with drifting clocks, {store:?}: {takeovers} takeovers");
+        assert!(takeovers >= count / 2);
+    }
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    for (bug, violation) in [
-        (Bug::TooMuchDrift, TWO_HOMES),
-        (Bug::CountsFromResponse, TWO_HOMES),
-        (Bug::WritesWithoutCompare, TWO_HOMES),
-        (Bug::ReleasesWithAnyStandby, LOST_WRITE),
+    let both = &[ArbiterKind::Cluster, ArbiterKind::Bucket][..];
+    for (bug, stores, violation) in [
+        (Bug::TooMuchDrift, both, TWO_HOMES),
+        (Bug::CountsFromResponse, both, TWO_HOMES),
+        (Bug::WritesWithoutCompare, both, TWO_HOMES),
+        (Bug::ReleasesWithAnyStandby, both, LOST_WRITE),
+        (Bug::TakesABucketForACluster, &both[1..], TWO_HOMES),
     ] {
-        let found = (0..SEEDS * 20).find(|seed| run(*seed, Some(bug)) == Err(violation));
-        println!(
-            "{bug:?}: seed {:?}",
-            found.unwrap_or_else(|| panic!("{bug:?} was not found"))
-        );
+        for store in stores {
+            let found =
+                (0..SEEDS * 20).find(|seed| run(*seed, *store, Some(bug)) == Err(violation));
+            let seed = found.unwrap_or_else(|| panic!("{bug:?} was not found with a {store:?}"));
+            println!("{bug:?}, {store:?}: seed {seed}");
+        }
     }
 }

@@ -1,16 +1,23 @@
 //! Checks a URL and the environment, and builds the client of a directory or a bucket.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+};
 
 use async_trait::async_trait;
-use meridian_runtime::tls::{self, Reloading, TlsError};
+use meridian_runtime::{
+    dns,
+    tls::{self, Reloading, TlsError},
+};
 use object_store::{
-    Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
+    Certificate, ClientConfigKey, ClientOptions, Error, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
     client::{
-        HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
-        ReqwestConnector,
+        DnsError, DnsFuture, DnsResolver, HttpClient, HttpConnector, HttpError, HttpRequest,
+        HttpResponse, HttpService, ReqwestConnector,
     },
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
     local::LocalFileSystem,
@@ -21,39 +28,94 @@ use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
+/// The CA of a bucket's server. The server's own certificate will do if it is self-signed.
+#[derive(Clone, Debug)]
+pub enum PrivateCa {
+    /// A PEM file, which is read again when it changes.
+    File(PathBuf),
+    /// PEM text.
+    Pem(String),
+}
+
 /// Trusts the system's CAs. On a system that has none, and next to a private CA, it trusts Mozilla's.
 #[derive(Debug)]
 struct Connector {
-    ca: Option<PathBuf>,
+    ca: Option<PrivateCa>,
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        if let Some(ca) = &self.ca {
-            let client = PrivateClient::new(ca.clone(), options.clone());
-            return client
+        let private = match &self.ca {
+            None => return connect_publicly(options),
+            Some(PrivateCa::File(file)) => ReloadingClient::new(file.clone(), options.clone())
                 .map(HttpClient::new)
-                .map_err(|error| object_store::Error::Generic {
-                    store: "CA",
-                    source: error.into(),
-                });
+                .map_err(|error| error.to_string()),
+            Some(PrivateCa::Pem(text)) => connect_with_pem(text, options)
+                .map(HttpClient::new)
+                .map_err(|error| error.to_string()),
+        };
+        private.map_err(|error| Error::Generic {
+            store: "CA",
+            source: error.into(),
+        })
+    }
+}
+
+fn connect_publicly(options: &ClientOptions) -> object_store::Result<HttpClient> {
+    let mut options = options.clone().with_dns_resolver(Arc::new(Resolver));
+    let connector = ReqwestConnector::default();
+    connector.connect(&options).or_else(|_| {
+        for root in TLS_SERVER_ROOT_CERTS {
+            options = options.with_root_certificate(Certificate::from_der(root)?);
         }
-        let connector = ReqwestConnector::default();
-        connector.connect(options).or_else(|_| {
-            let mut options = options.clone();
-            for root in TLS_SERVER_ROOT_CERTS {
-                options = options.with_root_certificate(Certificate::from_der(root)?);
-            }
-            connector.connect(&options)
+        connector.connect(&options)
+    })
+}
+
+fn connect_with_pem(text: &str, options: &ClientOptions) -> Result<reqwest::Client> {
+    let config = tls::client_builder_from_pem(text, TLS_SERVER_ROOT_CERTS)
+        .ok_or("the file contains no usable CA certificate")?
+        .with_no_client_auth();
+    build_client(
+        reqwest::Client::builder().tls_backend_preconfigured(config),
+        options,
+    )
+}
+
+/// Falls back on a server's last addresses. The DNS servers may be in the region whose loss the arbiter has to confirm.
+#[derive(Debug)]
+struct Resolver;
+
+async fn addresses_of(host: String) -> std::result::Result<Vec<SocketAddr>, DnsError> {
+    // The client replaces this port with that of the URL.
+    Ok(dns::resolve(&format!("{host}:0")).await?)
+}
+
+impl DnsResolver for Resolver {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        let found = addresses_of(host.to_owned());
+        Box::pin(async move {
+            let addresses: Vec<IpAddr> = found.await?.iter().map(SocketAddr::ip).collect();
+            Ok(addresses)
+        })
+    }
+}
+
+impl reqwest::dns::Resolve for Resolver {
+    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
+        let found = addresses_of(name.as_str().to_owned());
+        Box::pin(async move {
+            let addresses: reqwest::dns::Addrs = Box::new(found.await?.into_iter());
+            Ok(addresses)
         })
     }
 }
 
 /// A client for a server with a private CA. Unlike the library's, it reloads the file and accepts a self-signed certificate.
 #[derive(Debug)]
-struct PrivateClient(Reloading<reqwest::Client>);
+struct ReloadingClient(Reloading<reqwest::Client>);
 
-impl PrivateClient {
+impl ReloadingClient {
     fn new(ca: PathBuf, options: ClientOptions) -> std::result::Result<Self, TlsError> {
         let client = Reloading::new(vec![ca.clone()], move || {
             let config = tls::client_builder(&ca, TLS_SERVER_ROOT_CERTS)?.with_no_client_auth();
@@ -83,29 +145,31 @@ fn build_client(
             .proxy(reqwest::Proxy::all(url)?.no_proxy(reqwest::NoProxy::from_string(&excluded)));
     }
     let allows_http = option(ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
+    let builder = builder.dns_resolver(Arc::new(Resolver));
     Ok(builder.https_only(!allows_http).build()?)
 }
 
 #[async_trait]
-impl HttpService for PrivateClient {
+impl HttpService for ReloadingClient {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
         self.0.current().call(request).await
     }
 }
 
-pub(crate) fn connect(url: &str, ca: Option<&std::path::Path>) -> Result<Arc<dyn ObjectStore>> {
+/// Returns a client that repeats a failed request up to `retries` times. Sends no request.
+///
+/// # Errors
+/// If the URL, the CA or the provider's environment variables are unusable.
+pub fn connect(url: &str, ca: Option<PrivateCa>, retries: usize) -> Result<Arc<dyn ObjectStore>> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     if scheme == "file" && rest.starts_with('/') {
         return directory(rest);
     }
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
-    let connector = Connector {
-        ca: ca.map(PathBuf::from),
-    };
-    // The archiver repeats requests itself, and reports why.
+    let connector = Connector { ca };
     let retry = RetryConfig {
-        max_retries: 2,
+        max_retries: retries,
         ..RetryConfig::default()
     };
     let objects: Box<dyn ObjectStore> = match scheme {
@@ -146,6 +210,23 @@ pub(crate) fn connect(url: &str, ca: Option<&std::path::Path>) -> Result<Arc<dyn
     };
     check_name("bucket", bucket)?;
     Ok(Arc::new(PrefixStore::new(objects, Path::parse(path)?)))
+}
+
+/// Describes an error with its cause, which the library's message omits for a failed connection. `ca_setting` is how
+/// an operator names a private CA.
+pub fn explain(error: &Error, ca_setting: &str) -> String {
+    let mut text: String = error.to_string().chars().take(400).collect();
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    if !error.to_string().contains(&cause) {
+        text += ": ";
+        text.extend(cause.chars().take(400));
+    }
+    if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
+        format!("{text}. Name the server's CA with {ca_setting}")
+    } else {
+        tls::describe(&text)
+    }
 }
 
 fn directory(path: &str) -> Result<Arc<dyn ObjectStore>> {
@@ -233,12 +314,17 @@ mod tests {
             ("s3://a b/p", "the bucket"),
             ("gs://b/p?region=us", "only s3://"),
         ] {
-            let error = connect(url, None).unwrap_err().to_string();
+            let error = connect(url, None, 0).unwrap_err().to_string();
             assert!(error.contains(expected), "{url}: {error}");
         }
         let url = "s3://b/p?endpoint=http://[::1]:9000&region=us-east-1";
-        assert!(connect(url, None).is_ok());
-        assert!(connect(url, Some("/dev/null".as_ref())).is_err());
+        assert!(connect(url, None, 0).is_ok());
+        for ca in [
+            PrivateCa::File("/dev/null".into()),
+            PrivateCa::Pem(String::new()),
+        ] {
+            assert!(connect(url, Some(ca), 0).is_err());
+        }
         assert!(s3(AmazonS3Builder::new().with_endpoint("host:9000"), "").is_err());
     }
 }

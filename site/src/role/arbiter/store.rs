@@ -1,0 +1,346 @@
+//! Where the arbiter keeps its two entries: in an etcd cluster, or in a bucket (decision 0055).
+//!
+//! Both stores offer a read and a compare-and-swap. The protocol in `machine` needs nothing else.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use meridian_bucket::{ConditionalStore, ObjectVersion, WRITE_INTERVAL};
+use meridian_home::cluster::{Cluster, Guard, WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::{ARBITER_PREFIX, ArbiterKind};
+
+/// The value that replaces the record of an arbiter that must grant nothing more.
+pub(super) const CLOSED: &str = "closed";
+
+/// The time for a request to a bucket that no lease depends on.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a hub confirms that it could write to the bucket. A standby would otherwise find out in a failover.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// A hub's connections to the arbiter. The default is no arbiter.
+#[derive(Clone, Default)]
+pub struct Arbiter {
+    /// Differs between the arbiters that an installation has had.
+    pub(crate) generation: i64,
+    /// All lead to the same entries.
+    pub(crate) endpoints: Vec<Endpoint>,
+}
+
+#[derive(Clone)]
+pub(crate) enum Endpoint {
+    /// A member of the arbiter's etcd cluster.
+    Member(Cluster),
+    Bucket(Bucket),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Entry {
+    /// Which site is the home.
+    Record,
+    /// Whether an operator has paused automatic failover.
+    Pause,
+}
+
+/// Identifies one write of an entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Version {
+    /// There is no such key or object.
+    #[default]
+    Absent,
+    /// The mod revision of a key.
+    Key(Revision),
+    Object(ObjectVersion),
+}
+
+pub(crate) enum Contents {
+    /// No hub has written the entry yet.
+    Unused,
+    /// The JSON text that was written last.
+    Written(Bytes),
+    /// The object is missing, or no hub of this installation has written it.
+    Lost,
+}
+
+impl Arbiter {
+    /// An etcd cluster, with one client for each member.
+    pub fn in_cluster(generation: i64, members: Vec<Cluster>) -> Self {
+        Self {
+            generation,
+            endpoints: members.into_iter().map(Endpoint::Member).collect(),
+        }
+    }
+
+    /// An object in a bucket.
+    pub fn in_bucket(generation: i64, bucket: Bucket) -> Self {
+        Self {
+            generation,
+            endpoints: vec![Endpoint::Bucket(bucket)],
+        }
+    }
+
+    /// Which store this is.
+    pub fn kind(&self) -> ArbiterKind {
+        match self.endpoints.first() {
+            None => ArbiterKind::None,
+            Some(Endpoint::Member(_)) => ArbiterKind::Cluster,
+            Some(Endpoint::Bucket(_)) => ArbiterKind::Bucket,
+        }
+    }
+
+    pub(crate) fn bucket(&self) -> Option<&Bucket> {
+        match self.endpoints.first()? {
+            Endpoint::Bucket(bucket) => Some(bucket),
+            Endpoint::Member(_) => None,
+        }
+    }
+}
+
+impl Endpoint {
+    /// Reads an entry of the installation with this `cluster_id`.
+    pub(crate) async fn read(
+        &self,
+        cluster_id: u64,
+        entry: Entry,
+    ) -> Result<(Contents, Version), String> {
+        let member = match self {
+            Self::Bucket(bucket) => return bucket.read(entry).await,
+            Self::Member(member) => member,
+        };
+        let read = member.get(entry.key(cluster_id).as_bytes()).await;
+        Ok(match read.map_err(|error| error.to_string())? {
+            (_, None) => (Contents::Unused, Version::Absent),
+            (_, Some(stored)) => (
+                Contents::Written(Bytes::copy_from_slice(stored.fields().value)),
+                Version::Key(stored.mod_revision()),
+            ),
+        })
+    }
+
+    /// Replaces an entry if it still has the version `expected`. Returns the new version, or `None` after a conflict.
+    /// After an error, the write may still be applied.
+    pub(crate) async fn write(
+        &self,
+        cluster_id: u64,
+        entry: Entry,
+        value: Value,
+        expected: &Version,
+    ) -> Result<Option<Version>, String> {
+        let member = match self {
+            Self::Bucket(bucket) => return bucket.write(entry, Some(value), expected).await,
+            Self::Member(member) => member,
+        };
+        let key = Bytes::from(entry.key(cluster_id));
+        let put = WriteOp::Put {
+            key: key.clone(),
+            value: value.to_string().into(),
+            lease: LeaseId::NONE,
+        };
+        let revision = match expected {
+            Version::Key(revision) => *revision,
+            Version::Absent | Version::Object(_) => Revision::ZERO,
+        };
+        let result = member
+            .transact(&[Guard::ModifiedAt { key, revision }], &[put])
+            .await
+            .map_err(|error| error.to_string())?;
+        Ok(result
+            .succeeded
+            .then_some(Version::Key(result.header.revision)))
+    }
+}
+
+impl Entry {
+    fn key(self, cluster_id: u64) -> String {
+        match self {
+            Self::Record => format!("{ARBITER_PREFIX}{cluster_id:x}"),
+            Self::Pause => format!("{ARBITER_PREFIX}{cluster_id:x}/pause"),
+        }
+    }
+}
+
+/// Where a bucket is. The credentials come from the provider's environment variables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketAddress {
+    /// The value of `arbiter.url`.
+    pub url: String,
+    /// The certificates (PEM) of the server's CA, if that is a private one.
+    pub ca: Option<String>,
+}
+
+impl BucketAddress {
+    /// Tests that this process can use the bucket, and that its conditional writes are safe. Takes a few seconds.
+    pub async fn probe(&self) -> Result<(), String> {
+        meridian_bucket::probe(&*self.open()?).await
+    }
+
+    fn open(&self) -> Result<Arc<dyn ConditionalStore>, String> {
+        meridian_bucket::open(&self.url, self.ca.as_deref())
+    }
+}
+
+/// The arbiter's objects in a bucket. Cheap to clone.
+#[derive(Clone)]
+pub struct Bucket {
+    pub(crate) url: String,
+    /// The name of the record's object. The other names start with it.
+    object: String,
+    /// If the environment is unusable, every request fails. The hub must still run, because promises can renew its lease.
+    store: Result<Arc<dyn ConditionalStore>, String>,
+    last_write: Arc<Mutex<Option<WriteOutcome>>>,
+}
+
+struct WriteOutcome {
+    time: Instant,
+    /// A conflict is not an error here: it shows that the credentials allow writes.
+    error: Option<String>,
+}
+
+/// The contents of an object.
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    /// The object's own name, so that a copy of another object is not mistaken for this one.
+    object: String,
+    /// Makes every write differ from all others. An ETag is often a hash of the contents, so a standby would not notice
+    /// a renewal with the same contents, and its claim would succeed against a live home.
+    nonce: u64,
+    /// `None` until a hub has written the entry.
+    value: Option<Value>,
+}
+
+impl Bucket {
+    /// Prepares a client for the record named `object`. Sends no request.
+    pub fn open(address: &BucketAddress, object: &str) -> Self {
+        Self::new(&address.url, object, address.open())
+    }
+
+    /// Like [`Self::open`], with a given client, or the reason why there is none.
+    pub fn new(url: &str, object: &str, store: Result<Arc<dyn ConditionalStore>, String>) -> Self {
+        Self {
+            url: url.to_owned(),
+            object: object.to_owned(),
+            store,
+            last_write: Arc::default(),
+        }
+    }
+
+    /// Probes the bucket, and creates the record's object unless it exists. Takes a few seconds.
+    ///
+    /// The object exists before any hub uses it, so a hub can conclude that a missing object was deleted.
+    pub async fn prepare(&self) -> Result<(), String> {
+        meridian_bucket::probe(&*self.store.clone()?).await?;
+        with_timeout(self.write(Entry::Record, None, &Version::Absent)).await?;
+        // The home's first renewal must not be throttled.
+        sleep(WRITE_INTERVAL).await;
+        Ok(())
+    }
+
+    /// Closes an arbiter that a recovery has abandoned, whatever it records. A former home then gets no lease from it.
+    pub async fn close(&self) -> Result<(), String> {
+        with_timeout(async {
+            loop {
+                let (_, version) = self.read(Entry::Record).await?;
+                let written = self.write(Entry::Record, Some(CLOSED.into()), &version);
+                if written.await?.is_some() {
+                    return Ok(());
+                }
+            }
+        })
+        .await
+    }
+
+    /// Why this hub's last write has failed.
+    pub(crate) fn write_error(&self) -> Option<String> {
+        self.last_write.lock().as_ref()?.error.clone()
+    }
+
+    /// Updates [`Self::write_error`], unless a recent write has succeeded. It sends a write whose condition is false.
+    pub(crate) async fn check_access(&self) {
+        let is_confirmed = self.last_write.lock().as_ref().is_some_and(|last| {
+            last.error.is_none() && last.time.elapsed() < ACCESS_CHECK_INTERVAL
+        });
+        if is_confirmed {
+            return;
+        }
+        let impossible = ObjectVersion {
+            e_tag: Some("\"0\"".to_owned()),
+            version: Some("1".to_owned()),
+        };
+        let name = format!("{}-check", self.object);
+        let write = async {
+            let store = self.store.clone()?;
+            store.put(&name, "{}".into(), Some(impossible)).await
+        };
+        let result = with_timeout(write).await;
+        self.note_write(result.err());
+    }
+
+    /// Notes the outcome of a write. A caller that gives up waiting must do that itself.
+    pub(super) fn note_write(&self, error: Option<String>) {
+        let time = Instant::now();
+        *self.last_write.lock() = Some(WriteOutcome { time, error });
+    }
+
+    fn name(&self, entry: Entry) -> String {
+        match entry {
+            Entry::Record => self.object.clone(),
+            Entry::Pause => format!("{}-pause", self.object),
+        }
+    }
+
+    async fn read(&self, entry: Entry) -> Result<(Contents, Version), String> {
+        let name = self.name(entry);
+        let Some(found) = self.store.clone()?.get(&name).await? else {
+            return Ok((Contents::Lost, Version::Absent));
+        };
+        let envelope = found
+            .contents
+            .and_then(|text| serde_json::from_slice::<Envelope>(&text).ok());
+        let contents = match envelope {
+            Some(Envelope { object, value, .. }) if object == name => value
+                .map_or(Contents::Unused, |value| {
+                    Contents::Written(value.to_string().into())
+                }),
+            Some(_) | None => Contents::Lost,
+        };
+        Ok((contents, Version::Object(found.version)))
+    }
+
+    async fn write(
+        &self,
+        entry: Entry,
+        value: Option<Value>,
+        expected: &Version,
+    ) -> Result<Option<Version>, String> {
+        let envelope = Envelope {
+            object: self.name(entry),
+            nonce: new_nonce(),
+            value,
+        };
+        let text = serde_json::to_vec(&envelope).expect("plain structs serialize");
+        let expected = match expected {
+            Version::Object(version) => Some(version.clone()),
+            Version::Absent | Version::Key(_) => None,
+        };
+        let store = self.store.clone()?;
+        let result = store.put(&envelope.object, text.into(), expected).await;
+        self.note_write(result.as_ref().err().cloned());
+        Ok(result?.map(Version::Object))
+    }
+}
+
+fn new_nonce() -> u64 {
+    planted!(RenewsWithIdenticalBytes, return 0);
+    fastrand::u64(..)
+}
+
+async fn with_timeout<T>(request: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let result = timeout(BUCKET_TIMEOUT, request).await;
+    result.unwrap_or_else(|_| Err("the request timed out".to_owned()))
+}
